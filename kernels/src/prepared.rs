@@ -20,6 +20,11 @@ impl<T> Default for Prepared<T> {
 }
 
 impl<T> Prepared<T> {
+    /// Holds a value that is there already.
+    pub fn ready(value: T) -> Self {
+        Self(Mutex::new(Some(Arc::new(value))))
+    }
+
     /// Returns the value, or makes it. `make` has to look at `cancel` as tasks do.
     ///
     /// # Errors

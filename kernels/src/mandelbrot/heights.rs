@@ -196,7 +196,7 @@ impl Look {
             from_count: Some(self.from_count),
         };
         let (palette, deep) = (Arc::clone(&self.palette), Prepared::default());
-        let tiles = Tiles { params, palette, simd: Simd::Portable, deep, is_of_film: false };
+        let tiles = Tiles { params, palette, simd: Simd::Portable, deep, least: Prepared::default() };
         let paint = |rect, painter: &mut TilePainter<'_>| {
             heights.paint(rect, painter);
             Ok(())

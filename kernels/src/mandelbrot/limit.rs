@@ -1,7 +1,8 @@
 //! Looks at some points of a picture before it is computed, to find a good limit of iterations.
 
-use super::deep::Deep;
-use super::escape::reference::escape;
+use super::deep::{Deep, Place};
+use super::escape::Cancelled;
+use super::escape::reference::{Escape, escape};
 use super::params::Params;
 use super::shortcuts::never_escapes;
 use crate::Cancel;
@@ -18,7 +19,7 @@ const LAST: u32 = 1 << 23;
 const FEW: usize = 100;
 
 /// Returns points all over a picture with this many across and down.
-pub(super) fn looks((across, down): (u32, u32)) -> impl Iterator<Item = (u32, u32)> {
+fn looks((across, down): (u32, u32)) -> impl Iterator<Item = (u32, u32)> {
     let place =
         |number: u32, looks: u32, points: u32| ((number * 2 + 1) * points.div_ceil(looks * 2).max(1)).min(points - 1);
     (0..LOOKS.0 * LOOKS.1)
@@ -33,11 +34,28 @@ fn counts(params: &Params, limit: u32, deep: &mut Option<Deep>) -> Vec<u32> {
             Some(deep) => deep.further(place, size, limit, &cancel),
             None => Deep::of(place, size, limit, &cancel),
         };
-        return deep.insert(further.expect("nobody cancels it")).counts.clone();
+        let deep = deep.insert(further.expect("nobody cancels it"));
+        return deep_counts(deep, place, size, limit, &cancel).expect("nobody cancels it");
     }
     let grid = params.grid();
     let count = |(column, row)| escape(grid.re(column), grid.im(row), limit, &cancel).expect("nobody cancels it").count;
     looks(size).map(count).filter(|&count| count < limit).collect()
+}
+
+/// Returns the counts of some points all over a deep picture, without those that don't escape.
+pub(super) fn deep_counts(
+    deep: &Deep,
+    place: &Place,
+    size: (u32, u32),
+    limit: u32,
+    cancel: &Cancel,
+) -> Result<Vec<u32>, Cancelled> {
+    let mut counts = Vec::new();
+    for point in looks(size) {
+        let Escape { count, .. } = deep.escape(place.distance(point, size), limit, cancel)?;
+        counts.extend((count < limit).then_some(count));
+    }
+    Ok(counts)
 }
 
 /// Finds a limit that hardly any point of the picture reaches but those that never escape.

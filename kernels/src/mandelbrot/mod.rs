@@ -4,9 +4,10 @@
 //! `options` reads the options into `params`, with `views`, `location`, `palettes` and `palette_file`, and `tiles` cuts the picture.
 //! `escape` computes the points of the `grid`, with `shortcuts`, or `deep` those of a narrower picture, and `tile` holds them; `bands` compresses them. `limit`
 //! finds a limit of iterations, `shading` darkens what is near the set, and `samples` averages the points of a pixel. `plan` describes a picture before it is computed, and `sink`
-//! writes it. `zoom` is the kernel for films. `sheet` is a map, of which hosts send `heights` that can be coloured again and again.
+//! writes it. `zoom` is the kernel for films, whose colours follow a `ramp`. `sheet` is a map, of which hosts send `heights` that can be coloured again and again.
 
 mod bands;
+#[macro_use]
 mod deep;
 pub mod escape;
 mod gradient;
@@ -20,6 +21,7 @@ mod palettes;
 pub mod params;
 mod plan;
 mod preview;
+mod ramp;
 mod samples;
 mod shading;
 pub mod sheet;
@@ -107,21 +109,21 @@ pub struct Tiles {
     palette: Arc<Palette>,
     simd: Simd,
     deep: Prepared<Deep>,
-    /// A point's colour doesn't depend on the picture that it is in.
-    is_of_film: bool,
+    /// The least count of a deep picture.
+    least: Prepared<u32>,
 }
 
 impl Tiles {
     /// Makes tiles that are computed with this instruction set, or with the fastest that this CPU has.
     pub fn new(params: Params, simd: Simd) -> Self {
         let palette = Arc::new(Palette::new(&params.colours));
-        Self { params, palette, simd, deep: Prepared::default(), is_of_film: false }
+        Self { params, palette, simd, deep: Prepared::default(), least: Prepared::default() }
     }
 
-    /// Makes a picture for a film.
-    fn of_film(params: Params) -> Self {
-        let palette = Arc::new(Palette::of_film(&params.colours));
-        Self { palette, is_of_film: true, ..Self::new(params, Simd::chosen()) }
+    /// Makes a picture for a film, with the film's colours and an orbit that reaches far enough.
+    fn of_film(params: Params, palette: Arc<Palette>, deep: Option<Deep>) -> Self {
+        let deep = deep.map_or_else(Prepared::default, Prepared::ready);
+        Self { params, palette, simd: Simd::chosen(), deep, least: Prepared::default() }
     }
 
     /// Makes a tile's result of points that `source` paints.
@@ -141,11 +143,18 @@ impl Tiles {
     /// Returns the count at which colours begin.
     fn floor(&self, cancel: &Cancel) -> Result<u32, ComputeError> {
         match (self.params.from_count, &self.params.deep) {
-            _ if self.is_of_film => Ok(0),
             (Some(count), _) => Ok(count),
-            (None, Some(place)) if self.params.width < WIDEST_FROM_LEAST => Ok(self.deep(place, cancel)?.least()),
+            (None, Some(place)) if self.params.width < WIDEST_FROM_LEAST => self.least(place, cancel),
             (None, _) => Ok(0),
         }
+    }
+
+    /// Returns the least count of a deep picture, whose first many thousand steps are the same for all pixels.
+    fn least(&self, place: &Place, cancel: &Cancel) -> Result<u32, ComputeError> {
+        let deep = self.deep(place, cancel)?;
+        let counts = || limit::deep_counts(&deep, place, self.params.points(), self.params.iterations, cancel);
+        let least = self.least.get(cancel, || Ok(counts()?.into_iter().min().unwrap_or_default()))?;
+        Ok(*least)
     }
 
     fn deep(&self, place: &Place, cancel: &Cancel) -> Result<Arc<Deep>, ComputeError> {

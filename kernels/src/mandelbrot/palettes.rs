@@ -5,6 +5,7 @@
 
 use super::escape::{Batch, TWO_TO_52, integer};
 use super::gradient::{self, ENTRIES, Stop, Table};
+use super::ramp::Ramp;
 
 /// The most points that are coloured in one go.
 pub(super) const MOST_POINTS: usize = 64;
@@ -20,9 +21,6 @@ pub(super) static NAMES_FOR_FILMS: &[&str] = NAMES.split_at(PLAIN).0;
 
 /// Cycles of the gradient for each doubling of the count.
 const CYCLES_PER_DOUBLING: f64 = 0.5;
-
-/// Cycles of the gradient for each step of the count's root, in films.
-const CYCLES_PER_ROOT: f64 = 0.1;
 
 /// Place in the cycle of a count of 1: chosen so that points far from the set are dark.
 const FIRST_PLACE: f64 = 0.8125;
@@ -87,8 +85,8 @@ pub(super) enum Palette {
     Counted,
     /// A gradient, gone through with the logarithm of the count.
     Smooth(Table),
-    /// A gradient, gone through with the root of the count: that shows as much of it in deep pictures as in shallow ones.
-    Rooted(Table),
+    /// A gradient, gone through as a line says.
+    Ramped(Table, Ramp),
 }
 
 impl Palette {
@@ -111,9 +109,9 @@ impl Palette {
     }
 
     /// Makes the palette of a film, in which a point has one colour at all depths.
-    pub(super) fn of_film(colours: &Colours) -> Self {
+    pub(super) fn of_film(colours: &Colours, ramp: Ramp) -> Self {
         match Self::new(colours) {
-            Self::Smooth(table) => Self::Rooted(table),
+            Self::Smooth(table) => Self::Ramped(table, ramp),
             other => other,
         }
     }
@@ -129,7 +127,10 @@ impl Palette {
                 }
             }
             Self::Smooth(table) => colour_smoothly(table, batch, limit, colours, place_by_logarithm),
-            Self::Rooted(table) => colour_smoothly(table, batch, limit, colours, place_by_root),
+            Self::Ramped(table, ramp) => {
+                let mut near = 0;
+                colour_smoothly(table, batch, limit, colours, |count| ramp.place(count, &mut near) + FIRST_PLACE);
+            }
         }
     }
 }
@@ -145,7 +146,7 @@ fn colour_smoothly(
     batch: Batch<'_>,
     limit: u32,
     colours: &mut [u32],
-    place: impl Fn(f64) -> f64,
+    mut place: impl FnMut(f64) -> f64,
 ) {
     let mut entries = [0u64; MOST_POINTS];
     for ((entry, &steps), &magnitude) in entries.iter_mut().zip(batch.steps).zip(batch.magnitude) {
@@ -160,11 +161,6 @@ fn colour_smoothly(
 #[inline(always)]
 fn place_by_logarithm(count: f64) -> f64 {
     log2(count) * CYCLES_PER_DOUBLING + FIRST_PLACE
-}
-
-#[inline(always)]
-fn place_by_root(count: f64) -> f64 {
-    count.sqrt() * CYCLES_PER_ROOT + FIRST_PLACE
 }
 
 /// The count as a continuous function of the point, at least 1: one more step squares |z|², which adds 1 to the first

@@ -7,6 +7,7 @@ use super::params::Params;
 use super::tile::RGB_BYTES;
 use super::{bands, grid::Rect};
 use crate::picture::png::{self, PngWriter};
+use crate::picture::small;
 use crate::{Piece, Results};
 
 /// Pixels across and down of which each pixel of a small picture is the mean.
@@ -98,10 +99,7 @@ impl Rows<'_> {
         let mut picture = PngWriter::new(&mut file, (self.rect.width, rows))?;
         bands::write_one(self.params, self.tile, number, self.results, &mut picture)?;
         picture.finish()?;
-        let mut reader = ::png::Decoder::new(io::Cursor::new(file)).read_info().map_err(io::Error::other)?;
-        let mut colours = vec![0; self.rect.width as usize * RGB_BYTES as usize * rows as usize];
-        reader.next_frame(&mut colours).map_err(io::Error::other)?;
-        Ok(colours)
+        small::read(&file, u64::from(self.rect.width) * u64::from(rows) * RGB_BYTES)
     }
 }
 

@@ -2,20 +2,58 @@
 
 use std::io::{self, Write};
 
-/// Writes 8-bit RGB pixels with the settings that the `image` crate has, without its colour management: that takes longer to compile
-/// than all kernels.
+/// Writes 8-bit pixels of one or three bytes with the settings that the `image` crate has, without its colour management: that takes longer
+/// to compile than all kernels.
 ///
 /// # Errors
 /// The file couldn't be written.
-pub(crate) fn write(file: impl Write, (width, height): (u32, u32), rgb: &[u8]) -> io::Result<()> {
+pub(crate) fn write(file: impl Write, (width, height): (u32, u32), pixels: &[u8]) -> io::Result<()> {
     let mut encoder = png::Encoder::new(file, width, height);
-    encoder.set_color(png::ColorType::Rgb);
+    let is_gray = pixels.len() as u64 == u64::from(width) * u64::from(height);
+    encoder.set_color(if is_gray { png::ColorType::Grayscale } else { png::ColorType::Rgb });
     encoder.set_depth(png::BitDepth::Eight);
     encoder.set_compression(png::Compression::Fast);
     encoder.set_filter(png::Filter::Adaptive);
-    let written = encoder.write_header().and_then(|mut writer| writer.write_image_data(rgb));
+    let written = encoder.write_header().and_then(|mut writer| writer.write_image_data(pixels));
     written.map_err(|error| match error {
         png::EncodingError::IoError(error) => error,
         other => io::Error::other(other),
     })
+}
+
+/// The most bytes of a file of so many rows with so many bytes.
+pub(crate) fn most_bytes(rows: u64, row_bytes: u64) -> u64 {
+    let raw = rows * (row_bytes + 1);
+    raw + raw / 1000 + 1024
+}
+
+/// Reads the pixels of a file that titan has written, which has so many bytes of them.
+///
+/// # Errors
+/// The file is another.
+pub(crate) fn read(file: &[u8], bytes: u64) -> io::Result<Vec<u8>> {
+    let mut reader = png::Decoder::new(io::Cursor::new(file)).read_info().map_err(io::Error::other)?;
+    if reader.output_buffer_size().is_none_or(|size| size as u64 != bytes) {
+        return Err(io::Error::other("a picture has another size"));
+    }
+    let mut pixels = vec![0; bytes as usize];
+    reader.next_frame(&mut pixels).map_err(io::Error::other)?;
+    Ok(pixels)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_was_written_is_read_back_and_is_not_too_long() {
+        let noise = |bytes: u32| (0..bytes).map(|i| (i.wrapping_mul(2_654_435_761) >> 13) as u8).collect::<Vec<_>>();
+        for (size, bytes) in [((7, 5), 35), ((7, 5), 105), ((300, 200), 60_000), ((300, 200), 180_000)] {
+            let (pixels, mut file) = (noise(bytes), Vec::new());
+            write(&mut file, size, &pixels).unwrap();
+            assert_eq!(read(&file, bytes.into()).unwrap(), pixels);
+            assert!(file.len() as u64 <= most_bytes(size.1.into(), u64::from(bytes / size.1)));
+            assert!(read(&file, u64::from(bytes) + 1).is_err() && read(&file[..file.len() / 2], bytes.into()).is_err());
+        }
+    }
 }

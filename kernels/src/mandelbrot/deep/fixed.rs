@@ -90,6 +90,16 @@ impl Fixed {
         self.is_negative = if is_less { other_is_negative } else { self.is_negative };
     }
 
+    /// True if a number differs by nothing that counts: less than 2^16 of the last bits.
+    pub(super) fn is_at(&self, other: &Self) -> bool {
+        let mut difference = self.clone();
+        difference.add(other, true);
+        difference
+            .limbs
+            .split_first()
+            .is_some_and(|(lowest, others)| *lowest < 1 << 16 && others.iter().all(|limb| *limb == 0))
+    }
+
     #[cfg(test)]
     pub(super) fn limbs(&self) -> usize {
         self.limbs.len()

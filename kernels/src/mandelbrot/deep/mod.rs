@@ -5,10 +5,15 @@
 //! comes nearer to 0 than to the centre's orbit, it is compared to the beginning of that orbit from then on. [`wide`] has the numbers below
 //! 1e-308, and [`decimal`] reads what was typed.
 //!
+//! The centre of a small copy of the set goes round after some time. What is compared to it and comes back to an earlier place does too, and
+//! never escapes.
+//!
 //! Every host computes the orbit itself: that takes less time than to send it.
 
 mod decimal;
 mod fixed;
+#[macro_use]
+mod neighbours;
 mod orbit;
 mod pixel;
 mod steps;
@@ -16,26 +21,27 @@ mod steps;
 mod tests;
 mod wide;
 
-use super::escape::reference::Escape;
 use super::escape::{Batch, Cancelled, Paint};
 use super::grid::Rect;
-use super::limit::looks;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+
 use crate::Cancel;
 use crate::simd::Simd;
 pub(super) use decimal::Decimal;
 use fixed::Fixed;
-use orbit::Orbit;
+pub(super) use orbit::Orbit;
+pub(super) use pixel::{End, GROUP, NEARLY, Near, TINY_SQUARED, TURNS_PER_LOOK};
 use steps::Leaps;
-use wide::Wide;
+pub(super) use steps::{Leap, begins_leaps};
+pub(super) use wide::Wide;
 
 /// Bits beyond those that tell pixels apart.
 const SPARE_BITS: i32 = 64;
 /// Bytes that a step of the centre's orbit takes.
-pub(super) const BYTES_PER_STEP: u64 = 16 + 2 * 40 / 4;
-/// Deepest exponent of 2.
-const DEEPEST: i32 = -17_000;
-/// Neighbours that are followed together.
-const GROUP: u32 = 8;
+pub(super) const BYTES_PER_STEP: u64 = 16 + steps::BYTES_PER_STEP;
+/// Exponents of 2 that the distance between pixels may have.
+const EXPONENTS: RangeInclusive<i32> = -17_000..=20;
 
 /// A place in the plane, as exactly as it was typed.
 #[derive(Debug, Clone, PartialEq)]
@@ -63,7 +69,7 @@ impl Place {
     }
 
     fn at(center: [&Decimal; 2], step: Wide) -> Option<Self> {
-        if !(DEEPEST..=0).contains(&step.exponent()) || !step.is_positive() {
+        if !EXPONENTS.contains(&step.exponent()) || !step.is_positive() {
             return None;
         }
         let [re, im] = center.map(|part| part.to_fixed(limbs(&step)));
@@ -73,6 +79,18 @@ impl Place {
     /// Returns the place with neighbours that are so many times as far apart.
     pub(super) fn coarser(&self, times: f64) -> Self {
         Self { center: self.center.clone(), step: self.step.times(times, 0.0) }
+    }
+
+    /// Returns the distance of the corners from the centre, in a picture with this many points across and down.
+    pub(super) fn reach(&self, (across, down): (u32, u32)) -> Wide {
+        self.step.times((f64::from(across) + f64::from(down)) / 2.0, 0.0)
+    }
+
+    /// Computes the orbit of the centre.
+    pub(super) fn orbit(&self, limit: u32, cancel: &Cancel) -> Result<Orbit, Cancelled> {
+        let mut orbit = Orbit::begin(&self.center);
+        orbit.follow(&self.center, limit, cancel)?;
+        Ok(orbit)
     }
 
     /// Returns the distance of a pixel from the centre.
@@ -89,7 +107,7 @@ impl Place {
 
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
         let (step, parts) = bytes.split_first_chunk()?;
-        let step = Wide::decode(*step).filter(|step| (DEEPEST..=0).contains(&step.exponent()))?;
+        let step = Wide::decode(*step).filter(|step| EXPONENTS.contains(&step.exponent()))?;
         let (re, im) = parts.split_at_checked(Fixed::encoded_bytes(limbs(&step)))?;
         (re.len() == im.len()).then_some(Self { center: [Fixed::decode(re)?, Fixed::decode(im)?], step })
     }
@@ -97,7 +115,7 @@ impl Place {
 
 /// Limbs of the narrowest width.
 fn limbs_of_widths() -> usize {
-    (SPARE_BITS - DEEPEST) as usize / 64 + 1
+    (SPARE_BITS - EXPONENTS.start()) as usize / 64 + 1
 }
 
 /// Limbs of numbers that tell pixels at this distance apart.
@@ -108,21 +126,20 @@ fn limbs(step: &Wide) -> usize {
 /// The centre's orbit, and all leaps along it.
 #[derive(Debug)]
 pub(super) struct Deep {
-    orbit: Orbit,
+    orbit: Arc<Orbit>,
     leaps: Leaps,
-    /// Counts of some points all over the picture, without those that don't escape.
-    pub(super) counts: Vec<u32>,
 }
 
 impl Deep {
-    /// Returns the least count of the picture. The first many thousand steps are the same for all pixels of a deep one.
-    pub(super) fn least(&self) -> u32 {
-        self.counts.iter().min().copied().unwrap_or_default()
-    }
-
     /// Computes the orbit of the centre of a picture with this many points across and down.
     pub(super) fn of(place: &Place, size: (u32, u32), limit: u32, cancel: &Cancel) -> Result<Self, Cancelled> {
-        Self::along(Orbit::begin(&place.center), place, size, limit, cancel)
+        Ok(Self::along(Arc::new(place.orbit(limit, cancel)?), place.reach(size), limit))
+    }
+
+    /// Prepares leaps along an orbit for points that are at most `reach` away from it and make at most so many steps.
+    pub(super) fn along(orbit: Arc<Orbit>, reach: Wide, limit: u32) -> Self {
+        let leaps = Leaps::of(&orbit, limit as usize, reach);
+        Self { orbit, leaps }
     }
 
     /// Follows the same orbit up to a higher limit.
@@ -133,25 +150,9 @@ impl Deep {
         limit: u32,
         cancel: &Cancel,
     ) -> Result<Self, Cancelled> {
-        Self::along(self.orbit, place, size, limit, cancel)
-    }
-
-    fn along(
-        mut orbit: Orbit,
-        place: &Place,
-        (across, down): (u32, u32),
-        limit: u32,
-        cancel: &Cancel,
-    ) -> Result<Self, Cancelled> {
-        orbit.follow(&place.center, limit, cancel)?;
-        let reach = place.step.times((f64::from(across) + f64::from(down)) / 2.0, 0.0);
-        let leaps = Leaps::of(&orbit, reach);
-        let mut deep = Self { orbit, leaps, counts: Vec::new() };
-        for point in looks((across, down)) {
-            let [Escape { count, .. }] = deep.escapes([place.distance(point, (across, down))], limit, cancel)?;
-            deep.counts.extend((count < limit).then_some(count));
-        }
-        Ok(deep)
+        let mut orbit = self.orbit;
+        Arc::make_mut(&mut orbit).follow(&place.center, limit, cancel)?;
+        Ok(Self::along(orbit, place.reach(size), limit))
     }
 }
 
@@ -164,38 +165,10 @@ pub(super) struct Part {
 }
 
 /// Computes every pixel of the part with an instruction set: the same to the bit with each.
+///
+/// Groups begin at the same columns whatever the rectangle is: so a pixel doesn't depend on its tile.
 pub(super) fn compute<P: Paint>(
     simd: Simd,
-    deep: &Deep,
-    place: &Place,
-    part: Part,
-    paint: &mut P,
-    cancel: &Cancel,
-) -> Result<(), Cancelled> {
-    match simd.supported() {
-        #[cfg(target_arch = "x86_64")]
-        #[expect(unsafe_code, reason = "a function for certain CPUs is called after asking the CPU")]
-        // SAFETY: `supported` has found these instructions on this CPU; one with AVX-512 has AVX2.
-        Simd::Avx2 | Simd::Avx512 => unsafe { compute_with_avx2(deep, place, part, paint, cancel) },
-        _ => compute_with_any(deep, place, part, paint, cancel),
-    }
-}
-
-#[cfg(target_arch = "x86_64")]
-#[target_feature(enable = "avx2")]
-fn compute_with_avx2<P: Paint>(
-    deep: &Deep,
-    place: &Place,
-    part: Part,
-    paint: &mut P,
-    cancel: &Cancel,
-) -> Result<(), Cancelled> {
-    compute_with_any(deep, place, part, paint, cancel)
-}
-
-/// Groups begin at the same columns whatever the rectangle is: so a pixel doesn't depend on its tile.
-#[inline(always)]
-fn compute_with_any<P: Paint>(
     deep: &Deep,
     place: &Place,
     Part { size, rect, limit }: Part,
@@ -204,19 +177,19 @@ fn compute_with_any<P: Paint>(
 ) -> Result<(), Cancelled> {
     let columns = rect.left..rect.left + rect.width;
     for row in 0..rect.height {
-        for first in (rect.left / GROUP * GROUP..columns.end).step_by(GROUP as usize) {
+        for first in (rect.left / GROUP as u32 * GROUP as u32..columns.end).step_by(GROUP) {
             let c = std::array::from_fn(|i| place.distance((first + i as u32, rect.top + row), size));
-            let escapes: [Escape; GROUP as usize] = deep.escapes(c, limit, cancel)?;
-            let inside = (first..).zip(escapes).filter(|(column, _)| columns.contains(column));
-            for (column, Escape { count, steps, magnitude }) in inside {
-                let index = u64::from(row) * u64::from(rect.width) + u64::from(column - rect.left);
-                paint.batch(Batch {
-                    index: &[index],
-                    count: &[count],
-                    steps: &[f64::from(steps)],
-                    magnitude: &[magnitude],
-                });
-            }
+            let escapes = deep.escapes(simd, c, GROUP, limit, cancel)?;
+            let part =
+                (columns.start.max(first) - first) as usize..(columns.end.min(first + GROUP as u32) - first) as usize;
+            let begin = u64::from(row) * u64::from(rect.width) + u64::from(first.max(rect.left) - rect.left);
+            let index: [u64; GROUP] = std::array::from_fn(|i| begin + i as u64);
+            paint.batch(Batch {
+                index: &index[..part.len()],
+                count: &escapes.map(|escape| escape.count)[part.clone()],
+                steps: &escapes.map(|escape| f64::from(escape.steps))[part.clone()],
+                magnitude: &escapes.map(|escape| escape.magnitude)[part],
+            });
         }
     }
     Ok(())

@@ -1,7 +1,7 @@
 //! Escapes of pixels, by their distances from the centre.
 //!
-//! Neighbours stay near each other for most of their way. So they are followed together, with the same steps and leaps, until one of them
-//! escapes or has to go another way than the others. From there on each goes on alone.
+//! Neighbours stay near each other for most of their way, so they are followed together, with the same steps and leaps. One that escapes leaves
+//! the others. When some have to be compared to another point of the centre's orbit than the others, they become two groups.
 
 use super::Deep;
 use super::orbit::TINY;
@@ -9,177 +9,215 @@ use super::steps::Leap;
 use super::wide::Wide;
 use crate::Cancel;
 use crate::mandelbrot::escape::reference::Escape;
-use crate::mandelbrot::escape::{Cancelled, ESCAPE, SMOOTH_ESCAPE, SMOOTH_STEPS};
+use crate::mandelbrot::escape::{self, Cancelled, SMOOTH_ESCAPE, SMOOTH_STEPS};
+use crate::simd::Simd;
+
+/// Neighbours that are followed together.
+pub(in crate::mandelbrot) const GROUP: usize = 8;
 
 /// Steps or leaps between two looks at `cancel`.
-const TURNS_PER_LOOK: u32 = 1 << 16;
+pub(in crate::mandelbrot) const TURNS_PER_LOOK: u32 = 1 << 16;
 
 /// How much nearer to 0 than to the centre's orbit others have to be nearly, as a factor of |z|², to be compared to its beginning with one
 /// that has to be.
-const NEARLY: f64 = 16.0;
+pub(in crate::mandelbrot) const NEARLY: f64 = 16.0;
 
-/// Orbits that are followed together.
-#[derive(Clone, Copy)]
-struct Group<const N: usize> {
+/// The square of [`TINY`].
+pub(in crate::mandelbrot) const TINY_SQUARED: f64 = TINY * TINY;
+
+/// Neighbours that are on the same way.
+#[derive(Clone)]
+struct Group {
+    /// Numbers of the pixels. Behind them are copies of the first.
+    pixels: [usize; GROUP],
+    length: usize,
     /// Distances from the centre's orbit.
-    z: [Wide; N],
+    z: [Wide; GROUP],
+    /// Distances from the centre.
+    c: [Wide; GROUP],
     /// Steps so far.
     count: u32,
     /// Point of the centre's orbit to which they are compared.
     point: usize,
 }
 
+/// Neighbours in numbers of 64 bits, for the instruction sets to follow.
+pub(in crate::mandelbrot) struct Near {
+    pub(in crate::mandelbrot) length: usize,
+    pub(in crate::mandelbrot) x: [f64; GROUP],
+    pub(in crate::mandelbrot) y: [f64; GROUP],
+    pub(in crate::mandelbrot) re: [f64; GROUP],
+    pub(in crate::mandelbrot) im: [f64; GROUP],
+    pub(in crate::mandelbrot) count: u32,
+    pub(in crate::mandelbrot) point: usize,
+}
+
 /// Reason why a group isn't followed any further.
-#[derive(PartialEq, Eq)]
-enum End {
+pub(in crate::mandelbrot) enum End {
     /// The limit was reached.
     Limit,
-    /// One has escaped, or has to go another way than the others.
-    Split,
+    /// These have escaped.
+    Escaped(u64),
+    /// These have to be compared to the beginning of the centre's orbit, and the others not.
+    Parted(u64),
     /// The distances became too small for f64.
     Tiny,
 }
 
+impl Group {
+    /// Returns a group of those that are named by bits.
+    fn only(&self, lanes: u64) -> Self {
+        let mut from = [0; GROUP];
+        let mut length = 0;
+        for lane in (0..self.length).filter(|lane| lanes >> lane & 1 == 1) {
+            from[length] = lane;
+            length += 1;
+        }
+        let first = from[0];
+        from[length..].fill(first);
+        let (pixels, z, c) =
+            (from.map(|lane| self.pixels[lane]), from.map(|lane| self.z[lane]), from.map(|lane| self.c[lane]));
+        Self { pixels, length, z, c, ..*self }
+    }
+}
+
 impl Deep {
-    /// Computes the escapes of the points at these distances from the centre.
-    #[inline(always)]
-    pub(in crate::mandelbrot) fn escapes<const N: usize>(
+    /// Computes the escapes of neighbours at these distances from the centre. Only so many are wanted, and the others are copies.
+    pub(in crate::mandelbrot) fn escapes(
         &self,
-        c: [Wide; N],
+        simd: Simd,
+        c: [Wide; GROUP],
+        length: usize,
         limit: u32,
         cancel: &Cancel,
-    ) -> Result<[Escape; N], Cancelled> {
-        let inside = Escape { count: limit, steps: limit, magnitude: 0.0 };
-        let mut escapes = [inside; N];
-        let mut group = Group { z: [Wide::ZERO; N], count: 0, point: 0 };
-        if self.follow(&mut group, c, limit, cancel)? == End::Limit {
-            return Ok(escapes);
-        }
-        for (escape, (z, c)) in escapes.iter_mut().zip(group.z.into_iter().zip(c)) {
-            let mut alone = Group { z: [z], count: group.count, point: group.point };
-            if self.follow(&mut alone, [c], limit, cancel)? == End::Split {
-                *escape = self.colour(alone, c);
+    ) -> Result<[Escape; GROUP], Cancelled> {
+        let mut escapes = [Escape { count: limit, steps: limit, magnitude: 0.0 }; GROUP];
+        // The first step leads from 0 to c.
+        let pixels = std::array::from_fn(|pixel| pixel);
+        let mut groups = vec![Group { pixels, length, z: c, c, count: 1, point: 1 }];
+        while let Some(mut group) = groups.pop() {
+            if group.length == 0 {
+                continue;
+            }
+            match self.follow(simd, &mut group, limit, cancel)? {
+                End::Escaped(lanes) => {
+                    for lane in (0..group.length).filter(|lane| lanes >> lane & 1 == 1) {
+                        escapes[group.pixels[lane]] = self.colour(&group, lane);
+                    }
+                    groups.push(group.only(!lanes));
+                }
+                End::Parted(lanes) => {
+                    let mut nearer = group.only(lanes);
+                    nearer.z = nearer.z.map(|z| self.orbit.wide(group.point).plus(z));
+                    nearer.point = 0;
+                    groups.extend([group.only(!lanes), nearer]);
+                }
+                End::Limit | End::Tiny => {}
             }
         }
         Ok(escapes)
     }
 
-    #[inline(always)]
-    fn follow<const N: usize>(
-        &self,
-        group: &mut Group<N>,
-        c: [Wide; N],
-        limit: u32,
-        cancel: &Cancel,
-    ) -> Result<End, Cancelled> {
+    /// Computes the escape of one point.
+    pub(in crate::mandelbrot) fn escape(&self, c: Wide, limit: u32, cancel: &Cancel) -> Result<Escape, Cancelled> {
+        let [escape, ..] = self.escapes(Simd::chosen(), [c; GROUP], 1, limit, cancel)?;
+        Ok(escape)
+    }
+
+    fn follow(&self, simd: Simd, group: &mut Group, limit: u32, cancel: &Cancel) -> Result<End, Cancelled> {
         loop {
-            let end = self.follow_tiny(group, &c, limit);
-            let end = if let Some(end) = end { end } else { self.follow_large(group, &c, limit, cancel)? };
-            if end != End::Tiny {
+            if let Some(end) = self.follow_tiny(group, limit) {
+                return Ok(end);
+            }
+            let part =
+                |of: &[Wide; GROUP], imaginary: bool| of.map(|z| if imaginary { z.parts().1 } else { z.parts().0 });
+            let Group { z, c, count, point, length, .. } = &mut *group;
+            let mut near = Near {
+                length: *length,
+                x: part(z, false),
+                y: part(z, true),
+                re: part(c, false),
+                im: part(c, true),
+                count: *count,
+                point: *point,
+            };
+            let end = escape::follow_neighbours(simd, self, &mut near, limit, cancel)?;
+            // The copies may not have been followed.
+            let from = |lane: usize| if lane < *length { lane } else { 0 };
+            *z = std::array::from_fn(|lane| Wide::new(near.x[from(lane)], near.y[from(lane)], 0));
+            (*count, *point) = (near.count, near.point);
+            if !matches!(end, End::Tiny) {
                 return Ok(end);
             }
         }
     }
 
     /// Follows distances that may be too small for f64, until they no longer are.
-    #[inline(never)]
-    fn follow_tiny<const N: usize>(&self, group: &mut Group<N>, c: &[Wide; N], limit: u32) -> Option<End> {
-        let Group { z, count, point } = group;
+    fn follow_tiny(&self, group: &mut Group, limit: u32) -> Option<End> {
+        let Group { z, c, count, point, .. } = group;
+        // As in `neighbours`.
+        let (mut saved, mut returns) = ((*z, *point), 0_u32);
         while *count < limit {
             let size = z.iter().fold(0.0, |size: f64, z| size.max(z.size()));
             if size >= TINY {
                 return None;
             }
-            if let Some((leap, steps)) = self.leaps.longest(*point, size, limit - *count) {
-                let Leap { a, b, .. } = leap;
-                z.iter_mut().zip(c).for_each(|(z, c)| *z = z.times(a[0], a[1]).plus(c.times(b[0], b[1])));
+            if let Some((leap, steps)) = self.leaps.longest(*point, limit - *count, |radius| size < radius) {
+                let Leap { a, b, q, s, .. } = leap;
+                z.iter_mut().zip(&*c).for_each(|(z, c)| {
+                    let w = z.times(a[0], a[1]);
+                    let bend = Wide::new(q[0], q[1], 0).plus(w.times(s[0], s[1]));
+                    *z = w.plus(w.product(w).product(bend)).plus(c.times(b[0], b[1]));
+                });
                 *count += steps;
                 *point += steps as usize;
             } else {
                 let reference = self.orbit.wide(*point).times(2.0, 0.0);
-                z.iter_mut().zip(c).for_each(|(z, c)| *z = reference.plus(*z).product(*z).plus(*c));
+                z.iter_mut().zip(&*c).for_each(|(z, c)| *z = reference.plus(*z).product(*z).plus(*c));
                 *count += 1;
                 *point += 1;
             }
+            let before = *point;
+            if let Some(start) = self.orbit.cycle.filter(|_| before == self.orbit.last()) {
+                *point = start;
+            }
             let whole = z.map(|z| self.orbit.wide(*point).plus(z));
-            let nearer = whole.iter().zip(&*z).filter(|(whole, z)| whole.is_nearer(**z)).count();
-            if nearer == N || *point == self.orbit.last() {
+            let nearer = |lane: usize| u64::from(whole[lane].is_nearer(z[lane])) << lane;
+            let nearer = (0..GROUP).map(nearer).sum::<u64>();
+            if nearer == (1 << GROUP) - 1 || *point == self.orbit.last() {
                 (*z, *point) = (whole, 0);
             } else if nearer > 0 {
-                return Some(End::Split);
+                return Some(End::Parted(nearer));
+            }
+            if *point < before {
+                if returns > 0 && (*z, *point) == saved {
+                    return Some(End::Limit);
+                }
+                returns += 1;
+                if returns.is_power_of_two() {
+                    saved = (*z, *point);
+                }
             }
         }
         Some(End::Limit)
     }
 
-    /// Follows distances that f64 can hold.
+    /// Points of the centre's orbit, the number of the last one, and that of the earlier one at the same place, if there is one.
     #[inline(always)]
-    fn follow_large<const N: usize>(
-        &self,
-        group: &mut Group<N>,
-        c: &[Wide; N],
-        limit: u32,
-        cancel: &Cancel,
-    ) -> Result<End, Cancelled> {
-        let (points, last) = (&self.orbit.points[..], self.orbit.last());
-        let part = |of: &[Wide; N], imaginary: bool| of.map(|z| if imaginary { z.parts().1 } else { z.parts().0 });
-        let (mut x, mut y) = (part(&group.z, false), part(&group.z, true));
-        let (re, im) = (part(c, false), part(c, true));
-        let (mut count, mut point, mut turns) = (group.count, group.point, 0u32);
-        let end = loop {
-            let reference = points[point];
-            // Each of these lines is one or two operations of vectors.
-            let whole_x = each::<N>(|i| x[i] + reference[0]);
-            let whole_y = each::<N>(|i| y[i] + reference[1]);
-            let magnitude = each::<N>(|i| whole_x[i] * whole_x[i] + whole_y[i] * whole_y[i]);
-            let distance = each::<N>(|i| x[i] * x[i] + y[i] * y[i]);
-            if largest(magnitude) > ESCAPE {
-                break End::Split;
-            }
-            if count == limit {
-                break End::Limit;
-            }
-            if largest(each::<N>(|i| distance[i] - magnitude[i])) > 0.0 || point == last {
-                // One at least is nearer to 0 than to the centre's orbit.
-                if largest(each::<N>(|i| magnitude[i] - NEARLY * distance[i])) >= 0.0 && point != last {
-                    break End::Split;
-                }
-                (x, y, point) = (whole_x, whole_y, 0);
-            }
-            let size = largest(each::<N>(|i| larger(x[i].abs(), y[i].abs())));
-            if size < TINY {
-                break End::Tiny;
-            }
-            if let Some((leap, steps)) = self.leaps.longest(point, size, limit - count) {
-                let Leap { a: [a, b], b: [c, d], .. } = *leap;
-                (x, y) = (
-                    each(|i| (a * x[i] - b * y[i]) + (c * re[i] - d * im[i])),
-                    each(|i| (a * y[i] + b * x[i]) + (c * im[i] + d * re[i])),
-                );
-                count += steps;
-                point += steps as usize;
-            } else {
-                let [twice_x, twice_y] = points[point].map(|part| part + part);
-                (x, y) = (
-                    each(|i| ((twice_x + x[i]) * x[i] - (twice_y + y[i]) * y[i]) + re[i]),
-                    each(|i| ((twice_x + x[i]) * y[i] + (twice_y + y[i]) * x[i]) + im[i]),
-                );
-                count += 1;
-                point += 1;
-            }
-            turns += 1;
-            if turns % TURNS_PER_LOOK == 0 && cancel.is_set() {
-                return Err(Cancelled);
-            }
-        };
-        *group = Group { z: std::array::from_fn(|i| Wide::new(x[i], y[i], 0)), count, point };
-        Ok(end)
+    pub(in crate::mandelbrot) fn points(&self) -> (&[[f64; 2]], usize, Option<usize>) {
+        (&self.orbit.points, self.orbit.last(), self.orbit.cycle)
+    }
+
+    /// Returns the longest leap from a point for distances of which this is the largest, squared, and its number of steps.
+    #[inline(always)]
+    pub(in crate::mandelbrot) fn leap(&self, point: usize, distance: f64, most: u32) -> Option<(&Leap, u32)> {
+        self.leaps.longest(point, most, |radius| distance < radius * radius)
     }
 
     /// Goes on after an escape, for colours.
-    fn colour(&self, Group { z: [z], count, point }: Group<1>, c: Wide) -> Escape {
-        let [[x, y], center] = [point, 1].map(|point| self.orbit.points[point]);
-        let (z, c) = (z.parts(), c.parts());
+    fn colour(&self, group: &Group, lane: usize) -> Escape {
+        let [[x, y], center] = [group.point, 1].map(|point| self.orbit.points[point]);
+        let (z, c, count) = (group.z[lane].parts(), group.c[lane].parts(), group.count);
         let (mut x, mut y, re, im) = (x + z.0, y + z.1, center[0] + c.0, center[1] + c.1);
         let mut steps = count;
         while steps < count + SMOOTH_STEPS && x * x + y * y <= SMOOTH_ESCAPE {
@@ -188,29 +226,4 @@ impl Deep {
         }
         Escape { count, steps, magnitude: x * x + y * y }
     }
-}
-
-/// One number for each orbit.
-#[inline(always)]
-fn each<const N: usize>(number: impl Fn(usize) -> f64) -> [f64; N] {
-    std::array::from_fn(number)
-}
-
-/// The largest of numbers, found by halves: so vectors are compared, and not one number after the other.
-#[inline(always)]
-fn largest<const N: usize>(mut values: [f64; N]) -> f64 {
-    let mut length = N;
-    while length > 1 {
-        length /= 2;
-        for i in 0..length {
-            values[i] = larger(values[i], values[i + length]);
-        }
-    }
-    values[0]
-}
-
-/// The larger of two numbers, in one instruction.
-#[inline(always)]
-fn larger(one: f64, other: f64) -> f64 {
-    if one > other { one } else { other }
 }

@@ -20,7 +20,8 @@ fn place(center: &str, width: &str) -> Place {
 
 /// Pixels all over the picture, in groups of neighbours.
 fn groups(count: u32) -> impl Iterator<Item = (u32, u32)> {
-    (0..count).map(|i| (i * 7919 % (SIZE.0 / GROUP) * GROUP, i * 104_729 % SIZE.1))
+    let group = GROUP as u32;
+    (0..count).map(move |i| (i * 7919 % (SIZE.0 / group) * group, i * 104_729 % SIZE.1))
 }
 
 /// Count of a point whose orbit is computed with all bits.
@@ -31,7 +32,7 @@ fn exact(place: &Place, pixel: (u32, u32), limit: u32) -> u32 {
     }
     let mut orbit = Orbit::begin(&point);
     orbit.follow(&point, limit, &Cancel::default()).unwrap();
-    orbit.last() as u32
+    orbit.count(limit)
 }
 
 /// Returns the number of pixels of a view whose count is wrong, of so many groups.
@@ -45,8 +46,10 @@ fn wrong_at(place: &Place, limit: u32, count: u32) -> usize {
     let deep = Deep::of(place, SIZE, limit, &cancel).unwrap();
     let groups: Vec<_> = groups(count).collect();
     let of_group = |&(column, row): &(u32, u32)| {
-        let pixels: [_; GROUP as usize] = std::array::from_fn(|i| (column + i as u32, row));
-        let escapes = deep.escapes(pixels.map(|pixel| place.distance(pixel, SIZE)), limit, &cancel).unwrap();
+        let pixels: [_; GROUP] = std::array::from_fn(|i| (column + i as u32, row));
+        let escapes = deep
+            .escapes(Simd::chosen(), pixels.map(|pixel| place.distance(pixel, SIZE)), GROUP, limit, &cancel)
+            .unwrap();
         pixels.iter().zip(escapes).filter(|(pixel, escape)| exact(place, **pixel, limit) != escape.count).count()
     };
     groups.par_iter().map(of_group).sum()
@@ -71,7 +74,7 @@ fn there_is_no_seam_where_64_bit_numbers_suffice() {
     let deep = Deep::of(&place, SIZE, limit, &cancel).unwrap();
     let grid = Grid::new((-0.743_566_9, 0.131_402_3), 0.002_287_8, SIZE);
     let others = groups(2000).filter(|&pixel| {
-        let [escape] = deep.escapes([place.distance(pixel, SIZE)], limit, &cancel).unwrap();
+        let escape = deep.escape(place.distance(pixel, SIZE), limit, &cancel).unwrap();
         let (re, im) = (grid.re(pixel.0), grid.im(pixel.1));
         escape.count != reference::escape(re, im, limit, &cancel).unwrap().count
     });
@@ -94,5 +97,36 @@ fn a_place_is_read_as_it_was_written_and_nothing_else_is() {
 fn a_set_cancel_ends_the_orbit() {
     let cancel = Cancel::default();
     cancel.set();
-    assert!(Deep::of(&place("0,0", "1e-40"), SIZE, 1 << 20, &cancel).is_err());
+    assert!(Deep::of(&place("-1.5,0", "1e-40"), SIZE, 1 << 20, &cancel).is_err());
+}
+
+#[test]
+fn neighbours_are_the_same_with_each_instruction_set_and_alone() {
+    for name in ["amulet", "flake"] {
+        let (view, cancel) = (views::find(name).unwrap(), Cancel::default());
+        let place = place(view.center, view.width);
+        let deep = Deep::of(&place, SIZE, view.iterations, &cancel).unwrap();
+        for (column, row) in groups(10) {
+            let c = std::array::from_fn(|i| place.distance((column + i as u32, row), SIZE));
+            let escapes = |simd| deep.escapes(simd, c, GROUP, view.iterations, &cancel).unwrap();
+            let plain = escapes(Simd::Portable);
+            assert!(Simd::available().all(|simd| escapes(simd) == plain));
+            for (c, escape) in c.into_iter().zip(plain) {
+                assert_eq!(deep.escape(c, view.iterations, &cancel).unwrap().count, escape.count, "{name}");
+            }
+        }
+    }
+}
+
+#[test]
+fn the_inside_of_a_small_copy_is_recognised() {
+    let center = "-1.94027658588345321091739528561871158285328799747744817704454417,-0.00015063432290237573328275931307447270339033681000309832320952";
+    let place = place(center, "5e-53");
+    assert!(wrong_at(&place, 100_000, 20) <= 1);
+    // Nobody could wait for so many steps.
+    let (limit, cancel) = (u32::MAX - 1, Cancel::default());
+    let deep = Deep::of(&place, SIZE, limit, &cancel).unwrap();
+    for pixel in [(640, 360), (660, 300), (900, 230)] {
+        assert_eq!(deep.escape(place.distance(pixel, SIZE), limit, &cancel).unwrap().count, limit);
+    }
 }

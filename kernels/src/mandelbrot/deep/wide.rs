@@ -68,13 +68,27 @@ impl Wide {
         (self.re * scale, self.im * scale)
     }
 
+    /// Two numbers whose product is the larger part: half of the exponent is in each. Below 1e-600 both are 0.
+    pub(super) fn factors(self) -> [f64; 2] {
+        if self.exponent < -2000 {
+            return [0.0; 2];
+        }
+        let half = self.exponent / 2;
+        [power(half), power(self.exponent - half) * self.re.abs().max(self.im.abs())]
+    }
+
     /// The larger absolute value of the two parts.
     pub(super) fn size(self) -> f64 {
         let (re, im) = self.parts();
         re.abs().max(im.abs())
     }
 
-    pub(super) fn times(self, re: f64, im: f64) -> Self {
+    /// Returns the number times this power of 2.
+    pub(in crate::mandelbrot) fn scaled(self, exponent: i32) -> Self {
+        Self { exponent: self.exponent + exponent, ..self }
+    }
+
+    pub(in crate::mandelbrot) fn times(self, re: f64, im: f64) -> Self {
         Self::new(self.re * re - self.im * im, self.re * im + self.im * re, self.exponent)
     }
 

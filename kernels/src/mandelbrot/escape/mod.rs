@@ -30,6 +30,7 @@ mod tests;
 
 pub use crate::simd::Simd;
 
+use super::deep::{Deep, End, Near};
 use super::grid::{Grid, Rect};
 use crate::{Cancel, ComputeError};
 use feed::Feed;
@@ -90,6 +91,31 @@ pub trait Paint {
     fn inside(&mut self, index: u64);
 }
 
+/// Calls a function of an instruction set, or of the fastest that this CPU has.
+macro_rules! with_set {
+    ($simd:expr, $function:ident($($argument:expr),*)) => {
+        match $simd.supported() {
+            Simd::Portable => portable::$function($($argument),*),
+            #[cfg(target_arch = "aarch64")]
+            #[expect(unsafe_code, reason = "a function for certain CPUs is called after asking the CPU")]
+            // SAFETY: every aarch64 CPU has these instructions.
+            Simd::Neon => unsafe { neon::$function($($argument),*) },
+            #[cfg(not(target_arch = "aarch64"))]
+            Simd::Neon => unreachable!("`supported` never answers with another architecture's set"),
+            #[cfg(target_arch = "x86_64")]
+            #[expect(unsafe_code, reason = "a function for certain CPUs is called after asking the CPU")]
+            // SAFETY: `supported` has found these instructions on this CPU.
+            Simd::Avx2 => unsafe { avx2::$function($($argument),*) },
+            #[cfg(target_arch = "x86_64")]
+            #[expect(unsafe_code, reason = "a function for certain CPUs is called after asking the CPU")]
+            // SAFETY: `supported` has found these instructions on this CPU.
+            Simd::Avx512 => unsafe { avx512::$function($($argument),*) },
+            #[cfg(not(target_arch = "x86_64"))]
+            Simd::Avx2 | Simd::Avx512 => unreachable!("`supported` never answers with another architecture's set"),
+        }
+    };
+}
+
 /// Computes every pixel of the rectangle; looks at `cancel` every few milliseconds.
 ///
 /// # Errors
@@ -103,48 +129,23 @@ pub fn compute<P: Paint>(
     cancel: &Cancel,
 ) -> Result<(), Cancelled> {
     let feed = Feed::new(grid, rect, limit);
-    match simd.supported() {
-        Simd::Portable => portable::run(feed, limit, paint, cancel),
-        #[cfg(target_arch = "aarch64")]
-        #[expect(unsafe_code, reason = "a function for certain CPUs is called after asking the CPU")]
-        // SAFETY: every aarch64 CPU has these instructions.
-        Simd::Neon => unsafe { neon::run(feed, limit, paint, cancel) },
-        #[cfg(not(target_arch = "aarch64"))]
-        Simd::Neon => unreachable!("`supported` never answers with another architecture's set"),
-        #[cfg(target_arch = "x86_64")]
-        #[expect(unsafe_code, reason = "a function for certain CPUs is called after asking the CPU")]
-        // SAFETY: `supported` has found these instructions on this CPU.
-        Simd::Avx2 => unsafe { avx2::run(feed, limit, paint, cancel) },
-        #[cfg(target_arch = "x86_64")]
-        #[expect(unsafe_code, reason = "a function for certain CPUs is called after asking the CPU")]
-        // SAFETY: `supported` has found these instructions on this CPU.
-        Simd::Avx512 => unsafe { avx512::run(feed, limit, paint, cancel) },
-        #[cfg(not(target_arch = "x86_64"))]
-        Simd::Avx2 | Simd::Avx512 => unreachable!("`supported` never answers with another architecture's set"),
-    }
+    with_set!(simd, run(feed, limit, paint, cancel))
+}
+
+/// Follows neighbours of a deep picture with an instruction set.
+pub(super) fn follow_neighbours(
+    simd: Simd,
+    deep: &Deep,
+    near: &mut Near,
+    limit: u32,
+    cancel: &Cancel,
+) -> Result<End, Cancelled> {
+    with_set!(simd, follow_neighbours(deep, near, limit, cancel))
 }
 
 /// Makes steps of z <- z² + c without any test, on independent vectors: the iteration alone, as fast as the CPU can do
 /// it. Returns the number of steps that were made (points times steps); at least one step is made.
 pub fn bare_iterations(simd: Simd, steps: u32) -> u64 {
     let steps = steps.max(1);
-    match simd.supported() {
-        Simd::Portable => portable::bare(steps),
-        #[cfg(target_arch = "aarch64")]
-        #[expect(unsafe_code, reason = "a function for certain CPUs is called after asking the CPU")]
-        // SAFETY: every aarch64 CPU has these instructions.
-        Simd::Neon => unsafe { neon::bare(steps) },
-        #[cfg(not(target_arch = "aarch64"))]
-        Simd::Neon => unreachable!("`supported` never answers with another architecture's set"),
-        #[cfg(target_arch = "x86_64")]
-        #[expect(unsafe_code, reason = "a function for certain CPUs is called after asking the CPU")]
-        // SAFETY: `supported` has found these instructions on this CPU.
-        Simd::Avx2 => unsafe { avx2::bare(steps) },
-        #[cfg(target_arch = "x86_64")]
-        #[expect(unsafe_code, reason = "a function for certain CPUs is called after asking the CPU")]
-        // SAFETY: `supported` has found these instructions on this CPU.
-        Simd::Avx512 => unsafe { avx512::bare(steps) },
-        #[cfg(not(target_arch = "x86_64"))]
-        Simd::Avx2 | Simd::Avx512 => unreachable!("`supported` never answers with another architecture's set"),
-    }
+    with_set!(simd, bare(steps))
 }

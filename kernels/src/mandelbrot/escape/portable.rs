@@ -5,6 +5,7 @@ finish!();
 trap!();
 early!();
 iterate!();
+neighbours!();
 
 /// Points of a vector.
 const LANES: usize = 4;
@@ -50,6 +51,17 @@ fn subtract_product(c: Vector, a: Vector, b: Vector) -> Vector {
 #[inline(always)]
 fn smaller(a: Vector, b: Vector) -> Vector {
     std::array::from_fn(|lane| if a[lane] < b[lane] { a[lane] } else { b[lane] })
+}
+
+#[inline(always)]
+fn larger(a: Vector, b: Vector) -> Vector {
+    std::array::from_fn(|lane| if a[lane] > b[lane] { a[lane] } else { b[lane] })
+}
+
+/// The largest of a vector's numbers.
+#[inline(always)]
+fn largest_of(a: Vector) -> f64 {
+    a.into_iter().fold(a[0], |largest, value| if value > largest { value } else { largest })
 }
 
 #[inline(always)]

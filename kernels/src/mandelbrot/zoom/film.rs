@@ -1,23 +1,26 @@
-//! A film's parameters and plan, and the computation of its frames on hosts.
+//! A film's parameters and plan.
 
 use std::io;
 use std::ops::Range;
 
-use super::cut::{Key, yuv};
+use super::cut::yuv;
 use super::sink::FilmSink;
-use super::{Course, FILM, FRAMES};
-use crate::mandelbrot::Tiles;
-use crate::mandelbrot::deep::{BYTES_PER_STEP, Decimal, Place};
+use super::{Course, FILM, FRAMES, SPREAD};
+use crate::mandelbrot::deep::{BYTES_PER_STEP, Decimal, Orbit, Place};
+use crate::mandelbrot::palettes::Palette;
 use crate::mandelbrot::params::Params;
+use crate::mandelbrot::ramp::Ramp;
 use crate::mandelbrot::tile::RGB_BYTES;
 use crate::mandelbrot::tiles::Tiling;
-use crate::picture::png;
-use crate::{Cancel, Compute, ComputeError, Outputs, Plan, Sink};
+use crate::picture::small;
+use crate::{Cancel, ComputeError, Outputs, Plan, Results, Sink};
 
 /// The first bytes of the encoding: its name and version.
-const MAGIC: [u8; 4] = *b"ZOM2";
+const MAGIC: [u8; 4] = *b"ZOM3";
 /// The most bytes that one task's frames have in a film, unless a single frame has more.
 const MOST_BYTES: u64 = 64 << 20;
+/// Bytes of the length of a frame in a task's result.
+const LENGTH_BYTES: usize = 4;
 /// Bytes of a key's pixel while frames are cut from it, and of a row's.
 const KEY_PIXEL_BYTES: u64 = RGB_BYTES + 6;
 /// Pixels of a key for each of its narrowest frame, across and down. With one for each, a frame that has a key of its own would be grainier
@@ -26,16 +29,38 @@ const FINENESS: f64 = 1.125;
 /// Memory that a computation takes beside its pictures.
 const COMPUTE_BYTES: u64 = 2 << 20;
 
+/// The middle of all frames, and the width of the first one, as they were typed.
+#[derive(Debug, Clone, PartialEq)]
+pub(super) struct Middle {
+    pub(super) from: String,
+    pub(super) center: String,
+}
+
+impl Middle {
+    /// Returns the place of a picture with this many columns. Its width is the first one, halved so many times, and of that a part.
+    fn place(&self, columns: u32, narrower: (u32, f64)) -> Result<Place, String> {
+        let (re, im) = self.center.split_once(',').ok_or("a centre has two parts")?;
+        let [re, im, from] =
+            [re, im, &self.from].map(|text| Decimal::parse(text.trim()).ok_or("a part of the place is no number"));
+        Place::nearer([&re?, &im?], &from?, columns, narrower).ok_or_else(|| "it is narrower than 1e-5000".to_owned())
+    }
+
+    /// Returns the place of the last frame, which is so many octaves deeper than the first.
+    pub(super) fn end(&self, size: (u32, u32), octaves: f64) -> Result<Place, String> {
+        self.place(size.0, (octaves as u32, libm::exp2(-octaves.fract())))
+    }
+}
+
 /// All that a host needs to compute any frame.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Film {
     /// The last frame.
     last: Params,
-    course: Course,
+    pub(super) course: Course,
+    /// Places in the gradient by count.
+    ramp: Ramp,
     fps: u32,
-    /// Width of the first frame, and the centre, as they were typed.
-    from: String,
-    center: String,
+    middle: Middle,
     /// Frames are wanted for a film, and as pictures.
     pub(super) has_film: bool,
     pub(super) has_frames: bool,
@@ -46,12 +71,12 @@ pub(super) struct Film {
 impl Film {
     pub(super) fn new(
         last: Params,
-        course: Course,
+        (course, ramp): (Course, Ramp),
         fps: u32,
-        (from, center): (String, String),
+        middle: Middle,
         (has_film, has_frames): (bool, bool),
     ) -> Self {
-        let mut film = Self { last, course, fps, from, center, has_film, has_frames, tasks: Vec::new() };
+        let mut film = Self { last, course, ramp, fps, middle, has_film, has_frames, tasks: Vec::new() };
         // Frames depend on their task's key, so tasks are the same whatever is written.
         film.tasks = course.tasks((MOST_BYTES / film.yuv_bytes().max(1)).clamp(1, 1 << 16) as u32);
         film
@@ -78,60 +103,93 @@ impl Film {
         self.pixels() * 3 / 2
     }
 
-    /// Bytes of a frame in a task's result: its colours if pictures are wanted, of which the sink makes the film.
-    pub(super) fn frame_bytes(&self) -> u64 {
-        if self.has_frames { self.pixels() * RGB_BYTES } else { self.yuv_bytes() }
+    /// The most bytes of a frame in a task's result.
+    fn frame_bytes(&self) -> u64 {
+        let (columns, rows) = (u64::from(self.size().0), u64::from(self.size().1));
+        let file = if self.has_frames { (rows, columns * RGB_BYTES) } else { (rows * 3 / 2, columns) };
+        LENGTH_BYTES as u64 + small::most_bytes(file.0, file.1)
     }
 
-    /// Returns these bytes.
-    pub(super) fn bytes_of(&self, frame: &[[u8; 3]]) -> Vec<u8> {
-        if self.has_frames { frame.as_flattened().to_vec() } else { yuv(frame, self.size()) }
+    /// Adds a frame to a task's result: its length (u32, little-endian), and its picture. If pictures aren't wanted, that has what the film
+    /// needs, as shades of gray.
+    pub(super) fn pack(&self, frame: &[[u8; 3]], result: &mut Vec<u8>) -> io::Result<()> {
+        let (columns, rows) = self.size();
+        let at = result.len();
+        result.extend([0; LENGTH_BYTES]);
+        match self.has_frames {
+            true => small::write(&mut *result, (columns, rows), frame.as_flattened())?,
+            false => small::write(&mut *result, (columns, rows * 3 / 2), &yuv(frame, (columns, rows)))?,
+        }
+        let length = (result.len() - at - LENGTH_BYTES) as u32;
+        result[at..][..LENGTH_BYTES].copy_from_slice(&length.to_le_bytes());
+        Ok(())
+    }
+
+    /// Reads the picture of a frame that begins there in a task's result, and moves on to the next.
+    pub(super) fn picture_at(&self, task: u32, at: &mut u64, results: &dyn Results) -> io::Result<Vec<u8>> {
+        let mut length = [0; LENGTH_BYTES];
+        results.read_at(task, *at, &mut length)?;
+        let length = u32::from_le_bytes(length);
+        if u64::from(length) > self.frame_bytes() {
+            return Err(io::Error::other("a frame is too long"));
+        }
+        let mut picture = vec![0; length as usize];
+        results.read_at(task, *at + LENGTH_BYTES as u64, &mut picture)?;
+        *at += LENGTH_BYTES as u64 + u64::from(length);
+        Ok(picture)
+    }
+
+    /// Returns what the film needs of a frame's picture.
+    pub(super) fn yuv_of(&self, picture: &[u8]) -> io::Result<Vec<u8>> {
+        match self.has_frames {
+            true => Ok(yuv(small::read(picture, self.pixels() * RGB_BYTES)?.as_chunks().0, self.size())),
+            false => small::read(picture, self.yuv_bytes()),
+        }
     }
 
     /// Size of a key whose narrowest frame spans this part of it.
-    fn key_size(&self, part: f64) -> (u32, u32) {
+    pub(super) fn key_size(&self, part: f64) -> (u32, u32) {
         let (columns, rows) = self.size();
         let width = (f64::from(columns) * (FINENESS / part).min(std::f64::consts::SQRT_2)).ceil() as u32;
         (width, (u64::from(rows) * u64::from(width)).div_ceil(u64::from(columns)) as u32)
     }
 
     /// Returns the picture of this size at a place of the course.
-    fn picture(&self, (number, part): (u32, f64), size: (u32, u32)) -> Result<Params, String> {
-        let parts = self.center.split_once(',').ok_or("a centre has two parts")?;
-        let [re, im] =
-            [parts.0, parts.1].map(|part| Decimal::parse(part.trim()).ok_or("a part of the centre is no number"));
-        let from = Decimal::parse(&self.from).ok_or("the first width is no number")?;
-        let halved = (0..number / 2).fold(self.from.parse().unwrap_or(0.0), |width: f64, _| width / 2.0);
+    pub(super) fn picture(&self, (number, part): (u32, f64), size: (u32, u32)) -> Result<Params, String> {
+        let halved = (0..number / 2).fold(self.middle.from.parse().unwrap_or(0.0), |width: f64, _| width / 2.0);
         let rest = if number.is_multiple_of(2) { part } else { part * std::f64::consts::FRAC_1_SQRT_2 };
         let mut picture = Params {
             width: halved * rest,
             tiling: Tiling::new(size, (1, 1)),
             has_counts: false,
             deep: None,
+            from_count: Some(0),
             ..self.last.clone()
         };
         if picture.is_too_narrow() {
-            let place = Place::nearer([&re?, &im?], &from, picture.points().0, (number / 2, rest));
-            picture.deep = Some(place.ok_or("it is narrower than 1e-5000")?);
+            picture.deep = Some(self.middle.place(picture.points().0, (number / 2, rest))?);
         }
         picture.check().map_err(|error| error.to_string())?;
         Ok(picture)
     }
 
-    /// Computes a picture's colours.
-    fn paint(&self, place: (u32, f64), size: (u32, u32), cancel: &Cancel) -> Result<Vec<u8>, ComputeError> {
-        let params = self.picture(place, size).map_err(|reason| ComputeError::BadParams { reason })?;
-        let colours = params.layout(0).rgb_at(0) as usize;
-        let mut tile = Tiles::of_film(params).compute(0, cancel)?;
-        tile.drain(..colours);
-        Ok(tile)
+    /// Computes the orbit of the middle, as exactly as the last frame needs it.
+    pub(super) fn orbit(&self, cancel: &Cancel) -> Result<Orbit, ComputeError> {
+        let place = self.middle.end(self.size(), self.course.octaves);
+        let place = place.map_err(|reason| ComputeError::BadParams { reason })?;
+        Ok(place.orbit(self.last.iterations, cancel)?)
+    }
+
+    pub(super) fn palette(&self) -> Palette {
+        Palette::of_film(&self.last.colours, self.ramp.clone())
     }
 
     /// Writes the parameters: a line of text, then those of the last frame.
     fn encode(&self) -> Vec<u8> {
-        let Self { course: Course { octaves, frames, is_soft }, fps, from, center, has_film, has_frames, .. } = self;
+        let Self { course: Course { octaves, frames, is_soft }, ramp, fps, middle, has_film, has_frames, .. } = self;
+        let Middle { from, center } = middle;
         let octaves = octaves.to_bits();
-        let line = format!("{octaves} {frames} {is_soft} {fps} {has_film} {has_frames} {from} {center}\n");
+        let line = format!("{octaves} {frames} {is_soft} {ramp} {fps} {has_film} {has_frames} {from} {center}\n");
         [&MAGIC[..], line.as_bytes(), &self.last.encode()].concat()
     }
 
@@ -140,16 +198,24 @@ impl Film {
         let parts = || {
             let bytes = bytes.strip_prefix(&MAGIC)?;
             let end = bytes.iter().position(|byte| *byte == b'\n')?;
-            let words: Vec<&str> = std::str::from_utf8(&bytes[..end]).ok()?.splitn(8, ' ').collect();
-            let [octaves, frames, is_soft, fps, has_film, has_frames, from, center] = words[..] else { return None };
+            let words: Vec<&str> = std::str::from_utf8(&bytes[..end]).ok()?.splitn(9, ' ').collect();
+            let [octaves, frames, is_soft, ramp, fps, has_film, has_frames, from, center] = words[..] else {
+                return None;
+            };
             let octaves = Some(f64::from_bits(octaves.parse().ok()?)).filter(|octaves| (0.0..1e5).contains(octaves))?;
             let frames = frames.parse().ok().filter(|frames| (1..=super::MOST_FRAMES as u32).contains(frames))?;
             let course = Course { octaves, frames, is_soft: is_soft.parse().ok()? };
             let has = (has_film.parse().ok()?, has_frames.parse().ok()?);
-            Some((course, fps.parse().ok()?, (from.to_owned(), center.to_owned()), has, &bytes[end + 1..]))
+            Some((
+                (course, ramp.parse().ok()?),
+                fps.parse().ok()?,
+                Middle { from: from.to_owned(), center: center.to_owned() },
+                has,
+                &bytes[end + 1..],
+            ))
         };
-        let (course, fps, place, has, last) = parts().ok_or("they are not a film's, or another version's")?;
-        Ok(Self::new(Params::decode(last)?, course, fps, place, has))
+        let (course, fps, middle, has, last) = parts().ok_or("they are not a film's, or another version's")?;
+        Ok(Self::new(Params::decode(last)?, course, fps, middle, has))
     }
 }
 
@@ -192,7 +258,7 @@ impl Plan for Film {
         let frames = u64::from(self.course.frames);
         // An encoded film has at most a tenth of its bytes.
         let film = (FILM, frames * self.yuv_bytes() / 10);
-        let pictures = (FRAMES, frames * png::most_bytes(self.size()));
+        let pictures = (FRAMES, frames * self.frame_bytes());
         [(self.has_film, film), (self.has_frames, pictures)]
             .into_iter()
             .filter_map(|(has, of)| has.then_some(of))
@@ -208,7 +274,7 @@ impl Plan for Film {
     }
 
     fn found(&self) -> Vec<(&'static str, String)> {
-        vec![("iterations", self.last.iterations.to_string())]
+        vec![("iterations", self.last.iterations.to_string()), (SPREAD, self.ramp.to_string())]
     }
 
     fn sink(&self, outputs: Box<dyn Outputs>) -> io::Result<Box<dyn Sink>> {
@@ -216,52 +282,24 @@ impl Plan for Film {
     }
 }
 
-impl Compute for Film {
-    fn compute(&self, task: u32, cancel: &Cancel) -> Result<Vec<u8>, ComputeError> {
-        let tasks = self.tasks();
-        let frames = self.tasks.get(task as usize).ok_or(ComputeError::NoSuchTask { task, tasks })?.clone();
-        let (number, widest) = self.course.place(frames.start);
-        let part = |frame| self.course.place(frame).1 / widest;
-        let size = self.key_size(part(frames.end - 1));
-        let key = Key::new(size, &self.paint((number, widest), size, cancel)?);
-        let mut result = Vec::with_capacity(frames.len() * self.frame_bytes() as usize);
-        for frame in frames {
-            if cancel.is_set() {
-                return Err(ComputeError::Cancelled);
-            }
-            result.extend(self.bytes_of(&key.frame(part(frame), self.size())));
-        }
-        Ok(result)
-    }
-}
-
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use proptest::prelude::*;
 
     use super::super::film;
     use super::*;
     use crate::Request;
 
-    fn asked(options: &[(&str, &str)], outputs: &[&str]) -> Film {
+    pub(in super::super) fn asked(options: &[(&str, &str)], outputs: &[&str]) -> Film {
         let options = options.iter().map(|&(name, value)| (name.to_owned(), value.to_owned())).collect();
         film(&Request { options, outputs: outputs.iter().map(|&name| name.to_owned()).collect(), slots: 2 }).unwrap()
     }
 
     #[test]
-    fn what_was_encoded_is_read_back_and_has_the_lengths_that_were_told() {
+    fn what_was_encoded_is_read_back() {
         for outputs in [&[FILM][..], &[FRAMES], &[FILM, FRAMES]] {
             let film = asked(&[("size", "32x18"), ("seconds", "2"), ("fps", "9"), ("to", "1e-40")], outputs);
             assert_eq!(Film::decode(&film.encode()), Ok(film.clone()));
-            let last = Plan::tasks(&film) - 1;
-            for task in [0, last] {
-                let result = film.compute(task, &Cancel::default()).unwrap();
-                assert_eq!(result.len() as u64, film.result_bytes(task));
-            }
-            assert_eq!(
-                film.compute(last + 1, &Cancel::default()),
-                Err(ComputeError::NoSuchTask { task: last + 1, tasks: last + 1 })
-            );
         }
     }
 
@@ -292,30 +330,6 @@ mod tests {
         let [flake, dragon] = ["flake", "dragon"].map(preview);
         assert_eq!((flake.size(), flake.fps, dragon.fps), ((160, 90), 10, 1));
         assert_eq!(Plan::frames(&dragon), Some(30));
-    }
-
-    #[test]
-    fn frames_look_the_same_however_many_are_cut_from_a_key() {
-        let frames = |fps| -> Vec<Vec<u8>> {
-            let place = [("view", "starfish"), ("from", "1e-7"), ("to", "1e-8"), ("iterations", "20000")];
-            let course = [("size", "160x90"), ("speed", "even"), ("seconds", "1"), ("fps", fps)];
-            let film = asked(&[place, course].concat(), &[FRAMES]);
-            let results = (0..Plan::tasks(&film)).map(|task| film.compute(task, &Cancel::default()).unwrap());
-            results
-                .flat_map(|result| result.chunks(film.frame_bytes() as usize).map(<[u8]>::to_vec).collect::<Vec<_>>())
-                .collect()
-        };
-        let far = |one: &[u8], other: &[u8]| {
-            one.iter().zip(other).map(|(one, other)| u64::from(one.abs_diff(*other))).sum::<u64>()
-        };
-        let roughness = |frame: &[u8]| far(frame, &frame[3..]) as f64;
-        // Each frame of the first film has a key of its own, and is in the second film too, where eight have one key.
-        let (alone, cut) = (frames("7"), frames("49"));
-        for (frame, other) in alone.iter().zip(cut.iter().step_by(8)) {
-            let ratio = roughness(frame) / roughness(other);
-            assert!((0.93..1.07).contains(&ratio), "{ratio}");
-            assert!((far(frame, other) as f64) < roughness(frame), "they show the same place");
-        }
     }
 
     proptest! {

@@ -6,17 +6,22 @@
 //! # Layout
 //! - this file: the kernel and its options.
 //! - `course`: how wide each frame is, and which frames make a task.
-//! - `film`: parameters, plan, and the computation of a task.
+//! - `film`: parameters and plan.
+//! - `spread`: which counts get which colours.
+//! - `frames`: the computation of a task.
 //! - `cut`: makes a frame of a key.
 //! - `sink`: writes frames in their order.
 
 mod course;
 mod cut;
 mod film;
+mod frames;
 mod sink;
+mod spread;
 
 use course::Course;
-use film::Film;
+use film::{Film, Middle};
+use frames::Frames;
 
 use super::deep::Decimal;
 use super::options as of_picture;
@@ -28,6 +33,8 @@ use crate::{Compute, ComputeError, Kernel, OptionError, OptionSpec, OutputKind, 
 const FILM: &str = "output";
 /// Name of the option for a folder of frames.
 const FRAMES: &str = "frames";
+/// Name of an option that nobody types: the colours by count that the plan has found.
+const SPREAD: &str = "spread";
 /// The most frames of a film: over nine hours.
 const MOST_FRAMES: f64 = 1e6;
 /// Times by which a preview is smaller on each side.
@@ -156,7 +163,7 @@ impl Kernel for Zoom {
     fn examples(&self) -> &'static str {
         "titan run zoom --preview\n    a quick look at a zoom from the whole set to 1e-157\n\
          titan run zoom --view amulet --seconds 60 --size 1920x1080 -o amulet.mp4\n    a minute in full HD\n\
-         titan run zoom --center -0.746,0.102 --to 1e-9 --seconds 20 --samples 4\n    any place\n\
+         titan run zoom --center -0.77468061063,-0.1374168856 --to 1e-9 --seconds 20 --samples 4\n    any place\n\
          titan run zoom --location place.kfr --frames frames -o place.webm\n    a place that another program has saved, and its frames"
     }
 
@@ -172,9 +179,13 @@ impl Kernel for Zoom {
         film(request).map(|film| Box::new(film) as _)
     }
 
+    fn planning(&self) -> &'static str {
+        "looks along the way for a good limit and for colours that suit all frames"
+    }
+
     fn load(&self, params: &[u8]) -> Result<Box<dyn Compute>, ComputeError> {
         let film = Film::decode(params).map_err(|reason| ComputeError::BadParams { reason })?;
-        Ok(Box::new(film))
+        Ok(Box::new(Frames::new(film)))
     }
 }
 
@@ -230,6 +241,16 @@ fn film(request: &Request) -> Result<Film, OptionError> {
         return Err(refused("seconds", reason, "give 60 for a minute"));
     }
     let course = Course { octaves, frames: frames as u32, is_soft: named(request, "speed", &["soft", "even"])? == 0 };
+    let middle = Middle { from: from.to_owned(), center };
+    let known = request.options.get(SPREAD).and_then(|ramp| ramp.parse().ok());
+    let ramp = match known {
+        Some(ramp) => ramp,
+        None => {
+            let end =
+                middle.end(params.tiling.size, octaves).map_err(|reason| refused("to", reason, "that is the least"))?;
+            spread::spread(&end, (params.tiling.size, octaves), params.iterations)
+        }
+    };
     let has = |name: &str| request.outputs.contains(name);
-    Ok(Film::new(params, course, fps, (from.to_owned(), center), (has(FILM), has(FRAMES))))
+    Ok(Film::new(params, (course, ramp), fps, middle, (has(FILM), has(FRAMES))))
 }

@@ -5,7 +5,6 @@ use std::io::{self, Write};
 use super::cut::yuv;
 use super::film::Film;
 use super::{FILM, FRAMES};
-use crate::picture::png::{self, PngWriter};
 use crate::{Outputs, Results, Sink, SinkReport};
 
 /// State of a task.
@@ -24,6 +23,7 @@ pub(super) struct FilmSink {
     next: usize,
     outputs: Box<dyn Outputs>,
     stream: Option<Box<dyn Write + Send>>,
+    /// The last frame, as the film has it.
     frame: Vec<u8>,
     pixels: u64,
 }
@@ -37,42 +37,35 @@ impl FilmSink {
             writeln!(stream, "YUV4MPEG2 W{columns} H{rows} F{fps}:1 Ip A1:1 C420jpeg XCOLORRANGE=LIMITED")?;
         }
         let parts = vec![Part::Awaited; crate::Plan::tasks(&film) as usize];
-        let black = film.bytes_of(&vec![[0; 3]; film.pixels() as usize]);
+        let black = yuv(&vec![[0; 3]; film.pixels() as usize], film.size());
         Ok(Self { film, parts, next: 0, outputs, stream, frame: black, pixels: 0 })
     }
 
     fn write_what_is_next(&mut self, results: &dyn Results) -> io::Result<()> {
         while let Some(part) = self.parts.get(self.next).filter(|part| **part != Part::Awaited) {
             let (part, task) = (*part, self.next as u32);
-            for (number, frame) in self.film.frames(task).enumerate() {
+            let mut at = 0;
+            for frame in self.film.frames(task) {
                 // The film stands still where frames are missing, and their pictures aren't written.
                 if part == Part::Completed {
-                    results.read_at(task, number as u64 * self.film.frame_bytes(), &mut self.frame)?;
+                    let picture = self.film.picture_at(task, &mut at, results)?;
                     if self.film.has_frames {
-                        self.write_picture(frame)?;
+                        let file = self.outputs.create(FRAMES, Some(&format!("{:05}.png", frame + 1)));
+                        file?.write_all(&picture)?;
+                    }
+                    if self.film.has_film {
+                        self.frame = self.film.yuv_of(&picture)?;
                     }
                 }
                 if let Some(stream) = &mut self.stream {
                     stream.write_all(b"FRAME\n")?;
-                    match self.film.has_frames {
-                        true => stream.write_all(&yuv(self.frame.as_chunks().0, self.film.size()))?,
-                        false => stream.write_all(&self.frame)?,
-                    }
+                    stream.write_all(&self.frame)?;
                 }
                 self.pixels += self.film.pixels();
             }
             self.next += 1;
         }
         Ok(())
-    }
-
-    fn write_picture(&mut self, frame: u32) -> io::Result<()> {
-        let (columns, rows) = self.film.size();
-        let file = self.outputs.create(FRAMES, Some(&format!("{:05}.png", frame + 1)))?;
-        let mut picture = PngWriter::new(io::BufWriter::new(file), (columns, rows))?;
-        let band_bytes = columns as usize * 3 * png::band_rows((columns, rows)) as usize;
-        picture.write_bands(&self.frame.chunks(band_bytes).collect::<Vec<_>>())?;
-        picture.finish()
     }
 }
 
