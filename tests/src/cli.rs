@@ -26,6 +26,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use serde_json::Value;
 use tempfile::TempDir;
 
 use crate::program::titan;
@@ -298,4 +299,10 @@ fn marked_process(pid: u32, mark: &[u8]) -> Option<String> {
     let is_zombie = stat.rsplit_once(") ")?.1.starts_with('Z');
     let is_marked = environment.split(|byte| *byte == 0).any(|variable| variable == mark);
     (is_marked && !is_zombie).then(|| fs::read_to_string(folder.join("comm")).unwrap_or_default().trim().to_owned())
+}
+
+/// Returns what the script of a report's page draws.
+pub fn drawn(page: &str) -> Value {
+    let data = page.split_once("id=\"data\">").and_then(|(_, rest)| rest.split_once("</script>"));
+    serde_json::from_str(data.expect("each page has data").0).expect("titan wrote it")
 }

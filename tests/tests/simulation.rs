@@ -67,7 +67,8 @@ fn no_seed_breaks_a_rule() {
     if seeds >= SEEDS {
         let Happened { protocol_errors, losses, resumed, silenced, leases_over, .. } = happened;
         let Happened { recalls, late, failures, held, lacks, .. } = happened;
-        let Happened { titan_deaths, disk_failures, adopted, refused, quarantines, absences, .. } = happened;
+        let Happened { titan_deaths, disk_failures, adopted, asked_again, refused, quarantines, absences, .. } =
+            happened;
         for count in [titan_deaths, disk_failures, adopted, refused, quarantines, absences] {
             assert!(count > 25, "hardly any trouble: {happened:?}");
         }
@@ -75,7 +76,9 @@ fn no_seed_breaks_a_rule() {
             assert!(count > 50, "hardly any trouble: {happened:?}");
         }
         // Late outcomes are rare, because those that nobody asked for don't get as far as the manager.
-        assert!(late > 5, "hardly any trouble: {happened:?}");
+        for count in [late, asked_again] {
+            assert!(count > 5, "hardly any trouble: {happened:?}");
+        }
     }
 }
 

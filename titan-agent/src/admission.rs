@@ -18,7 +18,7 @@ pub enum Admission {
     Begins,
     /// The current conversation goes on over another connection.
     GoesOn,
-    /// The batch's next manager takes over, and running attempts may go on for it.
+    /// The batch's next manager takes over, and running attempts may go on for it. It may ask again if it hasn't heard what there is.
     TakesOver,
     /// The manager has an earlier epoch and is refused.
     IsOver,
@@ -32,7 +32,7 @@ pub fn admit(current: Option<Conversation>, asked: Conversation, adopts: bool) -
         None => Admission::Begins,
         Some(current) if current == asked => Admission::GoesOn,
         Some(current) if asked.epoch < current.epoch => Admission::IsOver,
-        Some(current) if asked.epoch > current.epoch && adopts => Admission::TakesOver,
+        Some(_) if adopts => Admission::TakesOver,
         Some(_) => Admission::Ends,
     }
 }
@@ -47,7 +47,8 @@ mod tests {
         let current = Some(conversation(7, 3));
         for (asked, adopts, admission) in [
             (conversation(7, 3), false, Admission::GoesOn),
-            (conversation(8, 3), true, Admission::Ends),
+            (conversation(8, 3), true, Admission::TakesOver),
+            (conversation(8, 3), false, Admission::Ends),
             (conversation(7, 2), true, Admission::IsOver),
             (conversation(8, 4), true, Admission::TakesOver),
             (conversation(8, 4), false, Admission::Ends),

@@ -101,6 +101,7 @@ pub struct Agent {
     stopped: BTreeSet<AttemptId>,
     /// Attempts of an earlier manager whose end isn't reported.
     forgotten: BTreeSet<AttemptId>,
+    /// Beginning of the lease.
     last_heard: Timestamp,
     last_tick: Timestamp,
     exited: bool,
@@ -118,11 +119,8 @@ impl Agent {
             return;
         }
         match event {
-            Event::Message(message) => {
-                self.last_heard = now;
-                self.on_message(message, effects);
-            }
-            Event::Heard => self.last_heard = now,
+            Event::Message(message) => self.on_message(message, effects),
+            Event::Heard { at } => self.last_heard = self.last_heard.max(at),
             Event::Staged { attempt, failure } => self.on_staged(attempt, failure, effects),
             Event::Begun { attempt } => {
                 if let Some(task) = self.ahead.remove(&attempt) {
@@ -141,10 +139,7 @@ impl Agent {
                 self.exit(Exit::ChannelClosed, effects);
             }
             Event::ChannelClosed => {}
-            Event::TakenOver => {
-                self.last_heard = now;
-                self.on_taken_over(effects);
-            }
+            Event::TakenOver => self.on_taken_over(effects),
             Event::Goodbye => self.exit(Exit::Goodbye, effects),
             Event::Tick => self.on_tick(now, effects),
         }
@@ -369,7 +364,7 @@ impl Agent {
         let finished = |outcome| ToManager::Finished { attempt, outcome, process: None };
         let (result, outcome, follows) = match end {
             Computed::Completed { result, crc, compute } => {
-                let (bytes, compute_us) = (result.len() as u64, compute.as_micros() as u64);
+                let (bytes, compute_us) = (result.len() as u64, (compute.as_micros() as u64).max(1));
                 (result, finished(Outcome::Completed(ResultSummary { bytes, crc, compute_us })), true)
             }
             Computed::Failed { reason } => (Bytes::new(), finished(Outcome::failed(reason)), false),
@@ -403,7 +398,7 @@ impl Agent {
         }
     }
 
-    /// Returns when the manager was last heard, and how long the agent works on from then. 0: as long as its channel is there.
+    /// Returns when the lease began anew, and how long the agent works on from then. 0: as long as its channel is there.
     pub fn lease(&self) -> (Timestamp, Duration) {
         (self.last_heard, self.lease)
     }

@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, getpid, kill_process};
 use titan::cluster::Reach;
 use titan::deputy::appoint::Members;
+use titan::deputy::home::Away;
 use titan::ending::Ending;
 use titan::state::intake::Intake;
 use titan::state::live::{Live, LiveWorker};
@@ -77,6 +78,17 @@ pub(crate) fn handed_to() -> Option<&'static Members> {
 /// True if a titan in the background has shown something of that batch.
 pub(crate) fn was_shown(batch: &Path) -> bool {
     batch.join(SAID).exists()
+}
+
+/// True if a batch goes on, or went on, without the terminal that it was begun in.
+pub(crate) fn is_detached(batch: &Stored) -> bool {
+    batch.path.join(PRINTED).exists() || Away::of(&batch.path).is_some()
+}
+
+/// Notes the last words about a batch that is over and has printed nothing, for `titan attach`.
+pub(crate) fn leave_word(batch: &Path, words: &str) -> io::Result<()> {
+    std::fs::write(batch.join(SAID), format!("{words}\n"))?;
+    std::fs::write(batch.join(PRINTED), "")
 }
 
 /// Starts a titan in the background that brings a batch home, until its stdin is closed.

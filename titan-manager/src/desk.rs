@@ -64,8 +64,8 @@ pub enum Heard {
 enum Given {
     /// The attempt may send its result.
     Open,
-    /// Its result can't be kept here, for this reason.
-    Unkept(String),
+    /// The attempt counts as this when it has ended, and nothing of its result is kept.
+    Unkept(Outcome),
     /// The attempt has told its outcome: nothing more comes.
     Over,
 }
@@ -103,6 +103,11 @@ impl Desk {
         Ok(())
     }
 
+    /// Keeps nothing of an attempt that was just adopted. It counts as CANCELLED when it has ended.
+    pub fn ignore(&mut self, attempt: AttemptId) {
+        self.given.insert(attempt, Given::Unkept(Outcome::Cancelled));
+    }
+
     /// Handles a frame that has arrived.
     ///
     /// # Errors
@@ -136,7 +141,7 @@ impl Desk {
                 return Err(Broken::Unasked(format!("the outcome of {attempt}, which it doesn't run")));
             }
             (Some(Given::Unkept(_)), _) if outcome == Outcome::Cancelled => outcome,
-            (Some(Given::Unkept(reason)), _) => Outcome::failed(reason),
+            (Some(Given::Unkept(instead)), _) => instead,
             (Some(Given::Open), Some(summary)) => results.finish(attempt, outcome, summary),
             (Some(Given::Open), None) => {
                 results.abandon(attempt);
@@ -159,7 +164,7 @@ impl Desk {
             Err(Unkept::Sender(reason)) => Err(Broken::Unasked(reason)),
             Err(Unkept::Here(reason)) => {
                 results.abandon(attempt);
-                self.given.insert(attempt, Given::Unkept(reason));
+                self.given.insert(attempt, Given::Unkept(Outcome::failed(reason)));
                 Ok(())
             }
         }
@@ -295,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_kept_here_fails_its_attempt_alone_and_too_much_ends_the_session() {
+    fn what_is_not_kept_concerns_its_attempt_alone_and_too_much_ends_the_session() {
         let mut case = Case::new();
         case.bytes(1, b"a").unwrap();
         case.results.is_full = true;
@@ -304,6 +309,11 @@ mod tests {
         case.bytes(1, b"c").unwrap();
         assert!(case.results.parts.is_empty());
         assert_eq!(case.ends(1, completed(3)), Ok(Outcome::failed("no room")));
+        let mut case = Case::new();
+        case.desk.ignore(attempt(1));
+        case.bytes(1, b"abcde").unwrap();
+        assert!(case.results.parts.is_empty());
+        assert_eq!(case.ends(1, completed(5)), Ok(Outcome::Cancelled));
         assert_eq!(Case::new().bytes(1, b"abcde").map(drop), Err("too much".to_owned()));
     }
 }

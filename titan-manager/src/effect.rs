@@ -86,6 +86,18 @@ pub enum Record {
     HostFault { host: HostId },
 }
 
+impl Record {
+    /// Returns the attempt that is over when this is recorded.
+    pub fn ended_attempt(&self) -> Option<AttemptId> {
+        match self {
+            Self::Over { attempt } | Self::AttemptFailed { attempt, .. } => Some(*attempt),
+            Self::Kept(kept) => Some(kept.attempt),
+            Self::Ended { end, .. } => end.attempt,
+            Self::Grown { .. } | Self::Closed { .. } | Self::Given { .. } | Self::HostFault { .. } => None,
+        }
+    }
+}
+
 /// An attempt that counts, and whose result is kept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "a field is what it is called")]

@@ -215,6 +215,8 @@ pub enum Event {
     CancelTask { task: TaskId },
     /// The batch is cancelled: no more tasks start, and running ones are stopped.
     Cancel,
+    /// Results can't be kept any more: no more tasks start, and running ones go on.
+    Halt,
     /// The batch ends without waiting for anything: every task that isn't over is CANCELLED.
     Abandon,
     /// A service is to run otherwise from now on. Its replicas are replaced one after another. What it asks of hosts, and for which jobs it

@@ -21,11 +21,11 @@ pub const MAX_PAYLOAD_BYTES: usize = MAX_MESSAGE_BYTES;
 /// Kind of a frame's content.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FrameKind {
-    /// One message.
+    /// One message, or nothing: a heartbeat.
     Control = 1,
     /// The name of a stream (u64), and the next bytes of that stream.
     Bulk = 2,
-    /// An acknowledgement without a payload and without a sequence number of its own. Also the heartbeat.
+    /// An acknowledgement without a payload and without a sequence number of its own.
     Ack = 3,
 }
 

@@ -14,7 +14,7 @@ use crate::frame::{Decoder, Frame, FrameKind, Received, write_frame};
 use crate::handshake::{GOODBYE, Hello, MAGIC, Opening, Role, Surroundings};
 use crate::id::{BatchId, Epoch, SessionId};
 use crate::message::{ToAgent, ToManager};
-use crate::session::{Incoming, Session};
+use crate::session::Session;
 use crate::time::Timestamp;
 
 /// Memory that any message may take, in bytes. It covers a list that only claims to be long, and what items take beyond
@@ -184,10 +184,9 @@ fn step(chance: &mut Chance, now: Timestamp, session: &mut Session, sent: &mut u
         _ => {
             let before = session.last_seen();
             let frame = next_frame(chance, session, *sent);
-            match session.on_frame(now, frame) {
-                Ok(Incoming::Heartbeat) | Err(_) => assert_eq!(session.last_seen(), before),
-                Ok(_) => assert_eq!(session.last_seen(), before + 1),
-            }
+            let is_numbered = frame.kind != FrameKind::Ack;
+            let is_taken = session.on_frame(now, frame).is_ok();
+            assert_eq!(session.last_seen(), before + u64::from(is_taken && is_numbered));
         }
     }
 }

@@ -66,7 +66,7 @@ pub struct Hello {
     pub last_seen: u64,
     /// Set by an agent: true if no other agent of this batch lives on the host, nor anything that such an agent has run.
     pub is_alone: bool,
-    /// Set by a manager: true if it goes on with what an agent has from a manager of an earlier epoch.
+    /// Set by a manager: true if it goes on with what an agent has from a manager before.
     pub adopts: bool,
     /// Set by an agent: facts about its host that people should know.
     pub surroundings: Surroundings,

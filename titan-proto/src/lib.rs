@@ -32,4 +32,4 @@ pub mod session;
 pub mod time;
 
 /// Version of everything after the handshake. A peer with any other version is refused.
-pub const PROTOCOL_VERSION: u16 = 7;
+pub const PROTOCOL_VERSION: u16 = 8;

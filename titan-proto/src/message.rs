@@ -233,7 +233,7 @@ pub enum Fault {
 pub struct ResultSummary {
     pub bytes: u64,
     pub crc: u32,
-    /// Time from its start to its end on the agent, in µs.
+    /// Time from its start to its end on the agent, in µs. 0: nothing has run.
     pub compute_us: u64,
 }
 

@@ -1,6 +1,8 @@
 //! One side of the conversation between a manager and an agent. It keeps which frames have been seen, which are to be sent next, and which
 //! must be sent again on another connection. It has no clock and no socket: `now` and frames come in, bytes go out.
 //!
+//! A heartbeat is a control frame without content. It is acknowledged as any other, so that its sender learns when the other side was there.
+//!
 //! Control frames go before bulk frames. Bulk frames are small, and the [`Pacer`] limits how many bytes of them are on
 //! their way. Within one connection frames come in order and once: anything else is an error that ends the connection.
 //! Over several connections each frame is delivered exactly once.
@@ -29,8 +31,11 @@ pub struct Session {
     last_seen: u64,
     control: VecDeque<Vec<u8>>,
     bulk: VecDeque<Bulk>,
-    /// Frames that the other side hasn't acknowledged, in order. Their sequence numbers are the last ones before `next_sequence`.
-    sent: VecDeque<Payload>,
+    /// Frames that the other side hasn't acknowledged, in order, with the time at which each went out first. Their sequence numbers are the
+    /// last ones before `next_sequence`.
+    sent: VecDeque<(Payload, Timestamp)>,
+    /// Time at which the last acknowledged frame went out.
+    last_answered: Option<Timestamp>,
     /// Bytes of queued bulk data that the other side hasn't acknowledged.
     bulk_bytes: u64,
     /// Number of frames in `sent` that went out on this connection.
@@ -104,6 +109,7 @@ impl Session {
             control: VecDeque::new(),
             bulk: VecDeque::new(),
             sent: VecDeque::new(),
+            last_answered: None,
             bulk_bytes: 0,
             on_wire: 0,
             pacer: Pacer::new(now),
@@ -175,7 +181,8 @@ impl Session {
         }
         let seen = sequence.saturating_sub(acknowledged) as usize;
         self.on_wire -= seen;
-        for payload in self.sent.drain(..seen) {
+        for (payload, at) in self.sent.drain(..seen) {
+            self.last_answered = Some(at);
             if let Payload::Bulk { data, .. } = payload {
                 self.bulk_bytes -= data.len() as u64;
             }
@@ -218,9 +225,12 @@ impl Session {
             Goodbye::No => {}
         }
         self.transmit_again(now, &mut out);
-        self.transmit_control(&mut out);
+        self.transmit_control(now, &mut out);
         self.transmit_bulk(now, &mut out);
-        self.transmit_control(&mut out);
+        self.transmit_control(now, &mut out);
+        if out.is_empty() && self.next_deadline() <= now && self.on_wire == self.sent.len() {
+            self.transmit(Payload::Control(Vec::new()), now, &mut out);
+        }
         if out.is_empty() && (self.acknowledgement_owed || self.next_deadline() <= now) {
             frame::write_frame(FrameKind::Ack, 0, self.last_seen, &[], &mut out);
         }
@@ -235,7 +245,7 @@ impl Session {
     fn transmit_again(&mut self, now: Timestamp, out: &mut Vec<u8>) {
         while self.on_wire < self.sent.len() && out.len() < TRANSMIT_BYTES {
             let sequence = self.acknowledged() + 1 + self.on_wire as u64;
-            let payload = &self.sent[self.on_wire];
+            let (payload, _) = &self.sent[self.on_wire];
             if let Payload::Bulk { data, .. } = payload
                 && !self.pacer.admits(now, sequence, STREAM_BYTES + data.len())
             {
@@ -246,10 +256,10 @@ impl Session {
         }
     }
 
-    fn transmit_control(&mut self, out: &mut Vec<u8>) {
+    fn transmit_control(&mut self, now: Timestamp, out: &mut Vec<u8>) {
         while self.on_wire == self.sent.len() && out.len() < TRANSMIT_BYTES {
             let Some(message) = self.control.pop_front() else { return };
-            self.transmit(Payload::Control(message), out);
+            self.transmit(Payload::Control(message), now, out);
         }
     }
 
@@ -262,7 +272,7 @@ impl Session {
                     return;
                 }
                 let payload = Payload::Bulk { stream: bulk.stream, data: bulk.data.split_to(length) };
-                self.transmit(payload, out);
+                self.transmit(payload, now, out);
             }
             if let Some(sent) = self.bulk.pop_front_if(|bulk| bulk.data.is_empty()) {
                 self.control.extend(sent.then);
@@ -270,10 +280,10 @@ impl Session {
         }
     }
 
-    fn transmit(&mut self, payload: Payload, out: &mut Vec<u8>) {
+    fn transmit(&mut self, payload: Payload, now: Timestamp, out: &mut Vec<u8>) {
         payload.write(self.next_sequence, self.last_seen, out);
         self.next_sequence += 1;
-        self.sent.push_back(payload);
+        self.sent.push_back((payload, now));
         self.on_wire += 1;
     }
 
@@ -281,7 +291,7 @@ impl Session {
     /// that were queued, in order.
     pub fn into_unacknowledged(self) -> BTreeMap<u64, Vec<u8>> {
         let mut streams: BTreeMap<u64, Vec<u8>> = BTreeMap::new();
-        for payload in self.sent {
+        for (payload, _) in self.sent {
             if let Payload::Bulk { stream, data } = payload {
                 streams.entry(stream).or_default().extend_from_slice(&data);
             }
@@ -295,6 +305,12 @@ impl Session {
     /// Returns the time of the next heartbeat. [`Session::poll_transmit`] is to be called then, even if nothing else happens.
     pub fn next_deadline(&self) -> Timestamp {
         self.last_sent_at + self.heartbeat
+    }
+
+    /// Returns when the last frame went out that the other side has acknowledged: the other side was there after that. None: it hasn't
+    /// acknowledged any.
+    pub fn last_answered(&self) -> Option<Timestamp> {
+        self.last_answered
     }
 
     /// Returns the last sequence number seen from the other side, for the Hello of another connection.
@@ -319,7 +335,8 @@ impl Session {
 
     /// Returns true if everything that was queued has been acknowledged.
     pub fn is_idle(&self) -> bool {
-        self.control.is_empty() && self.bulk.is_empty() && self.sent.is_empty()
+        let is_heartbeat = |payload: &Payload| matches!(payload, Payload::Control(message) if message.is_empty());
+        self.control.is_empty() && self.bulk.is_empty() && self.sent.iter().all(|(payload, _)| is_heartbeat(payload))
     }
 }
 
@@ -340,7 +357,7 @@ impl Payload {
 
 fn open(Frame { kind, mut payload, .. }: Frame) -> Result<Incoming, SessionError> {
     if kind == FrameKind::Control {
-        return Ok(Incoming::Control(payload));
+        return Ok(if payload.is_empty() { Incoming::Heartbeat } else { Incoming::Control(payload) });
     }
     let bytes = payload.len();
     match payload.try_get_u64_le() {

@@ -259,7 +259,8 @@ impl Stage {
                     let are_there = |events: &Events| struck.iter().all(|host| events.was(host, "healthy"));
                     self.run().wait_for(&format!("{struck:?} are there"), are_there);
                 }
-                self.open_gate();
+                // Other hosts stay slow, so that titan doesn't end before a struck one is back.
+                self.row.struck.iter().for_each(|host| open_gate_on(self.host(host)));
                 self.wait_until_it_goes_on();
             }
             Recovery::NewAttempt => {
@@ -267,6 +268,9 @@ impl Stage {
                 // before titan acts.
                 if self.titans > 1 {
                     self.open_gate();
+                } else if self.kind == Kind::Kernel {
+                    // Another host may have these tiles at once, and needs a slot for them.
+                    self.hosts_without_fault().for_each(open_gate_on);
                 }
                 self.wait_until_tried_again();
             }
@@ -308,8 +312,7 @@ impl Stage {
         if !holds_within(GATE_SPAN, &mut is_over) {
             let events = self.run().events();
             let is_full = |host: &&Host| events.running_on(host.name()).len() >= SLOTS;
-            let lives = |host: &&Host| !struck.contains(&host.name());
-            self.hosts_that_are_up().into_iter().filter(lives).filter(is_full).for_each(open_gate_on);
+            self.hosts_without_fault().filter(is_full).for_each(open_gate_on);
         }
         self.run().wait_for(&format!("something of {running:?} is tried again"), |events| !tried(events).is_empty());
         self.recovered();
@@ -319,6 +322,10 @@ impl Stage {
     /// Notes the time that titan took to recover, unless it was noted before.
     fn recovered(&mut self) {
         self.fault.took.get_or_insert(self.fault.at.elapsed());
+    }
+
+    fn hosts_without_fault(&self) -> impl Iterator<Item = &Host> {
+        self.hosts_that_are_up().into_iter().filter(|host| !self.row.struck.contains(&host.name()))
     }
 
     pub(super) fn hosts_that_are_up(&self) -> Vec<&Host> {

@@ -145,9 +145,10 @@ impl World {
         }
         let living = self.agents.iter().find(|(_, agent)| agent.host == host && !agent.is_gone);
         let Some((&worker, agent)) = living else { return self.start_agent(host) };
+        self.happened.asked_again += u64::from(agent.is_untold && agent.conversation.epoch == self.life.epoch);
         let session = SessionId(self.random.draw());
         let asked = Conversation { session, epoch: self.life.epoch };
-        match admit(Some(agent.conversation), asked, agent.conversation.epoch < self.life.epoch) {
+        match admit(Some(agent.conversation), asked, agent.is_untold || agent.conversation.epoch < self.life.epoch) {
             Admission::TakesOver => self.take_over(worker, asked),
             Admission::Ends => {
                 self.die(worker, "its titan has given it up");
@@ -183,11 +184,15 @@ impl World {
         }
         self.seat(worker, host, link);
         self.agent_is_taken_over(worker, asked, link);
+        if self.random.chance(5) {
+            self.after_about(1, 50, Happening::Cut(link));
+        }
     }
 
     /// Tells the manager of a worker.
     fn join(&mut self, worker: WorkerId, held: Vec<Held>) {
         self.learn_of(worker, &held);
+        self.agents.get_mut(&worker).expect("agents stay").is_untold = false;
         let side = self.desks.get_mut(&worker).expect("it has a seat");
         (side.is_joined, side.is_late) = (true, self.model.verdict.is_some());
         side.most_parts += held.len();
@@ -277,7 +282,7 @@ impl World {
         if self.sabotage == Sabotage::AcceptsAnyFrame && frame.sequence > 0 {
             frame.sequence = side.desk.session.last_seen() + 1;
         }
-        let said = (frame.kind == FrameKind::Control).then(|| frame.payload.clone());
+        let said = (frame.kind == FrameKind::Control && !frame.payload.is_empty()).then(|| frame.payload.clone());
         let before = side.desk.session.last_seen();
         let mut results = self.model.spool.of_session(worker, side.most_parts);
         let heard = side.desk.on_frame(self.now, frame, &mut results);

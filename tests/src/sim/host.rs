@@ -62,6 +62,8 @@ pub(super) struct AgentSide {
     pub(super) conversation: Conversation,
     /// Number of that titan's life.
     pub(super) life: u32,
+    /// True if that titan hasn't heard yet what the agent has of an earlier one.
+    pub(super) is_untold: bool,
     /// Attempts of an earlier titan of which the new one hasn't said yet whether they go on.
     unadopted: BTreeSet<AttemptId>,
     pub(super) is_gone: bool,
@@ -90,6 +92,7 @@ impl AgentSide {
             host,
             conversation,
             life,
+            is_untold: false,
             unadopted: BTreeSet::new(),
             core: Agent::new(now),
             session: Session::new(now, FIRST_HEARTBEAT),
@@ -208,7 +211,7 @@ impl World {
         let session = Session::new(self.now, FIRST_HEARTBEAT);
         let agent = self.agents.get_mut(&worker).expect("agents stay");
         (agent.session, agent.decoder, agent.link) = (session, Decoder::default(), Some(link));
-        (agent.conversation, agent.life) = (asked, self.life.number);
+        (agent.conversation, agent.life, agent.is_untold) = (asked, self.life.number, true);
         agent.unheard.clear();
         agent.unheard_after_bulk.clear();
         self.tell_agent(worker, Event::TakenOver);
@@ -309,7 +312,8 @@ impl World {
         let agent = self.agents.get_mut(&worker).expect("agents stay");
         let computing = agent.computing.get_mut(&attempt).expect("only what runs is stopped");
         let behaviour = self.scenario.manners.of(computing.task);
-        let is_endless = matches!(behaviour.quirk, Quirk::NeverEnds | Quirk::KillsAgent);
+        let is_service = self.scenario.jobs[computing.task.job.0 as usize].spec.service.is_some();
+        let is_endless = is_service || matches!(behaviour.quirk, Quirk::NeverEnds | Quirk::KillsAgent);
         // A stop may come too late for what is about to end by itself. With deputies some tasks are so long that they never are.
         let is_long = has_deputies && behaviour.span > LATEST_STOP;
         computing.is_stopped = is_endless || is_long || self.random.chance(70);
@@ -387,12 +391,15 @@ impl World {
             let agent = self.agents.get_mut(&worker).expect("agents stay");
             let heard = match agent.decoder.next_frame() {
                 Ok(None) => return,
-                Ok(Some(Received::Goodbye)) => Ok(Event::Goodbye),
+                Ok(Some(Received::Goodbye)) => Ok(Some(Event::Goodbye)),
                 Ok(Some(Received::Frame(frame))) => self.agent_takes(worker, frame),
                 Err(error) => Err(error.to_string()),
             };
             match heard {
-                Ok(event) => self.tell_agent(worker, event),
+                Ok(event) => {
+                    let answered = self.agents[&worker].session.last_answered().map(|at| Event::Heard { at });
+                    answered.into_iter().chain(event).for_each(|event| self.tell_agent(worker, event));
+                }
                 Err(reason) => {
                     self.note(&format!("{worker:?} closes its connection: {reason}"));
                     self.happened.protocol_errors += 1;
@@ -402,7 +409,7 @@ impl World {
         }
     }
 
-    fn agent_takes(&mut self, worker: WorkerId, frame: Frame) -> Result<Event, String> {
+    fn agent_takes(&mut self, worker: WorkerId, frame: Frame) -> Result<Option<Event>, String> {
         let agent = self.agents.get_mut(&worker).expect("agents stay");
         match agent.session.on_frame(self.now, frame).map_err(|error| error.to_string())? {
             Incoming::Control(bytes) => {
@@ -412,9 +419,9 @@ impl World {
                     said.is_none_or(|said| said.as_deref() == Some(&bytes[..])),
                     "{worker:?} hears what wasn't said next"
                 );
-                codec::decode(&bytes).map(Event::Message).map_err(|error| error.to_string())
+                codec::decode(&bytes).map(|said| Some(Event::Message(said))).map_err(|error| error.to_string())
             }
-            Incoming::Bulk { .. } | Incoming::Heartbeat => Ok(Event::Heard),
+            Incoming::Bulk { .. } | Incoming::Heartbeat => Ok(None),
         }
     }
 

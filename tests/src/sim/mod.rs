@@ -97,6 +97,8 @@ counts! {
     disk_failures,
     /// Attempts that went on for the next titan.
     adopted,
+    /// Agents that were asked again what they have of an earlier titan.
+    asked_again,
     /// Titans of earlier lives that agents refused.
     refused,
     /// Times that a host got no tasks because of its faults.

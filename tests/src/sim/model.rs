@@ -229,7 +229,7 @@ impl Model {
             }
             Event::Message { worker, message } => self.hear(*worker, message),
             Event::SessionLost { worker, .. } => self.on_session_lost(*worker),
-            Event::Cancel | Event::Abandon => self.cancelled = true,
+            Event::Cancel | Event::Halt | Event::Abandon => self.cancelled = true,
             Event::Committed { task, problem } => {
                 let known = self.tasks.get_mut(task).expect("only tasks are committed");
                 known.commit = Some(match problem {

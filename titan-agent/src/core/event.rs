@@ -10,14 +10,16 @@ use titan_proto::files::{Entry, FileSet};
 use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::message::{Configure, Outcome, Part, ToAgent, ToManager, Work};
 use titan_proto::service::Endpoint;
+use titan_proto::time::Timestamp;
 
 /// An event for the agent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
-    /// A message from the manager, which is also a sign of life.
+    /// A message from the manager.
     Message(ToAgent),
-    /// A sign of life without a message.
-    Heard,
+    /// The manager has heard what was sent at that time. It counts the silence of this agent from then or later, so the lease begins
+    /// anew then, however late the answer has come.
+    Heard { at: Timestamp },
     /// The files of an attempt are here, or can't be had.
     Staged {
         attempt: AttemptId,

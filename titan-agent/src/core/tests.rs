@@ -233,7 +233,7 @@ fn silence_for_the_length_of_the_lease_ends_the_agent() {
 fn after_its_own_sleep_it_listens_before_it_judges() {
     let mut host = Host::new(1);
     assert_eq!(host.later(3_600), []);
-    host.on(Event::Heard);
+    host.on(Event::Heard { at: host.now });
     assert_eq!(host.later(1), []);
     assert_eq!(host.later(3_600), []);
     assert_eq!(host.later(1), [Effect::Exit(Exit::LeaseOver)]);

@@ -82,10 +82,9 @@ pub(super) struct Incoming {
 impl Store {
     /// Opens the store in that folder. The folder and its parent are made if they aren't there, and must be this user's alone.
     pub(super) fn open(folder: PathBuf, max_bytes: u64) -> io::Result<Self> {
-        folder.parent().map_or(Ok(()), own_folder::make)?;
-        own_folder::make(&folder)?;
         let incoming = folder.join(incoming_name(std::process::id()));
         let mut store = Self { folder, incoming, max_bytes, bytes: 0, verified: BTreeMap::new() };
+        store.make_folders()?;
         for entry in store.entries()? {
             let Ok(data) = entry.metadata() else { continue };
             let is_temporary = entry.file_name().as_encoded_bytes().starts_with(b".");
@@ -105,6 +104,12 @@ impl Store {
         Ok(store)
     }
 
+    /// Makes the folder and its parent, unless they are there. People may delete them at any time.
+    fn make_folders(&self) -> io::Result<()> {
+        self.folder.parent().map_or(Ok(()), own_folder::make)?;
+        own_folder::make(&self.folder)
+    }
+
     /// Returns everything that lies in the folders of contents.
     fn entries(&self) -> io::Result<impl Iterator<Item = DirEntry> + use<>> {
         let folders = fs::read_dir(&self.folder)?.flatten();
@@ -113,11 +118,15 @@ impl Store {
 
     /// Returns true if a content is there and whole, and marks it as used.
     pub(super) fn has(&mut self, id: BlobId, bytes: u64) -> bool {
-        if self.verified.get(&id).is_some_and(|used| used.elapsed() < MARK_SPAN) {
+        let path = path_of(&self.folder, id);
+        if self.verified.get(&id).is_some_and(|used| used.elapsed() < MARK_SPAN) && path.exists() {
             return true;
         }
-        let path = path_of(&self.folder, id);
-        let Ok(file) = File::open(&path) else { return false };
+        let Ok(file) = File::open(&path) else {
+            // Somebody has deleted it.
+            self.verified.remove(&id);
+            return false;
+        };
         let is_whole = file.metadata().is_ok_and(|data| data.len() == bytes)
             && (self.verified.contains_key(&id) || hash_of(&file).is_ok_and(|hash| hash == id));
         if is_whole {
@@ -130,6 +139,7 @@ impl Store {
     }
 
     pub(super) fn begin(&self, id: BlobId) -> io::Result<Incoming> {
+        self.make_folders()?;
         own_folder::make(&self.incoming)?;
         let path = self.incoming.join(format!(".{id}"));
         let _ = fs::remove_file(&path);
@@ -281,6 +291,17 @@ mod tests {
         let mut next = Store::open(folder.clone(), 100).unwrap();
         assert!(!next.has(id, 7));
         assert!(!path_of(&folder, id).exists());
+    }
+
+    #[test]
+    fn what_somebody_has_deleted_is_fetched_again() {
+        let (_parent, folder) = folder();
+        let mut store = Store::open(folder.clone(), 100).unwrap();
+        let id = put(&mut store, b"content");
+        fs::remove_dir_all(folder.parent().unwrap()).unwrap();
+        assert!(!store.has(id, 7));
+        assert_eq!(put(&mut store, b"content"), id);
+        assert!(store.has(id, 7));
     }
 
     #[test]

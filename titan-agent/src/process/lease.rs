@@ -1,6 +1,5 @@
-//! The lease as the watcher holds it. The agent tells the watcher each time that its manager was heard. If nothing is told for
-//! the length of the lease, the watcher ends the agent, which then stands still or hangs and can't end itself. The clock counts
-//! the time that the machine sleeps.
+//! The lease as the watcher holds it. The agent tells the watcher each time that it begins anew. If nothing is told until it is over, the
+//! watcher ends the agent, which then stands still or hangs and can't end itself. The clock counts the time that the machine sleeps.
 
 use std::fs::File;
 use std::io::{self, PipeReader, PipeWriter, Read, Write};
@@ -41,9 +40,9 @@ impl Teller {
         options.open(format!("/proc/self/fd/{number}")).ok().map(|pipe| Self { pipe })
     }
 
-    /// Tells the watcher that the manager was heard a moment ago.
-    pub(crate) fn tell(&mut self, lease: Duration) {
-        let ms = u64::try_from(lease.as_millis()).unwrap_or(u64::MAX);
+    /// Tells the watcher what is left of the lease; None: there is none.
+    pub(crate) fn tell(&mut self, left: Option<Duration>) {
+        let ms = left.map_or(0, |left| u64::try_from(left.as_millis()).unwrap_or(u64::MAX).max(1));
         // A message may be lost if the pipe is full: it holds enough of them then.
         let _ = self.pipe.write(&ms.to_le_bytes());
     }
@@ -127,15 +126,15 @@ mod tests {
 
     use super::*;
 
-    fn told(lease: Duration) -> bool {
+    fn told(left: Option<Duration>) -> bool {
         let (mut holder, told) = Holder::new().unwrap();
         let mut agent = Command::new("sleep").arg("30").stdin(Stdio::null()).spawn().unwrap();
         let pidfd = pidfd_open(Pid::from_child(&agent), PidfdFlags::empty()).unwrap();
         let mut teller =
             Teller { pipe: File::options().write(true).open(format!("/proc/self/fd/{}", number(&told))).unwrap() };
-        teller.tell(Duration::from_secs(600));
-        teller.tell(lease);
-        if lease.is_zero() {
+        teller.tell(Some(Duration::from_secs(600)));
+        teller.tell(left);
+        if left.is_none() {
             agent.kill().unwrap();
         }
         let is_over = holder.wait(pidfd.as_fd()).unwrap();
@@ -146,7 +145,7 @@ mod tests {
 
     #[test]
     fn the_last_lease_that_was_told_is_the_one_that_ends() {
-        assert!(told(Duration::from_millis(1)));
-        assert!(!told(Duration::ZERO), "the agent has ended, and no lease");
+        assert!(told(Some(Duration::ZERO)));
+        assert!(!told(None), "the agent has ended, and no lease");
     }
 }

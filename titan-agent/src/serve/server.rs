@@ -330,15 +330,18 @@ impl Server {
                         }
                         Incoming::Bulk { stream, data } => {
                             self.order(Order::Bytes { stream, data });
-                            Event::Heard
+                            continue;
                         }
-                        Incoming::Heartbeat => Event::Heard,
+                        Incoming::Heartbeat => continue,
                     }
                 }
             };
             self.decide(event)?;
         }
-        // A new length of the lease is told at once. The time at which the manager was heard is told at the next look around.
+        if let Some(at) = self.session.last_answered().filter(|at| *at > self.agent.lease().0) {
+            self.decide(Event::Heard { at })?;
+        }
+        // A new length of the lease is told at once, its new beginning at the next look around.
         if self.agent.lease().1 != self.told.1 {
             self.tell_lease();
         }
@@ -421,11 +424,11 @@ impl Server {
     }
 
     fn tell_lease(&mut self) {
-        let held = self.agent.lease();
+        let (held, now) = (self.agent.lease(), self.now());
         if let Some(teller) = &mut self.teller
             && held != self.told
         {
-            teller.tell(held.1);
+            teller.tell((!held.1.is_zero()).then(|| held.1.saturating_sub(now.since(held.0))));
             self.told = held;
         }
     }

@@ -68,6 +68,19 @@ fn keepers(away: &Away) -> String {
     }
 }
 
+/// Ends the titan from which `titan detach` has taken its batch, or which only shows one. Returns the exit code: what follows in a script
+/// mustn't begin with a part of the results.
+pub(super) fn leave_to_hosts(running: &Running<'_>) -> u8 {
+    if running.away.is_some() {
+        return exit::SUCCESS;
+    }
+    if !running.batch.printing.is_quiet {
+        let attach = to_batch(running, "attach");
+        tell::to_stderr(&format!("titan: batch {} was left to its hosts: {attach}", running.directory.id()));
+    }
+    exit::TASKS_FAILED
+}
+
 /// Leaves a batch that hosts run, because they have lost it, its results can't be written here, or nobody looks any more.
 pub(super) fn leave(running: &Running<'_>, away: &Away, ended: &Ended) -> Result<u8, Failure> {
     if ended.is_lost {

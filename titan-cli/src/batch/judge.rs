@@ -95,13 +95,14 @@ impl Judged {
             text.iter().for_each(|text| progress.say(text));
         }
         if let Some(reason) = ended.feed_error.as_ref().filter(|_| !is_interrupted) {
-            let Missing { problem, remedy } = missing(running).unwrap_or_else(|| Missing {
-                problem: printable(reason),
-                remedy: format!(
-                    "mend that, and then: {}; to drop the others: {}",
-                    to_batch(running, "resume"),
-                    to_batch(running, "cancel")
-                ),
+            let Missing { problem, remedy } = missing(running).unwrap_or_else(|| {
+                // Nobody can mend what a pipe has given.
+                let mend = match running.directory.intake() {
+                    Some(_) => "give what comes after it to another titan map".to_owned(),
+                    None => format!("mend that, and then: {}", to_batch(running, "resume")),
+                };
+                let remedy = format!("{mend}; to drop the others: {}", to_batch(running, "cancel"));
+                Missing { problem: printable(reason), remedy }
             });
             progress.tell(&format!("error: not all was run: {problem}\n  hint: {remedy}"));
         }
@@ -121,7 +122,7 @@ fn judge(
 ) -> Result<(u8, Vec<String>), Failure> {
     if let Some(error) = &ended.write_error {
         if error.kind() != io::ErrorKind::BrokenPipe {
-            progress.say(&continue_with(running));
+            progress.say(&continue_with(running, ended));
         }
         return Err(write_failure(error));
     }
@@ -132,7 +133,7 @@ fn judge(
         if let Some(Missing { problem, remedy }) = missing(running).filter(|_| !ended.is_cancelled) {
             progress.say(&format!("titan: {problem}; {remedy}"));
         }
-        let hint = if ended.is_cancelled { "cancelled for good".to_owned() } else { continue_with(running) };
+        let hint = if ended.is_cancelled { "cancelled for good".to_owned() } else { continue_with(running, ended) };
         let has_only_services = running.batch.jobs.iter().all(|job| job.service.is_some());
         progress.say(&match has_only_services && !ended.is_cancelled {
             true => format!("all services have ended; start them again with: {}", to_batch(running, "resume")),
@@ -145,12 +146,23 @@ fn judge(
         Some(verdict) if verdict.end == End::NoWorkers => {
             explain_no_workers(running, smaller_tasks, progress);
             if !never_began {
-                progress.tell(&format!("{}; to drop it: {}", continue_with(running), to_batch(running, "cancel")));
+                progress.tell(&format!(
+                    "{}; to drop it: {}",
+                    continue_with(running, ended),
+                    to_batch(running, "cancel")
+                ));
             }
             exit::NO_WORKERS
         }
         // The reason of the failed task already says what couldn't be written.
-        Some(verdict) if ended.unwritten.is_some() && verdict.failed > 0 => exit::CANNOT_WRITE,
+        Some(verdict) if ended.unwritten.is_some() && (verdict.failed > 0 || verdict.end == End::Halted(false)) => {
+            let mended = match ended.unwritten.as_ref().map(io::Error::kind) {
+                Some(io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) => "when there is room",
+                _ => "when that is mended",
+            };
+            progress.tell(&format!("{mended}, {}", continue_with(running, ended)));
+            exit::CANNOT_WRITE
+        }
         Some(verdict) if verdict.end == End::Halted(true) => exit::SUCCESS,
         Some(verdict) if verdict.failed + verdict.cancelled == 0 => exit::SUCCESS,
         _ => exit::TASKS_FAILED,
@@ -164,10 +176,11 @@ fn missing(running: &Running<'_>) -> Option<Missing> {
     running.directory.intake()?.missing(&to_batch(running, "resume"))
 }
 
-/// Returns a hint how to resume a batch that isn't over.
-fn continue_with(running: &Running<'_>) -> String {
-    let command = if background::is_here() { "resume --detach" } else { "resume" };
-    format!("continue with: {}", to_batch(running, command))
+/// Returns a hint how to resume a batch that isn't over. Tasks whose results couldn't be written here have FAILED, and are tried again.
+fn continue_with(running: &Running<'_>, ended: &Ended) -> String {
+    let detach = if background::is_here() { " --detach" } else { "" };
+    let retry = if ended.unwritten.is_some() { " --retry-failed" } else { "" };
+    format!("continue with: {}", to_batch(running, &format!("resume{detach}{retry}")))
 }
 
 /// Returns a titan command about this batch that can be pasted into sh.

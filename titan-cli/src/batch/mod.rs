@@ -25,7 +25,7 @@ use titan_manager::journal::Past;
 use titan_manager::journal::past::PastCounts;
 use titan_proto::id::{BatchId, JobId};
 
-use crate::exit::{self, Failure};
+use crate::exit::Failure;
 use crate::output::joblog::JobLog;
 use crate::output::printer::Printer;
 use crate::output::results::ResultsFolder;
@@ -120,7 +120,7 @@ impl<'a> Running<'a> {
         let mut ended = ready.run(&mut progress, Box::new(printer), &mut endings).await?;
         if ended.is_left {
             progress.clear();
-            return Ok(exit::SUCCESS);
+            return Ok(away::leave_to_hosts(&self));
         }
         if bug::is_noticed() {
             // Other errors are consequences of the bug.

@@ -55,7 +55,8 @@ pub(super) fn parse(text: &str, axes: &AxisNames<'_>) -> Result<Pattern, String>
 /// Parses a line of sh. Values are quoted as their places in the line need, and refused where no quoting would do.
 pub(super) fn parse_shell(text: &str, axes: &AxisNames<'_>) -> Result<ShellLine, String> {
     ShellLine::new(parse(text, axes)?).map_err(|refusal| {
-        format!("the value at place {} of the line can't be put there, since {}", refusal.place + 1, refusal.reason)
+        let reason = refusal.reason.replace("v={}", "v={…}");
+        format!("the value at place {} of the line can't be put there, since {reason}", refusal.place + 1)
     })
 }
 

@@ -66,13 +66,12 @@ const LAST_LOOK_SPAN: Duration = Duration::from_millis(5);
 pub(super) fn run(args: &AttachArgs) -> Result<u8, Failure> {
     let batch_dir = args.state.batch_dir.as_deref();
     let store = Store::existing(batch_dir)?;
-    let is_detached = |batch: &Stored| batch.path.join(PRINTED).exists() || Away::of(&batch.path).is_some();
     let last_taken = |batch: &Stored| std::fs::metadata(batch.path.join("lock")).and_then(|data| data.modified()).ok();
     let batch = match &args.batch {
         _ if !args.hosts.is_empty() => adopt(&store, args)?,
         Some(word) => store.named(word)?,
         // The one that a titan has begun or gone on with last.
-        None => store.list().into_iter().filter(is_detached).max_by_key(last_taken).ok_or_else(|| {
+        None => store.list().into_iter().filter(background::is_detached).max_by_key(last_taken).ok_or_else(|| {
             let hint = "titan map --detach … begins one; titan batches lists all";
             Failure::hinted(exit::USAGE, "there is no batch that was begun with --detach", hint)
         })?,
@@ -80,7 +79,7 @@ pub(super) fn run(args: &AttachArgs) -> Result<u8, Failure> {
     if background::is_here() {
         return bring_home(&store, &batch, batch_dir);
     }
-    if !is_detached(&batch) {
+    if !background::is_detached(&batch) {
         let problem = format!("batch {} prints on the terminal where it was begun", batch.id);
         let hint = format!("how far it is: {}; what its tasks have written: titan logs", batch.command("status -f"));
         return Err(Failure::hinted(exit::USAGE, problem, hint));

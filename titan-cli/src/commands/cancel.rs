@@ -11,6 +11,7 @@ use titan_proto::id::Epoch;
 
 use super::hosts::on_each_host;
 use super::status::over_line;
+use crate::background;
 use crate::batch::away;
 use crate::exit::{self, Failure};
 use crate::json;
@@ -135,13 +136,13 @@ async fn end_away(store: &Store, batch: &Stored, away: &Away) -> Result<Option<E
         specification.is_ok_and(|it| it.batch.jobs.iter().any(|job| job.service.is_some()))
     };
     let is_empty = |end: &mut EndMark| end.verdict.completed + end.verdict.failed == 0 && !has_services();
-    let Some(EndMark { verdict, exit_code, state, .. }) = end.take_if(is_empty) else {
-        return Ok(end);
-    };
+    let Some(end) = end.take_if(is_empty) else { return Ok(end) };
     away::send_home(away, &batch.path).await;
     let opened = store.open(batch, &released::convert_hosts)?;
-    let conclusion = Conclusion { verdict, exit_code, is_final: true, state };
-    opened.directory.conclude(conclusion).map_err(|error| cannot(error.to_string()))?;
+    let (words, EndMark { verdict, exit_code, state, .. }) = (over_line(batch, &end), end);
+    let concluded = opened.directory.conclude(Conclusion { verdict, exit_code, is_final: true, state });
+    let concluded = concluded.and_then(|()| background::leave_word(&batch.path, &words));
+    concluded.map_err(|error| cannot(error.to_string()))?;
     Ok(None)
 }
 

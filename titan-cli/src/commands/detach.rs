@@ -3,10 +3,12 @@
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use titan::deputy::appoint::{Members, stays};
 use titan::deputy::home::Away;
 use titan::state::dir::{self, Opened};
 use titan::state::ended::EndMark;
 use titan::state::{Store, Stored, lock};
+use titan::text::printable;
 
 use super::status::over_line;
 use crate::batch::Running;
@@ -50,23 +52,50 @@ pub(super) fn run(args: &DetachArgs) -> Result<u8, Failure> {
         ));
         return Ok(exit::SUCCESS);
     }
-    if let Some(end) = EndMark::read(&batch.path).filter(|_| lock::holder(&batch.path).is_none()) {
-        return Err(Failure::plain(exit::USAGE, over_line(&batch, &end)));
-    }
+    refuse_if_over(&batch)?;
+    check(&batch, args.managers.as_ref())?;
     if let Some(holder) = lock::holder(&batch.path) {
         wait_for(&batch, &holder)?;
+        // The last task may have ended just then.
+        refuse_if_over(&batch)?;
     }
     background::hand_to(args.managers.as_ref());
     let Opened { directory, specification, past } = store.open(&batch, &released::convert)?;
-    if specification.batch.cluster.is_here() {
-        let problem = format!("batch {} has no host but this machine", batch.id);
-        return Err(Failure::hinted(
-            exit::USAGE,
-            problem,
-            format!("without this terminal: {}", batch.way_on(" --detach")),
+    let left = Running { past, is_resumed: true, ..Running::new(&specification.batch, &directory, batch_dir) }.run();
+    if left.is_err() {
+        tell::to_stderr(&format!(
+            "titan: nobody runs batch {} now; go on with it here: {}",
+            batch.id,
+            batch.way_on("")
         ));
     }
-    Running { past, is_resumed: true, ..Running::new(&specification.batch, &directory, batch_dir) }.run()
+    left
+}
+
+fn refuse_if_over(batch: &Stored) -> Result<(), Failure> {
+    match EndMark::read(&batch.path).filter(|_| lock::holder(&batch.path).is_none()) {
+        Some(end) => Err(Failure::plain(exit::USAGE, over_line(batch, &end).trim_start_matches("titan: "))),
+        None => Ok(()),
+    }
+}
+
+/// Checks that hosts can take the batch over, before it is taken from the titan that runs it.
+fn check(batch: &Stored, managers: Option<&Managers>) -> Result<(), Failure> {
+    let cluster = batch.specification(&released::convert)?.batch.cluster;
+    if !cluster.hosts.iter().any(stays) {
+        let problem = format!("batch {} has no host that could go on without this machine", batch.id);
+        let hint = format!("without this terminal: {}", batch.way_on(" --detach"));
+        return Err(Failure::hinted(exit::USAGE, problem, hint));
+    }
+    if let Some(Managers::Hosts(Members::Named(names))) = managers
+        && let Some(name) = names.iter().find(|name| cluster.find_host(name).is_none_or(|host| !stays(host)))
+    {
+        let hosts: Vec<String> =
+            cluster.hosts.iter().filter(|host| stays(host)).map(|host| printable(&host.name)).collect();
+        let problem = format!("--managers {}: that is no host of batch {}", printable(name), batch.id);
+        return Err(Failure::hinted(exit::USAGE, problem, format!("its hosts: {}", hosts.join(", "))));
+    }
+    Ok(())
 }
 
 /// Asks the titan process that runs the batch to leave it, and waits until it has. What runs on the hosts goes on.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::Args;
 
 use titan::batch::lists::unread;
-use titan::batch::{Batch, ProgressMode, Values};
+use titan::batch::{Batch, Kind, ProgressMode, Values};
 use titan::cluster::Host;
 use titan::cluster::slots::Slots;
 use titan::deputy::home::Away;
@@ -69,7 +69,7 @@ pub(super) fn run(args: &ResumeArgs) -> Result<u8, Failure> {
     let store = Store::existing(batch_dir)?;
     let stored = match &args.batch {
         Some(word) => store.named(word)?,
-        None => match store.list().into_iter().find(|batch| may_be_meant(batch, args.retry_failed)) {
+        None => match meant(&store, args.retry_failed) {
             Some(batch) => batch,
             None => return nothing_to_do(&store),
         },
@@ -112,7 +112,7 @@ pub(super) fn run(args: &ResumeArgs) -> Result<u8, Failure> {
     go_on_with_pipe(&batch, &directory, &past, more)?;
     super::run::check(&batch, directory.path())?;
     super::batch::earlier::warn(&batch, batch_dir, Some(directory.id()))?;
-    let reuse = super::batch::earlier::reuse(&batch, batch_dir, false)?;
+    let reuse = super::batch::earlier::reuse(&batch, batch_dir, false)?.resumed();
     let running = Running {
         past,
         is_resumed: true,
@@ -123,15 +123,17 @@ pub(super) fn run(args: &ResumeArgs) -> Result<u8, Failure> {
     running.run()
 }
 
-/// Checks whether `titan resume` may choose a batch that the user didn't name: it has something left to do, and no titan process does it.
-fn may_be_meant(batch: &Stored, retries_failed: bool) -> bool {
-    let is_open = match EndMark::read(&batch.path) {
-        None => true,
-        Some(EndMark { state, verdict, .. }) => {
-            retries_failed && state == BatchState::Failed && verdict.failed + verdict.cancelled > 0
-        }
+/// Returns the batch that is gone on with if the user names none: the newest that nobody runs and that isn't over. One that has FAILED is
+/// meant only if nothing has run since.
+fn meant(store: &Store, retries_failed: bool) -> Option<Stored> {
+    let is_idle = |batch: &Stored| lock::holder(&batch.path).is_none() && Away::of(&batch.path).is_none();
+    let has_failed = |batch: &Stored| {
+        let end = EndMark::read(&batch.path);
+        end.is_some_and(|end| end.state == BatchState::Failed && end.verdict.failed + end.verdict.cancelled > 0)
     };
-    is_open && lock::holder(&batch.path).is_none() && Away::of(&batch.path).is_none()
+    let mut idle = store.list().into_iter().filter(is_idle).peekable();
+    let failed = idle.next_if(|newest| retries_failed && has_failed(newest));
+    failed.or_else(|| idle.find(|batch| EndMark::read(&batch.path).is_none()))
 }
 
 /// Names the folder of the batch if it isn't the current one, since the user may have meant another batch.
@@ -147,7 +149,7 @@ fn tell_folder(batch: &Batch, directory: &BatchDir, heading: &Heading) {
 fn check_folder(batch: &Batch, directory: &BatchDir) -> Result<(), Failure> {
     std::fs::read_dir(&batch.folder).map(drop).map_err(|error| {
         let problem = format!("cannot enter {}, where the batch was begun: {error}", batch.folder.display());
-        Failure::hinted(exit::USAGE, problem, format!("make it again, or: titan cancel {}", directory.id()))
+        Failure::hinted(exit::USAGE, problem, format!("bring it back, or: titan cancel {}", directory.id()))
     })
 }
 
@@ -209,6 +211,8 @@ fn adapt(batch: &mut Batch, place: Option<Place>, args: &ResumeArgs) {
         printing.progress = args.noise.progress;
     }
     printing.json |= args.noise.json;
+    // With JSON, stdout has nothing else.
+    printing.is_mute |= args.noise.json && matches!(batch.kind, Kind::File(_));
     // The batch may have been begun in another folder than this one.
     let here = |file: &Option<PathBuf>| file.as_ref().and_then(|file| std::path::absolute(file).ok());
     printing.report = here(&args.noise.report).or(printing.report.take());

@@ -1,6 +1,5 @@
 //! `titan status`: shows how far a batch is, whether it runs or has ended.
 
-use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::io::{self, IsTerminal};
 use std::time::{Duration, Instant, UNIX_EPOCH};
@@ -14,15 +13,13 @@ use crate::json::line;
 use crate::options::StateArgs;
 use crate::signals::Signals;
 use crate::tell::{print, to_stderr};
-use titan::deputy::home::{self, Away};
+use titan::deputy::home;
 use titan::state::ended::{BatchState, EndMark};
 use titan::state::live::{Live, LiveFailure, LiveReplica, LiveTask, LiveWorker};
-use titan::state::view::{self, View};
+use titan::state::view::View;
 use titan::state::{Store, Stored, lock, now_ms};
 use titan::text::{columns, counted, printable};
 use titan::units::human_duration;
-use titan_manager::Record;
-use titan_manager::journal::Entry;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -69,42 +66,47 @@ pub(super) fn run(args: &StatusArgs) -> Result<u8, Failure> {
     if args.follow {
         return titan::runtime::block_on(follow(args, &batch));
     }
-    titan::runtime::block_on(async {
-        ask_deputies(&batch).await;
-        Ok::<_, Failure>(())
-    })?;
-    let view = View::of(&batch)?;
+    let told = titan::runtime::block_on(async { Ok::<_, Failure>(ask_deputies(&batch).await) })?;
+    let view = view_of(&batch, told.as_ref())?;
     print(shown(args, &batch, &view))?;
     Ok(code(args, &view))
 }
 
-/// Returns who runs a batch that goes on without this machine.
-fn deputies_of(batch: &Stored) -> Option<Away> {
-    let is_over = || Live::read(&batch.path).is_some_and(|live| live.end.is_some());
-    Away::of(&batch.path).filter(|_| lock::holder(&batch.path).is_none() && !is_over())
+/// If hosts run the batch, asks them how far it is, and notes the answer.
+async fn ask_deputies(batch: &Stored) -> Option<Live> {
+    let away = batch.deputies()?;
+    let answer = timeout(ANSWER_SPAN, home::tell(&away)).await;
+    let live = answer.unwrap_or_else(|_| Err("none answers".to_owned())).unwrap_or_else(|problem| {
+        to_stderr(&format!("titan: the hosts that run batch {} can't be asked: {problem}", batch.id));
+        None
+    })?;
+    // A titan that brings the batch home writes what it has by now.
+    if lock::holder(&batch.path).is_none() {
+        let _ = live.write(&batch.path);
+    }
+    Some(live)
 }
 
-/// If hosts run the batch, asks them how far it is, and notes the answer.
-async fn ask_deputies(batch: &Stored) {
-    let Some(away) = deputies_of(batch) else { return };
-    let answer = timeout(ANSWER_SPAN, home::tell(&away)).await;
-    match answer.unwrap_or_else(|_| Err("none answers".to_owned())) {
-        Ok(Some(live)) => drop(live.write(&batch.path)),
-        Ok(None) => {}
-        Err(problem) => {
-            to_stderr(&format!("titan: the hosts that run batch {} can't be asked: {problem}", batch.id));
-        }
+/// Looks at a batch. `told` is what its hosts have said of it.
+fn view_of(batch: &Stored, told: Option<&Live>) -> Result<View, Failure> {
+    let mut view = View::of(batch)?;
+    if let Some(live) = told.filter(|_| view.holder.is_some() && !view.away.is_empty()) {
+        view.live = live.clone();
     }
+    Ok(view)
 }
 
 /// Asks the hosts that run these batches how far they are, all at once.
 pub(super) fn ask_all(batches: &[Stored]) -> Result<(), Failure> {
-    let away: Vec<Stored> = batches.iter().filter(|batch| deputies_of(batch).is_some()).cloned().collect();
+    // A titan that brings a batch home knows how far it is.
+    let is_away = |batch: &&Stored| lock::holder(&batch.path).is_none() && batch.deputies().is_some();
+    let away: Vec<Stored> = batches.iter().filter(is_away).cloned().collect();
     if away.is_empty() {
         return Ok(());
     }
     titan::runtime::block_on(async {
-        let asked: JoinSet<()> = away.into_iter().map(|batch| async move { ask_deputies(&batch).await }).collect();
+        let ask = |batch: Stored| async move { drop(ask_deputies(&batch).await) };
+        let asked: JoinSet<()> = away.into_iter().map(ask).collect();
         asked.join_all().await;
         Ok(())
     })
@@ -127,13 +129,13 @@ fn shown(args: &StatusArgs, batch: &Stored, view: &View) -> String {
 async fn follow(args: &StatusArgs, batch: &Stored) -> Result<u8, Failure> {
     let mut signals = Signals::listen()?;
     let redraws = io::stdout().is_terminal() && !args.json;
-    let (mut last, mut asks_at) = (String::new(), Instant::now());
+    let (mut last, mut asks_at, mut told) = (String::new(), Instant::now(), None);
     loop {
         if Instant::now() >= asks_at {
-            ask_deputies(batch).await;
+            told = ask_deputies(batch).await;
             asks_at = Instant::now() + ASK_SPAN;
         }
-        let view = View::of(batch)?;
+        let view = view_of(batch, told.as_ref())?;
         let next = shown(args, batch, &view);
         if next != last {
             let up = if redraws && !last.is_empty() { format!("\x1b[{}F\x1b[J", rows(&last)) } else { String::new() };
@@ -219,7 +221,7 @@ fn text(batch: &Stored, view: &View) -> String {
         );
     }
     tell_workers(&mut text, view);
-    tell_replicas(&mut text, &live.services, &last_failures(batch, &live.services));
+    tell_replicas(&mut text, &live.services);
     if !view.away.is_empty() {
         let (hosts, attach) = (printable(&view.away.join(", ")), batch.command("attach"));
         let _ = match view.end {
@@ -264,34 +266,9 @@ fn tell_workers(text: &mut String, view: &View) {
     }
 }
 
-/// Returns the last failures of replicas that aren't ready yet, as far as the journal is here.
-fn last_failures(batch: &Stored, services: &[LiveReplica]) -> BTreeMap<(String, u32), String> {
-    let (mut names, mut reasons) = (Vec::new(), BTreeMap::new());
-    let down: Vec<(&str, u32)> = services
-        .iter()
-        .filter(|replica| matches!(replica.state.as_str(), "waiting" | "starting"))
-        .map(|replica| (replica.service.as_str(), replica.replica))
-        .collect();
-    if down.is_empty() {
-        return reasons;
-    }
-    // The status is worth telling without them too.
-    let _ = view::read(&batch.path, |entry| match entry {
-        Entry::Began { jobs, .. } => names = jobs,
-        Entry::Manager { record: Record::AttemptFailed { task, reason, .. }, .. } => {
-            let name = names.get(task.job.0 as usize).map_or("", |job| job.name.as_str());
-            if down.contains(&(name, task.index + 1)) {
-                reasons.insert((name.to_owned(), task.index + 1), reason);
-            }
-        }
-        _ => {}
-    });
-    reasons
-}
-
 /// Adds a line for each replica of a service.
-fn tell_replicas(text: &mut String, services: &[LiveReplica], failures: &BTreeMap<(String, u32), String>) {
-    for LiveReplica { service, replica, state, host, at, restarts } in services {
+fn tell_replicas(text: &mut String, services: &[LiveReplica]) {
+    for LiveReplica { service, replica, state, host, at, restarts, failure } in services {
         let number = if services.iter().filter(|other| other.service == *service).count() > 1 {
             format!(" {replica}")
         } else {
@@ -303,9 +280,11 @@ fn tell_replicas(text: &mut String, services: &[LiveReplica], failures: &BTreeMa
         if *restarts > 0 {
             let _ = write!(text, " ({})", counted((*restarts).into(), "restart"));
         }
-        let failure = failures.get(&(service.clone(), *replica));
-        let _ =
-            writeln!(text, "{}", failure.map(|why| format!("; last failure: {}", printable(why))).unwrap_or_default());
+        let _ = writeln!(
+            text,
+            "{}",
+            failure.as_ref().map(|why| format!("; last failure: {}", printable(why))).unwrap_or_default()
+        );
     }
 }
 

@@ -10,7 +10,7 @@ use std::sync::{Mutex, MutexGuard};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 use serde::Deserialize;
 use titan::faults;
 use titan::pattern::shell::for_paste;
@@ -26,6 +26,8 @@ const END_SPAN: Duration = Duration::from_secs(10);
 const FAILED: Answer = Answer::refusal("500 Internal Server Error");
 /// Bytes that are read and sent at once.
 const PIECE_BYTES: usize = 1 << 20;
+/// Beginning of the names of folders for files that are being made. The titan's pid follows.
+const FOLDER: &str = "titan-explore-";
 /// Most bytes that are read of what titan says.
 const MOST_SAID_BYTES: u64 = 16 << 10;
 
@@ -173,9 +175,27 @@ struct Folder(PathBuf);
 
 impl Folder {
     fn make() -> io::Result<Self> {
-        let path = std::env::temp_dir().join(format!("titan-explore-{}", std::process::id()));
+        Self::make_in(&std::env::temp_dir())
+    }
+
+    fn make_in(parent: &Path) -> io::Result<Self> {
+        remove_left(parent);
+        let path = parent.join(format!("{FOLDER}{}", std::process::id()));
         DirBuilder::new().mode(0o700).create(&path)?;
         Ok(Self(path))
+    }
+}
+
+/// Removes the folders of titans that were killed.
+fn remove_left(parent: &Path) {
+    let me = std::process::id().cast_signed();
+    for entry in fs::read_dir(parent).into_iter().flatten().flatten() {
+        let pid = entry.file_name().to_str().and_then(|name| name.strip_prefix(FOLDER)?.parse().ok());
+        let is_left = |pid: &i32| *pid == me || Pid::from_raw(*pid).is_some_and(|pid| test_kill_process(pid).is_err());
+        if pid.as_ref().is_some_and(is_left) {
+            // Another user's folder stays.
+            let _ = fs::remove_dir_all(entry.path());
+        }
     }
 }
 
@@ -191,6 +211,20 @@ mod tests {
 
     use super::super::view::tests::asked;
     use super::*;
+
+    #[test]
+    fn the_folder_of_a_killed_titan_goes_with_the_next_file() {
+        let parent = tempfile::tempdir().unwrap();
+        let folder = |pid: u32| parent.path().join(format!("{FOLDER}{pid}"));
+        let mut ended = Command::new("true").spawn().unwrap();
+        ended.wait().unwrap();
+        let (living, other) = (folder(std::os::unix::process::parent_id()), parent.path().join("titan-explore-notes"));
+        for left in [&folder(ended.id()), &folder(std::process::id()), &living, &other] {
+            fs::create_dir(left).unwrap();
+        }
+        let made = Folder::make_in(parent.path()).unwrap();
+        assert!(made.0.exists() && living.exists() && other.exists() && !folder(ended.id()).exists());
+    }
 
     #[test]
     fn a_file_is_made_by_words_that_anybody_can_type() {

@@ -39,11 +39,13 @@ impl ClusterFile {
         let full_path = surroundings.current_dir.join(&path);
         let shown = printable(&path.to_string_lossy());
         let text = read_text(&full_path, &shown, hint)?;
-        let mut cluster = Cluster::parse(&text, &path, trust)?;
+        let is_new = surroundings.found_before.is_none();
+        let parse = if is_new { Cluster::parse } else { Cluster::parse_accepted };
+        let mut cluster = parse(&text, &path, trust)?;
         let folder = full_path.parent().unwrap_or(&surroundings.current_dir);
         cluster.anchor_paths(Anchor { folder, home: surroundings.home.as_deref() });
         // A batch that is ended or resumed may have fewer folders than it began with, so only new batches are checked.
-        if surroundings.found_before.is_none() {
+        if is_new {
             cluster.check_folders(&text, &shown)?;
         }
         Ok(Some(Self { shown, origin, path, cluster }))

@@ -37,6 +37,9 @@ impl Progress {
                 "no host is up: waiting up to {} for one (--wait-for-hosts); titan resume goes on later, too",
                 human_duration(*span)
             )),
+            Report::Unhealthy { host, silent, given_back: 0 } => {
+                Some(format!("{}: silent for {}", name(host), human_duration(*silent)))
+            }
             Report::Unhealthy { host, silent, given_back } => Some(format!(
                 "{}: silent for {}; {given_back} of its tasks are given to others too",
                 name(host),

@@ -26,6 +26,7 @@ use titan::batch::{Batch, Printing};
 use titan::paths::folder_of;
 use titan::sinks::outputs::{self, is_stream, write_whole};
 use titan::state::dir::BatchDir;
+use titan::state::live::Live;
 use titan::state::specification::refuse;
 use titan::state::view::View;
 use titan::state::{Store, Stored, now_ms};
@@ -45,7 +46,10 @@ const READER_SPAN: Duration = Duration::from_secs(10);
 pub(crate) fn page(batch: &Stored) -> Result<String, Failure> {
     let glance = glance_at(batch)?;
     let seen = seen_in(batch.clone(), glance.as_ref());
-    let view = View::of(batch)?;
+    let mut view = View::of(batch)?;
+    if let Some(live) = glance.as_ref().and_then(|glance| Live::read(&glance.path)) {
+        view.live = live;
+    }
     page_of(batch, &seen.path, &view)
 }
 

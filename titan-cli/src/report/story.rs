@@ -110,7 +110,7 @@ impl Story {
         let mut story = Self { batch, services, ..Self::default() };
         view::read(directory, |entry| story.add(entry))?;
         match view.state {
-            BatchState::Running => view.live.workers.iter().for_each(|worker| story.add_running(worker)),
+            BatchState::Running => story.add_running(&view.live.workers),
             _ => Live::left_running(directory, &story.hosts).into_iter().for_each(|entry| story.add(entry)),
         }
         (story.began_ms, story.paused_ms) = (story.lives.began_ms(), story.lives.paused_ms());
@@ -250,18 +250,27 @@ impl Story {
         }
     }
 
-    fn add_running(&mut self, worker: &LiveWorker) {
+    /// Adds what runs at the moment. The journal may have more recent news of it.
+    fn add_running(&mut self, workers: &[LiveWorker]) {
         self.last_ms = self.last_ms.max(now_ms());
-        let Some(host) = self.hosts.iter().position(|host| *host == worker.host) else { return };
-        let attempt = |running: &LiveTask| Attempt {
-            task: TaskId { job: JobId(running.job), index: running.task },
-            host: host as u32,
-            start_ms: self.last_ms.saturating_sub((running.seconds * 1e3) as u64),
-            end_ms: self.last_ms,
-            outcome: Outcome::Runs,
-            memory_bytes: 0,
-        };
-        self.attempts.extend(worker.running.iter().map(attempt));
+        let mut running = BTreeMap::new();
+        for worker in workers {
+            let Some(host) = self.hosts.iter().position(|host| *host == worker.host) else { continue };
+            for LiveTask { job, task, attempt, seconds, .. } in &worker.running {
+                if let Some(attempt) = AttemptId::parse(attempt) {
+                    self.left.remove(&attempt);
+                }
+                let (task, host) = (TaskId { job: JobId(*job), index: *task }, host as u32);
+                let start_ms = self.last_ms.saturating_sub((seconds * 1e3) as u64);
+                running.insert((task, host), start_ms);
+            }
+        }
+        for ended in self.attempts.iter().filter(|attempt| attempt.outcome == Outcome::Completed) {
+            running.remove(&(ended.task, ended.host));
+        }
+        for ((task, host), start_ms) in running {
+            self.add_attempt(task, host, (start_ms, self.last_ms), Outcome::Runs);
+        }
     }
 
     /// Returns the time in which titans worked on the batch, in milliseconds.

@@ -48,6 +48,8 @@ pub struct Past {
     pub(crate) tasks: BTreeMap<TaskId, PastTask>,
     /// Attempts that may still run somewhere.
     pub(crate) given: BTreeMap<AttemptId, (TaskId, HostId)>,
+    /// Attempts that have failed, or whose end says nothing of their tasks. Their agents may tell of them again.
+    pub(crate) noted: BTreeSet<AttemptId>,
     /// Values of tasks whose end isn't told yet.
     values: BTreeMap<TaskId, Vec<Vec<u8>>>,
     /// Marks of all values that the tasks of each job were made of.
@@ -205,29 +207,28 @@ impl Past {
     }
 
     fn add_record(&mut self, record: Record, is_sure: bool) {
+        if let Some(attempt) = record.ended_attempt() {
+            self.given.remove(&attempt);
+        }
         match record {
             Record::Grown { job, tasks } => self.job(job).tasks = self.job(job).tasks.max(tasks),
             Record::Closed { job } => self.job(job).is_closed = true,
             Record::Given { task, attempt, host } => drop(self.given.insert(attempt, (task, host))),
             Record::HostFault { .. } => {}
-            Record::Over { attempt } => drop(self.given.remove(&attempt)),
+            Record::Over { attempt } => drop(self.noted.insert(attempt)),
             Record::Kept(kept) => {
-                self.given.remove(&kept.attempt);
                 self.placed.remove(&kept.task);
                 let task = self.task(kept.task);
                 task.tried += 1;
                 (task.state, task.is_sure) = (PastState::Kept(Box::new(kept)), is_sure);
             }
             Record::AttemptFailed { task, attempt, is_its_own, .. } => {
-                self.given.remove(&attempt);
+                self.noted.insert(attempt);
                 let task = self.task(task);
                 task.failures += u32::from(is_its_own);
                 task.tried += u32::from(is_its_own);
             }
             Record::Ended { end, summary } => {
-                if let Some(attempt) = end.attempt {
-                    self.given.remove(&attempt);
-                }
                 let task = self.task(end.task);
                 let kept = if let PastState::Kept(kept) = &task.state { Some(**kept) } else { None };
                 (task.tried, task.is_sure) = (end.attempts, is_sure);
@@ -241,9 +242,11 @@ impl Past {
         self.plan
     }
 
-    /// Prepares the state for another manager: CANCELLED tasks wait again, and FAILED ones too if that is asked for.
-    pub fn reopen_stopped(&mut self, retries_failed: bool) {
-        self.tasks.values_mut().for_each(|task| task.reopen(retries_failed));
+    /// Prepares the state for another manager: CANCELLED tasks wait again, and FAILED ones too if that is asked for. Returns those that run
+    /// again.
+    pub fn reopen_stopped(&mut self, retries_failed: bool) -> Vec<TaskId> {
+        let runs_again = |(task, past): (&TaskId, &mut PastTask)| past.reopen(retries_failed).then_some(*task);
+        self.tasks.iter_mut().filter_map(runs_again).collect()
     }
 
     /// Returns true if nothing was noted.
@@ -366,6 +369,13 @@ impl Past {
         })
     }
 
+    /// Returns the tasks that were to be kept from another batch, when titan ended before it had noted their files.
+    pub fn half_reused(&self) -> Vec<TaskId> {
+        let is_reused = |kept: &Kept| kept.process.is_none() && kept.summary.compute_us == 0;
+        let half = |past: &PastTask| matches!(&past.state, PastState::Kept(kept) if is_reused(kept));
+        self.tasks.iter().filter(|(_, past)| half(past)).map(|(task, _)| *task).collect()
+    }
+
     /// Lets a task run again, because its result isn't there.
     pub fn reopen(&mut self, task: TaskId) {
         self.task(task).state = PastState::Open;
@@ -399,15 +409,16 @@ impl PastTask {
         Self { state, failures: 0, tried, is_sure: true }
     }
 
-    /// Prepares a task for another manager: a CANCELLED one waits again, and a FAILED one too if that is asked for.
-    fn reopen(&mut self, retries_failed: bool) {
+    /// Prepares a task for another manager: a CANCELLED one waits again, and a FAILED one too if that is asked for. True: it runs again.
+    fn reopen(&mut self, retries_failed: bool) -> bool {
         let kept = match &self.state {
             PastState::Ended(end) if end.end.state == Lifecycle::Cancelled => end.kept,
             PastState::Ended(end) if end.end.state == Lifecycle::Failed && retries_failed => end.kept,
-            _ => return,
+            _ => return false,
         };
         self.failures = 0;
         self.state = kept.map_or(PastState::Open, |kept| PastState::Kept(Box::new(kept)));
+        kept.is_none()
     }
 
     fn is_told(&self) -> bool {
@@ -483,6 +494,15 @@ mod tests {
         let noted = record(Record::Kept(kept()));
         assert_eq!(state_after(&[noted.clone(), began(2, false)]), kept_state);
         assert_eq!(state_after(&[noted, ended(Lifecycle::Cancelled), began(2, false)]), kept_state);
+    }
+
+    #[test]
+    fn a_result_of_another_batch_counts_only_when_its_files_are_noted() {
+        let nothing = ResultSummary { bytes: 0, crc: 0, compute_us: 0 };
+        let reused = record(Record::Kept(Kept { summary: nothing, ..kept() }));
+        assert_eq!(past_of(std::slice::from_ref(&reused)).half_reused(), [TASK]);
+        assert_eq!(past_of(&[reused, ended(Lifecycle::Completed)]).half_reused(), []);
+        assert_eq!(past_of(&[record(Record::Kept(kept()))]).half_reused(), []);
     }
 
     #[test]

@@ -6,7 +6,7 @@ use titan_proto::id::{AttemptId, TaskId};
 use titan_proto::message::Fault;
 
 use super::Manager;
-use super::services::LOST_BEFORE_KEPT;
+use super::services::{EMPTIED, LOST_BEFORE_KEPT};
 use crate::effect::{Effect, Record, Report};
 use crate::event::HostId;
 use crate::task::{TaskState, Tried};
@@ -40,6 +40,7 @@ impl Manager {
             Some(_) => Effect::Keep { attempt, task, is_empty: false },
             None => Effect::Discard { attempt },
         });
+        self.note_replica_failed(task, reason);
         let record = Record::AttemptFailed { task, attempt, host, reason: reason.to_owned(), is_its_own };
         self.effects.extend([Effect::Record(record), Effect::Report(report)]);
         match end {
@@ -65,7 +66,8 @@ impl Manager {
     /// Counts a failure of the task itself. Returns the report, and the reason of the failure if that was the task's last try.
     fn count_failure(&mut self, tried: Tried, reason: &str) -> (Report, Option<String>) {
         let Tried { task, host, process, .. } = tried;
-        let retries = if self.is_retired(task.job) { 0 } else { self.job(task.job).spec.retries };
+        let loses_work = self.loses_work(task.job);
+        let retries = if self.is_retired(task.job) || loses_work { 0 } else { self.job(task.job).spec.retries };
         let state = self.task_mut(task);
         state.failures += 1;
         let (attempt, of) = (state.failures, retries.saturating_add(1));
@@ -74,7 +76,8 @@ impl Manager {
         (trouble.avoid, trouble.last_failed) = (Some(host), Some(tried));
         trouble.retried_at = (!wait.is_zero()).then_some(self.now + wait);
         let report = Report::AttemptFailed { task, host, reason: reason.to_owned(), attempt, of, wait, process };
-        (report, (attempt >= of).then(|| reason.to_owned()))
+        let end = if loses_work { format!("{reason}; {EMPTIED}") } else { reason.to_owned() };
+        (report, (attempt >= of).then_some(end))
     }
 
     /// Returns true if another host could take a task, or may be able to when it is up.

@@ -162,7 +162,8 @@ impl Manager {
             }
         }
         self.effects.push(Effect::Report(Report::Lost { host, given_back }));
-        self.hold(Holder::Worker(worker), host, held, self.config.lease);
+        let lease_left = (lost.last_heard + self.config.lease).since(self.now);
+        self.hold(Holder::Worker(worker), host, held, lease_left);
         Some(lost)
     }
 

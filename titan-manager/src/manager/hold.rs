@@ -11,8 +11,8 @@ use crate::effect::{Effect, Report};
 use crate::event::{HostId, WorkerId};
 use crate::task::TaskState;
 
-/// Time that an agent may need beyond its lease. It may have heard its manager a little after its manager heard it, it
-/// looks at its clock only now and then, and it ends what it runs within 10 s.
+/// Time that an agent may need beyond its lease, which begins when it has sent what its manager has heard last. The manager may have heard of
+/// that a little later, the agent looks at its clock only now and then, and it ends what it runs within 10 s.
 const BEYOND_LEASE: Duration = Duration::from_secs(10);
 
 /// Time after which a resumed batch reports what it waits for. Shorter waits aren't reported.
@@ -48,12 +48,13 @@ impl Manager {
         runs_nowhere && !self.may_run_twice(task) && !self.is_stopping() && !self.is_retired(task.job)
     }
 
-    /// Keeps tasks back until the lost agent's lease is over, which is this long. This includes SCHEDULED tasks, which may have begun unheard.
-    pub(super) fn hold(&mut self, holder: Holder, host: HostId, tasks: BTreeSet<TaskId>, lease: Duration) {
+    /// Keeps tasks back until the lost agent's lease is over, of which so much is left. This includes SCHEDULED tasks, which may have begun
+    /// unheard.
+    pub(super) fn hold(&mut self, holder: Holder, host: HostId, tasks: BTreeSet<TaskId>, lease_left: Duration) {
         if tasks.is_empty() {
             return;
         }
-        let mut span = lease + BEYOND_LEASE;
+        let mut span = lease_left + BEYOND_LEASE;
         let told_at = match holder {
             Holder::Worker(_) => {
                 self.effects.push(Effect::Report(Report::Held { host, tasks: tasks.len() as u32, span }));

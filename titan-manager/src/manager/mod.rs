@@ -74,6 +74,8 @@ pub struct Manager {
     is_resumed: bool,
     /// States that tasks reached under earlier managers, until their job has these tasks.
     past: BTreeMap<TaskId, PastTask>,
+    /// Attempts of earlier managers whose ends are noted, though they haven't counted for their tasks.
+    past_noted: BTreeSet<AttemptId>,
     /// Tasks whose attempt under an earlier manager may still run, with its host.
     past_given: BTreeMap<TaskId, HostId>,
     /// Hosts on which earlier managers may have started any task, because their journal may lack starts.
@@ -185,6 +187,7 @@ impl Manager {
             Event::Followed(end) => self.followed = Some(end),
             Event::CancelTask { task } => self.on_cancel_task(task),
             Event::Cancel => self.on_cancel(),
+            Event::Halt => self.on_halt(),
             Event::Abandon => self.on_abandon(),
             Event::Change { job, spec } => self.on_change(job, *spec),
             Event::Tick => self.on_tick(),

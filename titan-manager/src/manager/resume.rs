@@ -29,6 +29,7 @@ impl Manager {
         let past_given = past.given.into_values().collect();
         Self {
             past: past.tasks,
+            past_noted: past.noted,
             past_given,
             past_places: places.map(HostId).collect(),
             is_resumed: true,
@@ -67,7 +68,8 @@ impl Manager {
         let Held { attempt, task, state, .. } = held;
         let forget = Effect::Send { worker, message: ToAgent::Forget { attempt } };
         let host = self.workers[&worker].host;
-        if attempt.epoch >= self.config.epoch || self.attempts.contains_key(&attempt) {
+        let is_noted = state == HeldState::Ended && self.past_noted.contains(&attempt);
+        if is_noted || attempt.epoch >= self.config.epoch || self.attempts.contains_key(&attempt) {
             return self.effects.push(forget);
         }
         if self.jobs.get(task.job.0 as usize).is_none_or(|job| job.tasks.get(task.index).is_none()) {

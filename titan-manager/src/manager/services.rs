@@ -19,6 +19,8 @@ use crate::worker::{Attempt, Health, HostState, Worker};
 const STEADY_SPAN: Duration = Duration::from_secs(60);
 /// Reason why a replica fails that nothing needs any more, but whose files count.
 pub(super) const LOST_BEFORE_KEPT: &str = "its host was lost before the files that it keeps had come";
+/// Reason for a failed replica of a stateful service that tasks have used.
+pub(super) const EMPTIED: &str = "what tasks had put into it is gone; titan resume --retry-failed runs them again";
 
 /// All services of a batch, and what else there is.
 #[derive(Debug, Default)]
@@ -49,6 +51,8 @@ struct Service {
     leaving: Option<AttemptId>,
     /// Place where each replica was ready last.
     last: BTreeMap<u32, Endpoint>,
+    /// Reason of each replica's last failure.
+    failures: BTreeMap<u32, String>,
 }
 
 #[derive(Debug)]
@@ -354,25 +358,24 @@ impl Manager {
         if self.services.all.is_empty() || self.is_stopping() {
             return false;
         }
-        let is_stateful = |job: JobId| self.job(job).spec.service.as_ref().is_some_and(|serves| serves.is_stateful);
         let is_emptied = |task: &TaskId| {
-            let job = task.job;
             // One that never ran has lost nothing.
             let has_run = self.task(*task).tried > 0 || self.is_resumed;
-            is_stateful(job)
-                && has_run
-                && !self.is_retired(job)
-                && self.find_home(*task).is_some()
-                && self.was_used(job)
+            has_run && self.find_home(*task).is_some() && self.loses_work(task.job)
         };
         let emptied: Vec<TaskId> = self.queue.heads().filter(is_emptied).collect();
         for &task in &emptied {
-            let reason = "what tasks had put into it is gone; titan resume --retry-failed runs them again".to_owned();
             self.queue.remove(task);
-            self.note_service_failed(task, &reason);
-            self.fail_task(task, reason, None);
+            self.note_service_failed(task, EMPTIED);
+            self.fail_task(task, EMPTIED.to_owned(), None);
         }
         !emptied.is_empty()
+    }
+
+    /// True if tasks have put something into a service that goes with its replica, and is still needed.
+    pub(super) fn loses_work(&self, service: JobId) -> bool {
+        let is_stateful = self.job(service).spec.service.as_ref().is_some_and(|serves| serves.is_stateful);
+        is_stateful && !self.is_retired(service) && self.was_used(service)
     }
 
     /// True if tasks that need a service have run, or do so.
@@ -388,6 +391,19 @@ impl Manager {
             true => self.fail_task(task, LOST_BEFORE_KEPT.to_owned(), None),
             false => self.end_unrun(task),
         }
+    }
+
+    /// Notes why an attempt at a replica has failed.
+    pub(super) fn note_replica_failed(&mut self, task: TaskId, reason: &str) {
+        if let Some(service) = self.services.all.get_mut(&task.job) {
+            service.failures.insert(task.index, reason.to_owned());
+        }
+    }
+
+    /// Returns why a replica that isn't ready has failed last.
+    pub(super) fn last_failure(&self, task: TaskId) -> Option<&str> {
+        let service = self.services.all.get(&task.job).filter(|service| !service.ready.contains_key(&task.index))?;
+        service.failures.get(&task.index).map(String::as_str)
     }
 
     /// Notes why a replica can't be kept up.

@@ -44,7 +44,18 @@ impl Manager {
         // Who follows another manager doesn't halt: what ran when the other one did may have come to its end there.
         let may_halt = !self.is_stopping() && !self.config.follows;
         let due = self.config.halt.filter(|halt| may_halt && self.is_due(halt.why));
-        let Some(Halt { now, why }) = due else { return };
+        if let Some(halt) = due {
+            self.halt(halt);
+        }
+    }
+
+    pub(super) fn on_halt(&mut self) {
+        if !self.is_stopping() {
+            self.halt(Halt { now: false, why: HaltWhy::Failed(1) });
+        }
+    }
+
+    fn halt(&mut self, Halt { now, why }: Halt) {
         self.stop = Some(Stop::Halted(why));
         self.cancel_pending();
         match now {

@@ -63,6 +63,8 @@ pub struct ReplicaView {
     pub endpoint: Option<Endpoint>,
     /// Number of times that it was started again.
     pub restarts: u32,
+    /// Reason of its last failure, unless it is ready.
+    pub failure: Option<String>,
 }
 
 impl Manager {
@@ -70,12 +72,16 @@ impl Manager {
     pub fn replicas(&self) -> Vec<ReplicaView> {
         let replica = |task: TaskId| {
             let live = self.task(task).state.live().next();
+            let worker = live.map(|attempt| &self.workers[&self.attempts[&attempt].worker]);
+            let is_silent = worker.is_some_and(|worker| worker.health != Health::Healthy);
             ReplicaView {
                 task,
                 state: self.lifecycle(task),
-                host: live.map(|attempt| self.workers[&self.attempts[&attempt].worker].host),
-                endpoint: self.endpoint(task).cloned(),
+                host: worker.map(|worker| worker.host),
+                endpoint: self.endpoint(task).filter(|_| !is_silent).cloned(),
                 restarts: self.task(task).tried.saturating_sub(1),
+                failure: if is_silent { Some("its host is silent") } else { self.last_failure(task) }
+                    .map(str::to_owned),
             }
         };
         let tasks = |job: JobId| (0..self.job(job).tasks.len() as u32).map(move |index| TaskId { job, index });
@@ -135,6 +141,14 @@ impl Manager {
 
     /// Returns the reasons why tasks wait that could otherwise run, a clause for each: other jobs, requests, hosts.
     pub fn waits(&self) -> Vec<String> {
+        let mut waits = self.waits_for_jobs();
+        self.add_waits_for_room(&mut waits);
+        self.add_waits_for_time(&mut waits);
+        self.add_waits_for_hosts(&mut waits);
+        waits
+    }
+
+    fn waits_for_jobs(&self) -> Vec<String> {
         let mut waits = Vec::new();
         let jobs = self.jobs[self.over..].iter().zip(self.over as u32..).take(MOST_LOOKED_AT);
         for (job, number) in jobs.filter(|(job, _)| !job.is_over()) {
@@ -165,6 +179,10 @@ impl Manager {
                 waits.push(format!("{} waits for {}, task by task", job.spec.name, each.join(", ")));
             }
         }
+        waits
+    }
+
+    fn add_waits_for_room(&self, waits: &mut Vec<String>) {
         if let Some(reservation) = self.reservation.filter(|reservation| self.queue.contains(reservation.task)) {
             let job = &self.job(reservation.task.job).spec;
             let asked = what_is_asked(&job.request);
@@ -179,14 +197,16 @@ impl Manager {
                 waits.push(format!("{} waits until a host has {asked} free", job.name));
             }
         }
+    }
+
+    /// Adds what has failed and is tried again later, or may still run somewhere.
+    fn add_waits_for_time(&self, waits: &mut Vec<String>) {
         let is_delayed = |view: &ReplicaView| self.is_delayed(view.task);
         let replicas: Vec<JobId> =
             self.replicas().iter().filter(|view| is_delayed(view)).map(|view| view.task.job).collect();
         for service in replicas.iter().collect::<BTreeSet<_>>().into_iter().take(MOST_NAMED) {
-            waits.push(format!(
-                "{} failed, and waits until it is started again (restart)",
-                self.job(*service).spec.name
-            ));
+            let name = &self.job(*service).spec.name;
+            waits.push(format!("{name} failed, and waits until it is started again (restart)"));
         }
         let delayed = self.delayed.len() - replicas.len();
         if delayed > 0 {
@@ -196,15 +216,35 @@ impl Manager {
         if !self.held.is_empty() {
             waits.push("what ran on a lost host waits until it has certainly ended there".to_owned());
         }
-        let mut up = self.workers.values().filter(|worker| worker.health == Health::Healthy).peekable();
-        if !self.queue.is_empty() && up.peek().is_some() && up.all(|worker| worker.is_throttled(&self.config)) {
-            waits.push("every host is busier, or has less memory free, than it may for a new task".to_owned());
+        let is_bound = |attempt: &AttemptId| {
+            let task = self.attempts[attempt].task;
+            !self.may_run_twice(task) && !self.is_service(task.job)
+        };
+        let mut silent = self.workers.values().filter(|worker| worker.health != Health::Healthy);
+        if silent.any(|worker| worker.attempts.iter().any(is_bound)) {
+            waits.push(
+                "what a silent host has may still run there, and waits for it as long as its lease (--lease)"
+                    .to_owned(),
+            );
         }
+    }
+
+    fn add_waits_for_hosts(&self, waits: &mut Vec<String>) {
+        if self.queue.is_empty() {
+            return;
+        }
+        let up = || self.workers.values().filter(|worker| worker.health == Health::Healthy);
         let is_starting = !self.begun && self.hosts.values().any(|host| *host == HostState::Starting);
-        if !self.queue.is_empty() && self.workers.healthy() == 0 && !is_starting {
-            waits.push("no host is up: one is waited for".to_owned());
+        if up().next().is_none() {
+            waits.extend((!is_starting).then(|| "no host is up: one is waited for".to_owned()));
+        } else if up().all(|worker| worker.is_throttled(&self.config)) {
+            waits.push("every host is busier, or has less memory free, than it may for a new task".to_owned());
+        } else if up().all(|worker| self.queue.heads().all(|task| !self.has_time(task.job, worker))) {
+            waits.push(
+                "no host has enough time left for another task (--timeout, or the time that such tasks take)"
+                    .to_owned(),
+            );
         }
-        waits
     }
 
     /// Returns the workers, in the order in which they joined.

@@ -106,6 +106,19 @@ fn silence_ends_with_a_heartbeat() {
 }
 
 #[test]
+fn an_answer_tells_when_the_other_side_was_there_however_late_it_comes() {
+    let mut pair = Pair::new();
+    let beat_at = pair.agent.session.next_deadline();
+    let beat = pair.agent.session.poll_transmit(beat_at).unwrap();
+    pair.manager.receive(beat_at, &beat);
+    assert!(pair.manager.control.is_empty(), "it is no message");
+    let answer = pair.manager.session.poll_transmit(beat_at).unwrap();
+    assert_eq!(pair.agent.session.last_answered(), None);
+    pair.agent.receive(beat_at + Duration::from_secs(3_600), &answer);
+    assert_eq!(pair.agent.session.last_answered(), Some(beat_at));
+}
+
+#[test]
 fn a_gap_a_repeat_and_a_false_acknowledgement_end_the_connection() {
     let frame =
         |sequence, acknowledged| Frame { kind: FrameKind::Control, sequence, acknowledged, payload: Bytes::new() };

@@ -29,9 +29,17 @@ impl Cluster {
     ///
     /// Paths are left as they were written; see [`Cluster::anchor_paths`].
     pub fn parse(text: &str, path: &Path, trust: Trust) -> Result<Self, ConfigError> {
+        Self::parse_with(Problems::default(), text, path, trust)
+    }
+
+    /// Reads the file of a batch that has begun. The titan that began it may have refused less.
+    pub fn parse_accepted(text: &str, path: &Path, trust: Trust) -> Result<Self, ConfigError> {
+        Self::parse_with(Problems::of_accepted(), text, path, trust)
+    }
+
+    fn parse_with(mut problems: Problems, text: &str, path: &Path, trust: Trust) -> Result<Self, ConfigError> {
         let file = printable(&path.to_string_lossy());
         let document = parse_document(text, &file)?;
-        let mut problems = Problems::default();
         let hosts = host_tables(&mut Section::open(&FILE, &document, &mut problems));
         let tables = document.get_ref();
         let scheduler = read_table(tables, "scheduler", &scheduler::RULES, &mut problems, scheduler::read);

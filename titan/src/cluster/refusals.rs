@@ -376,6 +376,9 @@ fn the_advice_works_when_it_is_followed() {
         assert!(refusal.contains(said), "{wrong}: no '{said}' in:\n{refusal}");
         super::tests::parse(&host(right));
     }
+    // A batch may have begun with it when titan refused less.
+    let again = |line| Cluster::parse_accepted(&host(line), Path::new("cluster.toml"), Trust::Named);
+    assert_eq!(again("memory = 32").unwrap().hosts[0].memory, Some(32));
     for (wrong, said, right) in [
         ("local = yes", "write true", "local = true"),
         ("local = True", "write true", "local = true"),

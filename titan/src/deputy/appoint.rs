@@ -1,6 +1,6 @@
 //! Hands a batch over: starts a deputy on each host, chooses those that keep the record, and gives them what the batch needs.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::net::SocketAddr;
@@ -10,7 +10,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use titan_manager::HostId;
 use titan_manager::journal::{Aside, Entry, Traffic};
-use titan_proto::id::TaskId;
+use titan_proto::id::{AttemptId, TaskId};
 use tokio::io::AsyncWriteExt;
 use tokio::task::JoinSet;
 
@@ -343,13 +343,14 @@ fn tell_reach(openings: &[Opening], members: &[u16], reached: &[BTreeSet<u16>], 
 
 /// Brings what the batch needs to the first member. Returns how many bytes that are.
 async fn bring(opening: &mut Opening, directory: &BatchDir, handed: Handed, tell: Tell<'_>) -> io::Result<u64> {
-    let journal = journal_for_others(directory, &handed.untold)?;
+    let (journal, ended) = journal_for_others(directory, &handed.untold)?;
     let own = [directory.path().join("specification"), journal, directory.path().join("stdin")];
     let own = own.into_iter().filter(|path| path.exists()).map(|path| {
         let place = PathBuf::from(path.file_name().unwrap_or_default());
         Source::at(path, &place)
     });
-    let parts = directory.spool().parts().into_iter().map(|path| {
+    let parts = directory.spool().parts(|attempt| ended.contains(&attempt), &directory.path().join(HANDED))?;
+    let parts = parts.into_iter().map(|path| {
         let place = Path::new(PARTS).join(path.file_name().unwrap_or_default());
         Source::at(path, &place)
     });
@@ -371,17 +372,23 @@ async fn bring(opening: &mut Opening, directory: &BatchDir, handed: Handed, tell
     Ok(bytes)
 }
 
-/// Makes a copy of the journal that doesn't ask for results that are delivered here.
-fn journal_for_others(directory: &BatchDir, untold: &[TaskId]) -> io::Result<PathBuf> {
+/// Makes a copy of the journal that doesn't ask for results that are delivered here. Returns the attempts too that have ended.
+fn journal_for_others(directory: &BatchDir, untold: &[TaskId]) -> io::Result<(PathBuf, HashSet<AttemptId>)> {
     directory.journal().sync()?;
     let folder = directory.path().join(HANDED);
     make_folders(&folder)?;
     let path = folder.join("journal");
     std::fs::copy(directory.path().join("journal"), &path)?;
-    let journal = Journal::open(&folder, |_, _| ()).map_err(io::Error::other)?;
+    let mut ended = HashSet::new();
+    let journal = Journal::open(&folder, |entry, _| {
+        if let Entry::Manager { record, .. } = entry {
+            ended.extend(record.ended_attempt());
+        }
+    });
+    let journal = journal.map_err(io::Error::other)?;
     journal.note_soon(untold.iter().map(|&task| Entry::Told { task }), None);
     journal.sync()?;
-    Ok(path)
+    Ok((path, ended))
 }
 
 /// Size of files from which on people are told that they are copied.

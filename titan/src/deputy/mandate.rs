@@ -1,4 +1,4 @@
-//! Time until which the titan that runs a batch may speak to agents. Each word prolongs an agent's lease, and the next titan waits for the end
+//! Time until which the titan that runs a batch may speak to agents. Each answer prolongs an agent's lease, and the next titan waits for the end
 //! of that lease. So a titan that stood still says nothing before its deputy has seen that it still leads.
 
 use std::sync::Arc;

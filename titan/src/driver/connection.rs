@@ -17,7 +17,7 @@ use titan_proto::codec;
 use titan_proto::command::{SETUP_CHECK, Secret};
 use titan_proto::frame::{Decoder, Received};
 use titan_proto::id::{AttemptId, JobId, TaskId};
-use titan_proto::message::{Held, MAX_HELD, MAX_REASON_CHARS, Outcome, ToAgent, ToManager, Work};
+use titan_proto::message::{Held, HeldState, MAX_HELD, MAX_REASON_CHARS, Outcome, ToAgent, ToManager, Work};
 use titan_proto::time::Timestamp;
 
 use super::clock::Clock;
@@ -82,8 +82,8 @@ pub(crate) struct Connection {
     pub clock: Clock,
     pub news: mpsc::Sender<News>,
     pub orders: mpsc::UnboundedReceiver<Vec<Order>>,
-    /// Number of bytes that are already here, for each attempt of an earlier titan.
-    pub have: BTreeMap<AttemptId, u64>,
+    /// Number of bytes that are already here, for each attempt of an earlier titan. None: some are lost that the agent has forgotten.
+    pub have: BTreeMap<AttemptId, Option<u64>>,
     /// Orders to carry out next, among them those that came while there was no connection.
     pub waiting: VecDeque<Order>,
     /// Bytes of which the driver hasn't heard yet.
@@ -193,7 +193,11 @@ impl Connection {
 
     /// Continues an attempt of an earlier titan, and tells its agent how many of its bytes are already here.
     async fn adopt(&mut self, attempt: AttemptId, task: TaskId, check: Option<OutputCheck>) {
-        let have = self.have.remove(&attempt).unwrap_or(0);
+        let Some(have) = self.have.remove(&attempt).unwrap_or(Some(0)) else {
+            self.send(ToAgent::Adopt { attempt, task, have: u64::MAX });
+            self.desk.ignore(attempt);
+            return self.send(ToAgent::Cancel { attempt });
+        };
         match self.results.adopt(attempt, have, check) {
             Ok(()) => self.send(ToAgent::Adopt { attempt, task, have }),
             Err(error) => {
@@ -203,14 +207,13 @@ impl Connection {
         }
     }
 
-    /// Hears the first message of an agent that is taken over: the attempts that it holds. Fails if bytes that the
-    /// agent has already dropped aren't here any more.
+    /// Hears the first message of an agent that is taken over: the attempts that it holds.
     pub(crate) async fn hear_held(
         &mut self,
         spool: &Spool,
         reader: &mut (dyn AsyncRead + Send + Unpin),
     ) -> Result<Vec<Held>, End> {
-        let held = loop {
+        let mut held = loop {
             match self.decoder.next_frame().map_err(damaged)? {
                 Some(Received::Frame(frame)) => {
                     let heard = self.desk.on_frame(self.clock.now(), frame, &mut self.results).map_err(broken)?;
@@ -229,11 +232,15 @@ impl Connection {
         if held.len() > MAX_HELD {
             return Err(broken(format!("{} attempts at once", held.len())));
         }
-        self.have = held.iter().map(|held| (held.attempt, spool.part_bytes(held.attempt))).collect();
-        match held.iter().find(|held| self.have[&held.attempt] < held.from) {
-            Some(held) => Err(End::Broken(format!("what {} had written isn't here any more", held.attempt))),
-            None => Ok(held),
+        for Held { attempt, state, from, .. } in &mut held {
+            let have = Some(spool.part_bytes(*attempt)).filter(|have| have >= from);
+            self.have.insert(*attempt, have);
+            // The task of an attempt that has ended may have its result already, and then nothing is lost.
+            if have.is_none() && *state == HeldState::Runs {
+                *state = HeldState::Stops;
+            }
         }
+        Ok(held)
     }
 
     /// Queues the orders that come while there is no connection. Returns when the worker is given up.

@@ -67,8 +67,10 @@ impl Driver<'_> {
                 self.noted = self.journal.note_soon([entry], rests_on);
             }
             Effect::Deliver(end) => {
-                if end.state != Lifecycle::Completed {
-                    self.tell(&Note::Missed(end.clone()));
+                match end.state {
+                    Lifecycle::Completed if end.has_result => self.unkept = 0,
+                    Lifecycle::Completed => {}
+                    _ => self.tell(&Note::Missed(end.clone())),
                 }
                 let at_ms = self.times.ended.remove(&end.task).unwrap_or_else(now_ms);
                 self.sink.announce(Announcement::Ended(end, at_ms));
@@ -116,9 +118,9 @@ impl Driver<'_> {
 
     /// True if the task's outputs are there already. Records the task's identity.
     fn needs_not_run(&mut self, task: TaskId, identity: Option<BlobId>) -> bool {
-        let Some(identity) = identity.map(Identity::of) else { return false };
-        self.journal.note_soon([Entry::Identified { task, identity }], None);
-        self.reuse.take(task, identity)
+        let identity = identity.map(Identity::of);
+        self.journal.note_soon(identity.map(|identity| Entry::Identified { task, identity }), None);
+        self.reuse.take(task, identity, self.sources[task.job.0 as usize].follows())
     }
 
     /// Reports a task as completed without running it.

@@ -1,5 +1,7 @@
 //! Turns the hosts' news and newly made tasks into events, and lets the manager decide about them.
 
+use std::io;
+
 use titan_agent::descriptors;
 use titan_manager::journal::{Entry, Traffic};
 use titan_manager::{End, Event, Kept, Record, Report, TaskEnd, WorkerId};
@@ -11,6 +13,9 @@ use super::note::Note;
 use super::{Connected, Driver};
 use crate::deputy::home::Fetched;
 use crate::tasks::feed::Fed;
+
+/// Number of results, one after another, that can't be kept here before no more tasks begin: they would run in vain.
+const MOST_UNKEPT: u32 = 3;
 
 impl Driver<'_> {
     /// Handles all news that has come from hosts, with one timestamp.
@@ -90,8 +95,23 @@ impl Driver<'_> {
                 self.lent.give_up(host);
                 self.handle_at(now, Event::HostDown { host });
             }
-            News::CannotKeep { error } if self.is_one => self.ended.write_error = Some(error),
-            News::CannotKeep { error } => drop(self.ended.unwritten.get_or_insert(error)),
+            News::CannotKeep { error } => self.on_unkept(error),
+        }
+    }
+
+    fn on_unkept(&mut self, error: io::Error) {
+        if self.is_one {
+            self.ended.write_error = Some(error);
+            return;
+        }
+        self.ended.unwritten.get_or_insert(error);
+        self.count_unkept();
+    }
+
+    pub(super) fn count_unkept(&mut self) {
+        self.unkept += 1;
+        if self.unkept == MOST_UNKEPT {
+            self.handle(Event::Halt);
         }
     }
 

@@ -99,6 +99,8 @@ enum Over {
     GivenBack,
     /// The session is lost. The host is started afresh, unless a new agent is already there.
     Lost(LaunchError, Option<Box<Agent>>),
+    /// The connection was lost before the agent could tell what it has of an earlier titan. It can still tell that, out of this session.
+    Untold(LaunchError, SessionId),
 }
 
 impl HostTask {
@@ -108,6 +110,7 @@ impl HostTask {
         let mut network = self.common.network.clone();
         let mut history = History::default();
         let mut next: Option<Agent> = None;
+        let mut untold = None;
         // True if an agent may be there that titan isn't connected to: one of an earlier titan, or of a connection that broke.
         let mut may_be_there = self.common.epoch > Epoch(1) && wanted.is_none();
         if wanted.is_some() && self.common.epoch > Epoch(1) && self.launcher.end_left(&self.common.launching).await {
@@ -121,7 +124,7 @@ impl HostTask {
             let started = match next.take() {
                 Some(agent) => Ok(agent),
                 None => {
-                    let mut start = pin!(self.start());
+                    let mut start = pin!(self.start(untold));
                     tokio::select! {
                         started = &mut start => started,
                         () = becomes(&mut wanted, false) => continue,
@@ -143,10 +146,12 @@ impl HostTask {
                 }
             };
             let error = match over {
+                Over::Untold(error, session) => {
+                    untold = Some(session);
+                    error
+                }
                 Over::Lost(error, another) => {
                     next = another.map(|agent| *agent);
-                    // A lent host ends with its connection.
-                    may_be_there |= !is_start && wanted.is_none();
                     error
                 }
                 Over::GivenBack => {
@@ -155,6 +160,8 @@ impl HostTask {
                 }
                 Over::Stopped => return,
             };
+            // A lent host ends with its connection.
+            may_be_there |= !is_start && wanted.is_none();
             let Common { lease, waits_at_start, start_timeout, .. } = *self.common;
             let patience = Patience { lease, waits_at_start, start_timeout };
             let Some(wait) = history.next_wait(Instant::now(), error.lasting, patience) else {
@@ -195,9 +202,9 @@ impl HostTask {
     }
 
     /// Launches an agent and hears its hello, all within the time that a start may take. The agent returned has no
-    /// session yet, or is in one of an earlier titan. An agent in a session that this titan has given up is told to
-    /// end, and another one is launched when it has.
-    async fn start(&self) -> Result<Agent, LaunchError> {
+    /// session yet, or is in one of an earlier titan or in the `untold` one. An agent in a session that this titan has
+    /// given up is told to end, and another one is launched when it has.
+    async fn start(&self, untold: Option<SessionId>) -> Result<Agent, LaunchError> {
         let tell = |reason| {
             // A person reads the next one if this one finds no room.
             let _ = self.common.news.try_send(News::Noted(Note::Queued { host: self.id, reason }));
@@ -206,7 +213,8 @@ impl HostTask {
         let deadline = Instant::now() + self.common.start_timeout;
         loop {
             let mut agent = self.launch(deadline).await?;
-            if agent.hello.session.is_none() || agent.hello.epoch < self.common.epoch {
+            let Hello { session, epoch, .. } = agent.hello;
+            if session.is_none() || epoch < self.common.epoch || session == untold {
                 return Ok(agent);
             }
             let hello = self.hello(SessionId(random()), 0, false);
@@ -240,7 +248,7 @@ impl HostTask {
         session.send(self.configuration(slots));
         let adopts = hello.session.is_some();
         if let Err(error) = link.writer.write_all(&self.hello(id, 0, adopts).encode()).await {
-            return Over::Lost(LaunchError::ended(&error.to_string(), ""), None);
+            return Over::Untold(LaunchError::ended(&error.to_string(), ""), id);
         }
         let mut connection = Connection {
             worker,
@@ -258,9 +266,16 @@ impl HostTask {
             silence: (common.heartbeat * 2).max(SHORTEST_SILENCE),
             stop: common.stop.clone(),
         };
-        let held = match self.hear_held(&mut connection, &mut link, adopts).await {
+        let held = match adopts {
+            true => self.hear_held(&mut connection, &mut link, id).await,
+            false => Ok(Vec::new()),
+        };
+        let held = match held {
             Ok(held) => held,
-            Err(error) => return Over::Lost(error, None),
+            Err(over) => {
+                history.on_session_ended(Duration::ZERO);
+                return over;
+            }
         };
         let remarks = remarks(&hello.surroundings, self.lease(), self.launcher.is_local());
         let Hello { build, target, cores, .. } = hello;
@@ -276,25 +291,19 @@ impl HostTask {
     }
 
     /// Returns what the agent still has of an earlier titan.
-    async fn hear_held(
-        &self,
-        connection: &mut Connection,
-        link: &mut Link,
-        adopts: bool,
-    ) -> Result<Vec<Held>, LaunchError> {
-        if !adopts {
-            return Ok(Vec::new());
-        }
+    async fn hear_held(&self, connection: &mut Connection, link: &mut Link, id: SessionId) -> Result<Vec<Held>, Over> {
         let common = &self.common;
         let hearing = connection.hear_held(&common.spool, &mut *link.reader);
-        let error = match timeout(common.start_timeout, hearing).await {
-            Ok(Ok(held)) => return Ok(held),
-            Ok(Err(end)) => LaunchError::lost(&end.reason()),
-            Err(_) => LaunchError::too_slow(common.start_timeout),
-        };
-        // The agent works for this titan now, and would wait for it for the length of its lease.
-        part_from(link).await;
-        Err(error)
+        match timeout(common.start_timeout, hearing).await {
+            Ok(Ok(held)) => Ok(held),
+            Ok(Err(end @ End::Lost(_))) => Err(Over::Untold(LaunchError::lost(&end.reason()), id)),
+            Ok(Err(end)) => {
+                // The agent works for this titan now, and would wait for it for the length of its lease.
+                part_from(link).await;
+                Err(Over::Lost(LaunchError::lost(&end.reason()), None))
+            }
+            Err(_) => Err(Over::Untold(LaunchError::too_slow(common.start_timeout), id)),
+        }
     }
 
     /// Carries messages until the session is over, over one connection after another.

@@ -170,6 +170,8 @@ pub struct Driver<'a> {
     /// True if a result that can't be stored here ends the batch.
     is_one: bool,
     is_fleeting: bool,
+    /// Number of results, one after another, that couldn't be kept here.
+    unkept: u32,
     reuse: Reuse,
     times: Times,
     services: Services<'a>,
@@ -217,6 +219,7 @@ impl<'a> Driver<'a> {
             unheard_fed: Vec::new(),
             is_one: false,
             is_fleeting: false,
+            unkept: 0,
             reuse: Reuse::default(),
             times: Times::default(),
             services,
@@ -340,7 +343,12 @@ impl<'a> Driver<'a> {
                 },
                 fetched = next_fetched(&mut self.inlets.followed) => self.on_fetched(fetched),
                 news = self.sink.next() => match news {
-                    SinkNews::Committed { task, problem } => self.handle(Event::Committed { task, problem }),
+                    SinkNews::Committed { task, problem, is_full } => {
+                        self.handle(Event::Committed { task, problem });
+                        if is_full {
+                            self.count_unkept();
+                        }
+                    }
                     SinkNews::Ended(end) => self.ended.write_error = end.err(),
                 },
                 () = sleep_until(stop_by.unwrap_or_else(Instant::now)), if stop_by.is_some() => {

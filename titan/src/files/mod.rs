@@ -23,7 +23,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use serde::{Deserialize, Serialize};
-use titan_manager::journal::{PlacedContent, PlacedFile};
+use titan_manager::journal::{Past, PlacedContent, PlacedFile};
 use titan_proto::files::{OutputPattern, is_inside, without_escapes};
 use titan_proto::id::JobId;
 
@@ -112,6 +112,13 @@ struct Made {
 pub struct Committed(Arc<Mutex<ByJob>>);
 
 impl Committed {
+    /// Returns the files that earlier titans have put in place.
+    pub(crate) fn of_past(past: &Past) -> Self {
+        let committed = Self::default();
+        past.placed().for_each(|(task, files)| committed.add(task.job, files));
+        committed
+    }
+
     /// Notes files that are in place.
     pub fn add(&self, job: JobId, files: &[PlacedFile]) {
         let made = |PlacedFile { path, anchor, content }: &PlacedFile| Made {

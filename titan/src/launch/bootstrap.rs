@@ -147,9 +147,12 @@ pub async fn probe(
     ask(shell, |marker| script::probe(marker, &binaries)).await
 }
 
-/// Returns the folders that titan keeps on a host, each with its size in bytes. With `removes` they are deleted.
+/// Returns the folders that titan keeps on a host, each with its size in bytes. With `removes` they are deleted. Fails if a batch runs from one.
 pub async fn clean(shell: &mut Shell, removes: bool) -> Result<Vec<(String, u64)>, LaunchError> {
     let facts = ask(shell, |marker| script::clean(marker, removes)).await?;
+    if facts.contains_key("busy") {
+        return Err(LaunchError::lost("a batch runs there and may need its files: they stay"));
+    }
     let folder = |value: String| {
         let (kib, path) = value.split_once(' ')?;
         Some((path.to_owned(), kib.parse::<u64>().ok()?.saturating_mul(1 << 10)))

@@ -149,10 +149,10 @@ pub fn forget(hash: &str) -> String {
 /// Returns a script that lists all folders that titan keeps on a host: `fact cacheN KIB PATH` for each, then `end`.
 /// With `removes` it also deletes what titan has put there, and nothing else.
 pub fn clean(marker: &str, removes: bool) -> String {
-    let remove = if removes {
-        r#"rm -rf "$d/blobs" "$d"/agent-* "$d"/.agent-* 2>/dev/null; rmdir "$d" 2>/dev/null"#
+    let (remove, look) = if removes {
+        (r#"rm -rf "$d/blobs" "$d"/agent-* "$d"/.agent-* 2>/dev/null; rmdir "$d" 2>/dev/null"#, LOOK_FOR_AGENTS)
     } else {
-        ":"
+        (":", "")
     };
     format!(
         r#"{{ titan_clean() {{
@@ -161,6 +161,7 @@ u=$(id -u)
 i=0
 for d in CANDIDATES; do
 if ours "$d"; then
+{look}
 i=$((i + 1))
 k=$(du -sk "$d" 2>/dev/null | {{ read a b; echo "$a"; }})
 say fact "cache$i" "${{k:-0}} $d"
@@ -177,6 +178,13 @@ titan_clean; }}
     )
     .replace("CANDIDATES", CANDIDATES)
 }
+
+/// Leaves a folder alone from which an agent runs: its tasks may need what is kept there. Deputies need nothing of it.
+const LOOK_FOR_AGENTS: &str = r#"b=no
+for p in $(ls -l /proc/[0-9]*/exe 2>/dev/null | grep -F -e " -> $d/agent-" | sed 's|.* /proc/\([0-9]*\)/exe -> .*|\1|'); do
+tr '\000' ' ' 2>/dev/null <"/proc/$p/cmdline" | grep -q ' watched ' && b=yes
+done
+if [ $b = yes ]; then say fact busy yes; continue; fi"#;
 
 fn functions() -> String {
     FUNCTIONS.replace("SPARE", &SPARE_KIB.to_string()).replace("CANDIDATES", CANDIDATES)

@@ -168,7 +168,7 @@ impl Scanner<'_> {
         };
         self.at = (self.at + length).min(end);
         if byte == b'\n' && self.delimiter.is_some() {
-            self.doubt("it may be in a here-document; give the value as an argument of sh -c, or on stdin");
+            self.doubt("it may be in a here-document; put it into a variable before that: v={}, and write $v here");
         }
     }
 

@@ -9,7 +9,6 @@ mod hosts;
 mod jobs;
 mod sinks;
 
-use std::collections::BTreeSet;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,8 +32,9 @@ use crate::driver::lent::Lent;
 use crate::driver::staging::Staging;
 use crate::driver::{Driver, Ended, Inlets, MAX_NEWS, Observer, Settings};
 use crate::ending::Endings;
+use crate::files::Committed;
+use crate::files::needed::Needed;
 use crate::files::reuse::Reuse;
-use crate::files::{Committed, needed};
 use crate::launch::Locale;
 use crate::sinks::{JobSink, Reporter, SinkThread};
 use crate::state::dir::BatchDir;
@@ -118,7 +118,8 @@ impl<'a> Ready<'a> {
             Role::Home(_) => Vec::new(),
             _ => directory.reopen_services(&mut past, batch),
         };
-        past.reopen_stopped(options.retries_failed);
+        let spool = directory.spool();
+        past.reopen_stopped(options.retries_failed).into_iter().for_each(|task| spool.remove(task));
         directory.reopen_without_result(&mut past);
         directory.reopen_users(&mut past, batch, &emptied);
         let mut hosts = past.hosts.clone();
@@ -191,8 +192,7 @@ impl<'a> Ready<'a> {
         reporter: Box<dyn Reporter>,
         endings: &mut Endings,
     ) -> Result<Ended, Error> {
-        let committed = Committed::default();
-        self.past.placed().for_each(|(task, files)| committed.add(task.job, files));
+        let committed = Committed::of_past(&self.past);
         let outputs = self.outputs(&*reporter)?;
         let sinks = self.sinks(&committed, outputs.as_ref())?;
         let (sender, mut fed) = mpsc::channel(MAX_FED);
@@ -224,7 +224,8 @@ impl<'a> Ready<'a> {
     pub async fn hand_over(mut self, members: &Members, tell: Tell<'_>) -> Result<Away, Error> {
         self.options.role = Role::HandsOver;
         self.begin()?;
-        let mut files = BTreeSet::new();
+        let made = Committed::of_past(&self.past);
+        let mut needed = Needed::new(&self.batch.root, &made);
         for (job, source) in std::mem::take(&mut self.sources) {
             let journal = self.directory.journal();
             let mut tasks = self.past.marks(job).len() as u32;
@@ -232,7 +233,7 @@ impl<'a> Ready<'a> {
             if let Remaining::Whole(values) | Remaining::Rest(values) = source {
                 for values in values.skip(tasks as usize) {
                     let values = values.map_err(Error::asked)?;
-                    needed::add(&self.batch.root, of_job, &values, tasks, &mut files);
+                    needed.add(of_job, &values, tasks);
                     journal.note_soon([Entry::Taken { task: TaskId { job, index: tasks }, values }], None);
                     tasks += 1;
                 }
@@ -241,12 +242,12 @@ impl<'a> Ready<'a> {
             let records = [Record::Grown { job, tasks }, Record::Closed { job }];
             journal.note_soon(records.map(|record| Entry::Manager { record, at_ms }), None);
         }
-        self.batch.jobs.iter().for_each(|job| needed::add_array(&self.batch.root, job, &mut files));
+        self.batch.jobs.iter().for_each(|job| needed.add_array(job));
         let untold = self.past.untold().collect();
         appoint::hand_over(
             &self.batch.cluster,
             self.directory,
-            Handed { files, untold, hosts: self.hosts },
+            Handed { files: needed.files, untold, hosts: self.hosts },
             members,
             tell,
         )

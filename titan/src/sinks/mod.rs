@@ -114,6 +114,8 @@ pub(crate) enum SinkNews {
         task: TaskId,
         /// Reason why the files aren't in their places.
         problem: Option<String>,
+        /// True if the disk takes nothing, so that the files of other tasks will fare no better.
+        is_full: bool,
     },
     /// The thread has ended. If nothing can be written any more, this comes early, with the error.
     Ended(io::Result<Written>),
@@ -196,6 +198,10 @@ impl SinkThread {
     }
 }
 
+fn takes_nothing(problem: io::ErrorKind) -> bool {
+    matches!(problem, io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded | io::ErrorKind::ReadOnlyFilesystem)
+}
+
 fn write(
     mut sinks: Vec<Box<dyn JobSink>>,
     mut reporter: Box<dyn Reporter>,
@@ -230,8 +236,9 @@ fn write(
                 Announcement::Commit(task) => {
                     let error = sinks[task.job.0 as usize].commit(task).err();
                     let problem = error.as_ref().map(|error| format!("cannot write its output {error}"));
+                    let is_full = error.as_ref().is_some_and(|error| takes_nothing(error.kind()));
                     unwritten = unwritten.or(error);
-                    let _ = told.send(SinkNews::Committed { task, problem });
+                    let _ = told.send(SinkNews::Committed { task, problem, is_full });
                 }
                 Announcement::Ended(end, at_ms) => sinks[end.task.job.0 as usize].ended(end, at_ms, &mut *reporter)?,
                 Announcement::Finish { complete } => {

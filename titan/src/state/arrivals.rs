@@ -311,6 +311,27 @@ mod tests {
     }
 
     #[test]
+    fn another_titan_gets_all_that_came_of_attempts_whose_end_nobody_has_noted() {
+        let (folder, handed) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let spool = spool(&folder);
+        spool.leave_parts();
+        let mut writer = spool.writer(100_000, 4);
+        let long = vec![b'x'; MAX_SMALL_BYTES + 1];
+        let sent = [(&b"half"[..], false), (b"whole", true), (b"noted", true), (&long, true)];
+        for (&(data, is_whole), number) in sent.iter().zip(1..) {
+            let attempt = AttemptId { number, ..ATTEMPT };
+            writer.append(attempt, data).unwrap();
+            writer.settle();
+            assert!(!is_whole || writer.finish(attempt, summary(data)).unwrap());
+        }
+        drop(writer);
+        let left = spool.parts(|attempt| attempt.number == 3, handed.path()).unwrap();
+        let mut left: Vec<Vec<u8>> = left.iter().map(|path| fs::read(path).unwrap()).collect();
+        left.sort();
+        assert_eq!(left, [b"half".to_vec(), b"whole".to_vec(), long]);
+    }
+
+    #[test]
     fn what_is_not_finished_goes_with_its_session() {
         let folder = tempfile::tempdir().unwrap();
         let spool = spool(&folder);

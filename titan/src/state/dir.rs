@@ -154,6 +154,7 @@ impl BatchDir {
             // Unfinished results weren't synced to the disk before the machine stopped.
             spool.remove_parts();
         }
+        past.half_reused().into_iter().for_each(|task| self.reopen(past, task));
         for result in past.results() {
             match spool.check(result.task, result.summary) {
                 Ok(()) => {}

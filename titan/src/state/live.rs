@@ -78,6 +78,9 @@ pub struct LiveReplica {
     /// Place where it is reached, if it is ready.
     pub at: Option<String>,
     pub restarts: u32,
+    /// Reason of its last failure, unless it is ready.
+    #[serde(default)]
+    pub failure: Option<String>,
 }
 
 /// What a replica has said last.

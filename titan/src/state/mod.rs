@@ -201,8 +201,14 @@ impl Stored {
     }
 
     /// True if a titan works on it, here or on its hosts.
-    fn is_under_way(&self) -> bool {
-        lock::holder(&self.path).is_some() || Away::of(&self.path).is_some()
+    pub fn is_under_way(&self) -> bool {
+        lock::holder(&self.path).is_some() || self.deputies().is_some()
+    }
+
+    /// Returns the hosts that go on with the batch without this machine. None: there are none, or they have come to its end.
+    pub fn deputies(&self) -> Option<Away> {
+        let is_over = || live::Live::read(&self.path).is_some_and(|live| live.end.is_some());
+        Away::of(&self.path).filter(|_| !is_over())
     }
 
     /// Reads what the batch is, whether or not a titan works on it.

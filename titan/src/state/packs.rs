@@ -208,6 +208,12 @@ impl Packs {
         self.attempts.get(&attempt).map(|place| self.read(*place)).transpose()
     }
 
+    /// Returns the results of attempts that haven't ended according to `has_ended`, and don't belong to their tasks.
+    pub(super) fn unnoted(&self, has_ended: impl Fn(AttemptId) -> bool) -> io::Result<Vec<(AttemptId, Vec<u8>)>> {
+        let unnoted = self.attempts.iter().filter(|(attempt, _)| !has_ended(**attempt));
+        unnoted.map(|(attempt, place)| Ok((*attempt, self.read(*place)?))).collect()
+    }
+
     /// Returns the length of such a result.
     pub(super) fn bytes_of_attempt(&self, attempt: AttemptId) -> Option<u64> {
         self.attempts.get(&attempt).map(|place| place.bytes.into())

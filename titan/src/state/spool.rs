@@ -5,6 +5,8 @@
 //! attempt and then after its task. Memory holds only the beginnings of results that are arriving.
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io::{self, Cursor, Read, Seek, SeekFrom};
 use std::os::unix::fs::FileExt;
@@ -167,10 +169,19 @@ impl Spool {
         }
     }
 
-    /// Returns the files with what attempts have sent that haven't ended.
-    pub(crate) fn parts(&self) -> Vec<PathBuf> {
-        let entries = fs::read_dir(&self.folder).into_iter().flatten().flatten().map(|entry| entry.path());
-        entries.filter(|path| path.to_string_lossy().ends_with(PART)).collect()
+    /// Returns files with what attempts have sent that haven't ended according to `has_ended`. A small result that came whole before titan
+    /// could note its attempt's end gets a file in `folder`.
+    pub(crate) fn parts(&self, has_ended: impl Fn(AttemptId) -> bool, folder: &Path) -> io::Result<Vec<PathBuf>> {
+        let entries = fs::read_dir(&self.folder).into_iter().flatten().flatten();
+        let parts = entries.filter(|entry| entry.file_name().to_string_lossy().ends_with(PART));
+        let mut parts: BTreeMap<OsString, PathBuf> = parts.map(|entry| (entry.file_name(), entry.path())).collect();
+        for (attempt, result) in self.packs().unnoted(has_ended)? {
+            let path = folder.join(format!("{attempt}{PART}"));
+            fs::write(&path, result).map_err(|error| named(&path, &error))?;
+            // The file of a result that has just become whole may be left over.
+            parts.insert(path.file_name().unwrap_or_default().to_owned(), path);
+        }
+        Ok(parts.into_values().collect())
     }
 
     /// Deletes what attempts of an earlier titan have sent and nobody has checked.

@@ -50,12 +50,18 @@ impl View {
     pub fn of(batch: &Stored) -> Result<Self, Error> {
         let holder = holder(&batch.path);
         if let (Some(holder), Some(live)) = (&holder, Live::read(&batch.path)) {
-            let holder = Some(holder.clone());
-            return Ok(Self { state: BatchState::Running, holder, away: Vec::new(), end: None, live });
+            // It may only bring home what its hosts have done.
+            let away = Away::of(&batch.path).map(|away| away.names().into_iter().map(str::to_owned).collect());
+            let (holder, away) = (Some(holder.clone()), away.unwrap_or_default());
+            return Ok(Self { state: BatchState::Running, holder, away, end: None, live });
         }
         if let (None, Some(away)) = (&holder, Away::of(&batch.path)) {
             let away = away.names().into_iter().map(str::to_owned).collect();
-            let live = Live::read(&batch.path).unwrap_or_default();
+            let live = match Live::read(&batch.path) {
+                Some(live) => live,
+                // No host has been asked yet.
+                None => Live { workers: Vec::new(), ..Self::noted(batch, None)?.live },
+            };
             let state = live.end.as_ref().map_or(BatchState::Running, |end| end.state);
             let end = live.end.as_ref().map(|&EndMark { verdict, exit_code, at_ms, .. }| PastEnd {
                 verdict,

@@ -37,6 +37,7 @@ fn services(tally: &Tally, manager: &Manager, label: impl Fn(TaskId) -> String) 
         host: view.host.map(|host| tally.name(host).to_owned()),
         at: view.endpoint.map(|endpoint| endpoint.to_string()),
         restarts: view.restarts,
+        failure: view.failure,
     };
     manager.replicas().into_iter().map(replica).collect()
 }

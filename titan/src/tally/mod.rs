@@ -260,7 +260,12 @@ impl Tally {
             Report::Started { task, host, attempt } | Report::Adopted { task, host, attempt } => {
                 self.on_started(*task, *host, *attempt);
             }
-            Report::Completed { task, host, compute, .. } => self.on_completed(*task, *host, *compute),
+            Report::Completed { task, host, compute, process, .. } => {
+                self.on_completed(*task, *host, *compute);
+                // A result of an earlier batch was no work of the host.
+                let has_run = process.is_some() || !compute.is_zero();
+                self.host(*host).done += u64::from(has_run);
+            }
             Report::AttemptFailed { task, host, attempt, of, .. } => {
                 self.retries += u64::from(attempt < of);
                 self.stop_running(*task, Some(*host));
@@ -307,7 +312,6 @@ impl Tally {
         let now = Instant::now();
         self.completed += 1;
         self.last_end = Some(now);
-        self.host(host).done += 1;
         self.compute += compute;
         self.turnaround += self.running.get(&(task, host)).map_or(compute, |(_, since)| now - *since);
         self.stop_running(task, None);

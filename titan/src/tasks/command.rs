@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use titan_proto::command::{CommandTask, Secret, Word};
 use titan_proto::files::BlobId;
+use titan_proto::id::JobId;
 use titan_proto::message::Part;
 
 use super::table::Table;
@@ -25,6 +26,10 @@ pub struct CommandTasks {
     pub(crate) in_scratch: bool,
     /// True if nothing but its files matters of what a task has done. It needn't run again as long as they are there.
     pub(crate) leaves_only_files: bool,
+    /// Hash of the services that the tasks use, if there are any.
+    pub(crate) served_by: Option<BlobId>,
+    /// Jobs that the tasks wait for without being given their files.
+    pub(crate) follows: Vec<JobId>,
     /// Folder that a relative workdir is relative to; None if the host decides that.
     pub(crate) root: Option<PathBuf>,
     /// File that is kept as the stdin of all tasks.
@@ -129,7 +134,12 @@ impl JobTasks for CommandTasks {
             outputs.iter().map(|output| (&output.pattern, output.folder.as_os_str().as_bytes())).collect();
         let (words, env) = (words(&self.job, &values, number), self.env(&values, number, true));
         let (folder, stdin) = (self.folder(&values, number), self.stdin(&values, number));
-        Some(identity_of(&("command", words, env, folder, stdin, &self.job.setup, outputs)))
+        let identity = identity_of(&("command", words, env, folder, stdin, &self.job.setup, outputs));
+        Some(self.served_by.map_or(identity, |services| identity_of(&(identity, services))))
+    }
+
+    fn follows(&self) -> &[JobId] {
+        &self.follows
     }
 
     fn base(&self) -> &[Input] {

@@ -18,6 +18,7 @@ use serde::Serialize;
 use sha2::{Digest, Sha256};
 use titan_proto::codec;
 use titan_proto::files::BlobId;
+use titan_proto::id::JobId;
 use titan_proto::message::Part;
 
 use crate::files::{Input, TaskFiles};
@@ -37,6 +38,11 @@ pub trait JobTasks: Send + Sync {
     /// Returns a hash that identifies the task, apart from the contents that it is given. None: the identity isn't recorded.
     fn identity(&self, _index: u32) -> Option<BlobId> {
         None
+    }
+
+    /// Returns the jobs that the tasks wait for without being given their files.
+    fn follows(&self) -> &[JobId] {
+        &[]
     }
 
     /// Returns the inputs that all tasks of the job are given. They never change.

@@ -16,10 +16,10 @@ use super::command::{CommandTasks, TaskValues};
 use super::kernels::{KernelRuns, find, planless};
 use super::parts::Parts;
 use super::table::Table;
-use super::{JobTasks, Numbered};
+use super::{JobTasks, Numbered, identity_of};
 use crate::Error;
 use crate::batch::job::KernelRun;
-use crate::batch::{Batch, Job, Run, Service, Values, Workdir};
+use crate::batch::{Batch, InputSpec, Job, Run, Service, Stdin, Values, Workdir};
 use crate::cluster::scheduler::Scheduler;
 
 /// Default number of retries for a kernel's task.
@@ -165,7 +165,9 @@ fn command_job(batch: &Batch, job: &Job, scheduler: &Scheduler, directory: &Path
         job: job.clone(),
         values,
         in_scratch,
-        leaves_only_files: job.service.is_none() && !needed(batch, job).any(|(_, service)| service.is_stateful),
+        leaves_only_files: job.service.is_none() && needed(batch, job).all(is_known_by_its_rules),
+        served_by: needed(batch, job).next().map(|_| identity_of(&needed(batch, job).collect::<Vec<_>>())),
+        follows: followed(batch, job),
         root: batch.cluster.is_here().then(|| batch.root.clone()),
         kept_stdin: directory.join("stdin"),
     };
@@ -179,7 +181,7 @@ pub(crate) fn fixed_ports(service: &Service) -> impl Iterator<Item = String> {
 
 /// Returns the names of the services that a job needs.
 fn needs(batch: &Batch, job: &Job) -> Vec<String> {
-    needed(batch, job).map(|(name, _)| name.to_owned()).collect()
+    needed(batch, job).map(|service| service.name.clone()).collect()
 }
 
 /// Returns the services whose places stand in the words or variables of a job.
@@ -189,9 +191,23 @@ fn named(batch: &Batch, job: &Job) -> Vec<JobId> {
     services.map(|(_, number)| JobId(number)).collect()
 }
 
-fn needed<'b>(batch: &'b Batch, job: &'b Job) -> impl Iterator<Item = (&'b str, &'b Service)> {
+fn needed<'b>(batch: &'b Batch, job: &'b Job) -> impl Iterator<Item = &'b Job> {
     let jobs = job.after.iter().filter_map(|after| batch.jobs.get(after.job.0 as usize));
-    jobs.filter_map(|job| Some((job.name.as_str(), job.service.as_ref()?)))
+    jobs.filter(|job| job.service.is_some())
+}
+
+/// True if a service serves the same whenever its entry in the batch file is the same.
+fn is_known_by_its_rules(job: &Job) -> bool {
+    let is_stateful = job.service.as_ref().is_some_and(|service| service.is_stateful);
+    !is_stateful && job.inputs.is_empty() && job.base.is_empty() && job.stdin == Stdin::Nothing
+}
+
+/// Returns the jobs that a job waits for without being given their files.
+fn followed(batch: &Batch, job: &Job) -> Vec<JobId> {
+    let is_given =
+        |other: JobId| job.inputs.iter().any(|input| matches!(input, InputSpec::OfJob(job) if *job == other));
+    let is_service = |other: JobId| batch.jobs.get(other.0 as usize).is_some_and(|job| job.service.is_some());
+    job.after.iter().map(|after| after.job).filter(|job| !is_given(*job) && !is_service(*job)).collect()
 }
 
 /// Returns the folder in which the tasks of a job run. Tasks that declare files have one of their own.

@@ -137,6 +137,9 @@ impl Lines {
 
     /// Refuses values that no task could be given, before the task runs.
     fn check(&mut self, value: &[u8], has_ended: bool) -> Result<(), String> {
+        if let Some((_, what)) = PACKED.iter().find(|(mark, _)| self.number == 1 && value.starts_with(mark)) {
+            return Err(format!("{}: it is {what}", self.name));
+        }
         if memchr(0, value).is_some() {
             return Err(self.zeros(value, has_ended));
         }
@@ -169,6 +172,14 @@ impl Lines {
         format!("{}: it is {order} without a byte-order mark: make it UTF-8 with iconv -f {order} -t UTF-8", self.name)
     }
 }
+
+/// First bytes of files that hold no lines, and what to do about them.
+const PACKED: [(&[u8], &str); 4] = [
+    (b"\x1f\x8b", "compressed: zcat FILE | titan map …"),
+    (b"\x28\xb5\x2f\xfd", "compressed: zstdcat FILE | titan map …"),
+    (b"\xfd7zXZ", "compressed: xzcat FILE | titan map …"),
+    (b"PK\x03\x04", "a zip archive or a spreadsheet's own file: save it as CSV or text"),
+];
 
 /// Reads a value, and says if its end was there.
 fn read_until(reader: &mut impl BufRead, end: &[u8]) -> io::Result<Option<(Vec<u8>, bool)>> {

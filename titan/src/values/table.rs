@@ -11,6 +11,9 @@ use super::quoted::{QuotedRow, Step};
 /// Beginning of the first line of some tables; the separator follows it.
 const MARK: &[u8] = b"sep=";
 
+/// Hint for a table that a spreadsheet has saved in much of Europe.
+const SEMICOLONS: &str = " (if semicolons separate its cells: --colsep ';')";
+
 /// A line, and its number.
 type Line = (u64, Vec<u8>);
 
@@ -89,8 +92,14 @@ impl Table {
 
     /// Reads the next row, and makes it as wide as the header.
     fn fitted(&mut self) -> Result<Option<Values>, String> {
-        let Some((number, _, mut cells)) = self.row()? else { return Ok(None) };
-        let Some(header) = &self.header else { return Ok(Some(cells)) };
+        let Some((number, line, mut cells)) = self.row()? else { return Ok(None) };
+        let Some(header) = &self.header else {
+            let is_csv = matches!(self.cutter.columns.quotes, Quotes::Strict(separator) if separator != b';');
+            if is_csv && cells.len() == 1 && line.contains(&b';') && !std::mem::replace(&mut self.has_warned, true) {
+                (self.lines.warn)(&self.lines.problem(number, &format!("it has one cell{SEMICOLONS}")));
+            }
+            return Ok(Some(cells));
+        };
         let problem = header.fit(&mut cells).map_err(|problem| self.lines.problem(number, &problem))?;
         if let Some(problem) = problem.filter(|_| !std::mem::replace(&mut self.has_warned, true)) {
             (self.lines.warn)(&self.lines.problem(number, &problem));
@@ -150,8 +159,9 @@ impl Cutter {
     fn give_up(&mut self, line: &[u8]) -> Result<Values, String> {
         self.quoted.iter_mut().for_each(QuotedRow::forget);
         match self.columns.quotes {
-            Quotes::Strict(_) => {
-                Err("its double quotes don't balance, as --csv needs; write \"\" for one in a cell".to_owned())
+            Quotes::Strict(separator) => {
+                let other = if separator != b';' && line.contains(&b';') { SEMICOLONS } else { "" };
+                Err(format!("its double quotes don't balance, as --csv needs; write \"\" for one in a cell{other}"))
             }
             Quotes::Plain | Quotes::Balanced(_) => Ok(self.columns.split(line)),
         }

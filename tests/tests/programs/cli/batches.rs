@@ -214,7 +214,7 @@ fn a_cancel_ends_what_runs_here_though_the_folder_is_gone() {
     kill(running);
     std::fs::remove_dir_all(&folder).unwrap();
     let outcome = desk.sh(&format!("$titan resume {}", id(&desk))).expect(2);
-    outcome.says(&format!("make it again, or: titan cancel {}", id(&desk)));
+    outcome.says(&format!("bring it back, or: titan cancel {}", id(&desk)));
     desk.sh(&format!("$titan cancel {}", id(&desk))).expect(0);
     desk.wait_until_tidy();
 }
@@ -266,5 +266,9 @@ fn without_a_name_what_has_just_failed_is_tried_again_and_nothing_older_from_els
     let outcome = desk.sh("$titan resume").expect(0);
     assert_eq!(outcome.text(), "old\n");
     outcome.says("elsewhere, and goes on there: titan map ");
+    desk.sh("$titan map -s 'echo tried >>tries; exit 1' -n0 ::: 1").expect(1);
+    desk.sh("$titan map echo ::: other").expect(0);
+    desk.sh("$titan resume --retry-failed").expect(0).says("is over: COMPLETED");
+    assert_eq!(desk.text("tries"), "tried\n", "something else has run since");
     desk.wait_until_tidy();
 }

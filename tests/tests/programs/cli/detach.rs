@@ -4,7 +4,7 @@ use std::fs;
 use std::io::Write as _;
 
 use rustix::process::Signal;
-use titan_tests::cli::batches::{id, line, newest};
+use titan_tests::cli::batches::{begun, id, line, newest, start, waiting};
 use titan_tests::cli::contract::Contract;
 use titan_tests::cli::terminal::Terminal;
 use titan_tests::cli::{Desk, PATIENCE, Running};
@@ -44,6 +44,16 @@ fn a_batch_that_cannot_begin_says_so_at_once_with_its_exit_code() {
     assert_eq!(outcome.text(), "");
     desk.sh("$titan attach nosuch").expect(2).says("there is no batch 'nosuch'");
     desk.wait_until_tidy();
+}
+
+#[test]
+fn a_batch_that_no_other_host_can_take_over_goes_on_when_that_is_refused() {
+    let desk = Desk::new();
+    let runs = start(&desk, &waiting(&desk, "", 1, "::: 1 2"));
+    wait_until(PATIENCE, "it has begun", || !begun(&desk).is_empty());
+    desk.run("detach").expect(2).says("no host that could go on without this machine");
+    desk.write("go", "");
+    runs.wait().expect(0);
 }
 
 #[test]

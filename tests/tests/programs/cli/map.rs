@@ -313,6 +313,13 @@ fn a_command_runs_once_on_each_host() {
 }
 
 #[test]
+fn several_pipes_are_read_to_their_ends() {
+    let pipes = "mkfifo one two; printf 'a\\nb\\n' >one & printf '1\\n2\\n' >two &";
+    prints(&format!("{pipes} $titan map -k echo :::: one two"), "a 1\na 2\nb 1\nb 2\n");
+    prints(&format!("{pipes} $titan map -k --link echo :::: one two"), "a 1\nb 2\n");
+}
+
+#[test]
 fn tasks_read_files_of_their_own_or_what_titan_reads() {
     prints("echo hello | $titan map -k -n0 --stdin - wc -c ::: 1 2", "6\n6\n");
     prints("echo a > a; echo b > b; $titan map -k --stdin {} -s 'cat; : {}' ::: a b", "a\nb\n");

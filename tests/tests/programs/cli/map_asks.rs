@@ -168,6 +168,28 @@ fn a_full_state_directory_fails_what_it_has_no_room_for_and_the_rest_goes_on() {
 }
 
 #[test]
+fn no_more_tasks_begin_for_a_full_disk() {
+    let desk = Desk::new();
+    let mount = desk.sh("mkdir small && mount -t tmpfs -o size=2m none small");
+    let mounted = if mount.code == 0 { Ok(()) } else { Err(mount.stderr) };
+    if titan_tests::rig::availability::skipped_for("a small disk needs root", mounted) {
+        return;
+    }
+    let line = "XDG_STATE_HOME=$PWD/small $titan map -j1 --retries 2 -s 'echo {} >>ran; head -c 5000000 /dev/zero' ::: $(seq 40); code=$?; \
+                umount -l small; exit $code";
+    desk.sh(line).expect(4).says("continue with: titan resume --retry-failed ");
+    let ran = String::from_utf8(desk.read("ran")).unwrap().lines().count();
+    assert!((3..20).contains(&ran), "{ran} of 40 ran");
+    let line = "rm ran; mount -t tmpfs -o size=2m none small; ran=$PWD/ran; cd small; \
+                $titan map -j1 -o {}.out -s \"echo {} >>$ran; head -c 1000000 /dev/zero >{}.out\" ::: $(seq 40); code=$?; \
+                cd ..; umount -l small; exit $code";
+    desk.sh(line).expect(4).says("when there is room, continue with: titan resume --retry-failed ");
+    let ran = desk.text("ran").lines().count();
+    assert!((4..20).contains(&ran), "{ran} of 40 ran");
+    desk.wait_until_tidy();
+}
+
+#[test]
 fn a_program_for_another_kind_of_machine_is_not_taken_for_a_script() {
     let desk = Desk::new();
     let outcome = desk.sh("printf '\\177ELFgarbage' > bad; chmod +x bad; $titan map ./bad ::: 1").expect(1);

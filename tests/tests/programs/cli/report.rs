@@ -8,7 +8,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 use titan_tests::cli::batches::{begun, kill, start, waiting};
 use titan_tests::cli::running::send_signal;
-use titan_tests::cli::{Desk, PATIENCE};
+use titan_tests::cli::{Desk, PATIENCE, drawn};
 use titan_tests::rig::{skipped_for, wait_until};
 
 /// Notes what the page does wrong.
@@ -60,12 +60,6 @@ fn browse(desk: &Desk, page: &str) -> Option<Value> {
     let seen = dom.split_once("<pre id=\"seen\">").and_then(|(_, rest)| rest.split_once("</pre>"));
     let (seen, _) = seen.unwrap_or_else(|| panic!("the page's script has failed:\n{dom}"));
     Some(serde_json::from_str(seen).expect("the page wrote it"))
-}
-
-/// Returns what the script of a page draws.
-fn drawn(page: &str) -> Value {
-    let data = page.split_once("id=\"data\">").and_then(|(_, rest)| rest.split_once("</script>"));
-    serde_json::from_str(data.expect("each page has data").0).expect("titan wrote it")
 }
 
 /// Returns how many tasks the newest batch's page draws, by the numbers that its script has for their ends.

@@ -39,7 +39,8 @@ fn a_killed_titan_is_gone_on_with_and_what_was_completed_is_not_run_again() {
 fn titan_may_be_killed_at_any_moment_and_as_often_as_somebody_likes() {
     let desk = Desk::new();
     let values: Vec<String> = (1..=40).map(|number| number.to_string()).collect();
-    let script = "sleep 0.02; echo out {}; echo {} > {}.txt";
+    let noted = desk.path("ran");
+    let script = format!("echo {{}} >>{}; sleep 0.02; echo out {{}}; echo {{}} > {{}}.txt", noted.display());
     let first = format!("$titan map -k -j2 -o '{{}}.txt' -s '{script}' ::: {}", values.join(" "));
     let mut running = start(&desk, &first);
     // Each life is a little longer, and ends at another moment; the eleventh isn't cut short.
@@ -62,6 +63,9 @@ fn titan_may_be_killed_at_any_moment_and_as_often_as_somebody_likes() {
     for number in &values {
         assert_eq!(desk.read(&format!("{number}.txt")), format!("{number}\n").as_bytes());
     }
+    let mut ran: Vec<usize> = desk.text("ran").lines().map(|number| number.parse().unwrap()).collect();
+    ran.sort_unstable();
+    assert!(ran.iter().copied().eq(1..=40), "each runs once: {ran:?}");
     // Only lines that were being printed when titan was killed may be there twice.
     let mut lines: Vec<String> = stdout(&desk).lines().map(str::to_owned).collect();
     let repeated = lines.len() - values.len();
@@ -69,6 +73,48 @@ fn titan_may_be_killed_at_any_moment_and_as_often_as_somebody_likes() {
     lines.dedup();
     assert_eq!(lines, values.iter().map(|number| format!("out {number}")).collect::<Vec<_>>());
     assert_eq!(count(&desk, "COMPLETED"), 40);
+    desk.wait_until_tidy();
+}
+
+#[test]
+fn a_command_whose_first_output_the_disk_has_lost_runs_again_and_no_other() {
+    let desk = Desk::new();
+    let script = "echo {} >>ran; echo {}; while ! test -e go; do sleep 0.02; done; echo {}";
+    let running = start(&desk, &format!("$titan map -k -j2 -s '{script}' ::: 1 2"));
+    let parts = || {
+        let files = fs::read_dir(newest(&desk).join("spool")).into_iter().flatten().flatten();
+        files.map(|entry| entry.path()).filter(|path| fs::metadata(path).is_ok_and(|data| data.len() > 0))
+    };
+    wait_until(PATIENCE, "both have printed something", || desk.path("ran").exists() && parts().count() == 2);
+    kill(running);
+    fs::remove_file(parts().next().unwrap()).unwrap();
+    let running = start(&desk, "$titan resume");
+    wait_until(PATIENCE, "one runs again", || desk.text("ran").lines().count() == 3);
+    desk.write("go", "");
+    running.wait().expect(0);
+    assert_eq!(stdout(&desk), "1\n1\n2\n2\n");
+    assert_eq!(desk.text("ran").lines().count(), 3);
+    desk.wait_until_tidy();
+}
+
+#[test]
+fn a_task_that_says_nothing_at_its_second_try_has_said_nothing() {
+    let desk = Desk::new();
+    let script = "test -e mended || { echo broken; echo {} >&2; exit 1; }";
+    start(&desk, &format!("$titan map --json -s '{script}' ::: 1")).wait().expect(1);
+    desk.write("mended", "");
+    let outcome = desk.run("resume --retry-failed --json").expect(0);
+    assert_eq!((outcome.json()[0]["stdout"].as_str(), outcome.json()[0]["stderr"].as_str()), (Some(""), Some("")));
+    // The second try is interrupted, and begins again.
+    let script = "echo {} >>tries; test -e go && exit; test $(wc -l <tries) = 1 || sleep 100; echo broken; exit 1";
+    let mut running = start(&desk, &format!("$titan map --retries 1 --lease 0 -s '{script}' ::: 1"));
+    wait_until(PATIENCE, "it is tried again", || {
+        desk.path("tries").exists() && desk.text("tries").lines().count() == 2
+    });
+    running.signal(Signal::INT);
+    running.wait().expect(130);
+    desk.write("go", "");
+    assert_eq!(desk.run("resume").expect(0).text(), "");
     desk.wait_until_tidy();
 }
 

@@ -38,7 +38,7 @@ fn what_is_still_the_same_is_kept_if_somebody_asks_for_it_and_offered_otherwise(
     assert_eq!(begun(&desk).into_values().sum::<usize>(), 4);
     // Nothing has changed, so all tasks are kept and none runs again, however the file is named.
     let outcome = desk.sh("mkdir sub; cd sub; $titan batch --reuse ../b.toml").expect(0);
-    outcome.says("8 tasks in ").says(", 8 kept from before");
+    outcome.says("8 tasks in ").says(", 8 kept from before").never_says("localhost      8 tasks");
     assert_eq!(begun(&desk).into_values().sum::<usize>(), 4);
     // Changes the content of one input, a line of the file and a parameter, and removes an output.
     desk.write("in/b", "other\n");
@@ -53,6 +53,39 @@ fn what_is_still_the_same_is_kept_if_somebody_asks_for_it_and_offered_otherwise(
     desk.sh("$titan batch b.toml").expect(0).says("b.toml ran before, and 8 tasks COMPLETED (batch ");
     desk.sh("$titan batch --fresh b.toml").expect(0).never_says("ran before");
     assert_eq!(begun(&desk)["a"], 3);
+    desk.wait_until_tidy();
+}
+
+#[test]
+fn what_a_task_does_beside_its_files_is_done_again_when_it_may_have_changed() {
+    let desk = Desk::new();
+    let folder = desk.path("").display().to_string();
+    let file = |model: u32| {
+        format!(
+            "[[service]]\nname = 'model'\nshell = ': {model}; exec sleep 100'\nready = {{ shell = 'true' }}\n\
+             [[job]]\nname = 'ask'\nshell = 'echo {{service.model}} > asked; echo ask >> {folder}/begun'\noutputs = ['asked']\n\
+             [[job]]\nname = 'load'\nshell = 'cat in > {folder}/db; echo load >> {folder}/begun'\ninputs = ['in']\n\
+             [[job]]\nname = 'dump'\nshell = 'cat {folder}/db > dump; echo dump >> {folder}/begun'\nafter = ['load']\noutputs = ['dump']\n\
+             [[job]]\nname = 'draw'\nkernel = 'mandelbrot'\narray = {{ n = [{model}] }}\n\
+             params = {{ size = '16x16', iterations = '{{n}}', tiles = '1x1' }}\noutputs = ['drawn.png']\n\
+             [[job]]\nname = 'look'\nshell = 'echo look >> {folder}/begun; echo seen > seen'\nafter = ['draw']\noutputs = ['seen']\n"
+        )
+    };
+    let run = |input: &str, model| {
+        desk.write("in", input);
+        desk.write("b.toml", file(model));
+        fs::write(desk.path("begun"), "").unwrap();
+        desk.run("batch --reuse b.toml").expect(0);
+        let mut begun: Vec<String> = desk.text("begun").lines().map(str::to_owned).collect();
+        begun.sort();
+        (begun.join(" "), desk.text("dump"))
+    };
+    let done = |begun: &str, dump: &str| (begun.to_owned(), dump.to_owned());
+    assert_eq!(run("old", 1), done("ask dump load look", "old"));
+    assert_eq!(run("old", 1), done("", "old"));
+    assert_eq!(run("new", 1), done("dump load", "new"));
+    assert_eq!(run("old", 1), done("dump load", "old"), "the last batch has loaded something else");
+    assert_eq!(run("old", 2), done("ask look", "old"), "another service, and another picture");
     desk.wait_until_tidy();
 }
 

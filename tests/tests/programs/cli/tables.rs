@@ -159,8 +159,14 @@ fn a_list_keeps_its_bytes_and_what_cant_be_one_is_called_by_its_name() {
     assert_eq!(outcome.text(), "a\r.\nb\r.\n");
     outcome.says(r"-d '\r\n' takes it off");
     prints("a\r\nb\r\n", r"$titan map -k -d '\r\n' echo {}. :::: t.csv", "a.\nb.\n");
+    desk.write("t.csv", "a;b\n");
+    desk.sh("$titan map --csv echo :::: t.csv")
+        .expect(0)
+        .says("it has one cell (if semicolons separate its cells: --colsep ';')");
     prints("a::b c::", "$titan map -k -d :: echo {}. :::: t.csv", "a.\nb c.\n");
     refuses("a\rb\r", "$titan map echo :::: t.csv", &["t.csv: its lines end with CR", r"-d '\r'"]);
+    refuses("\"a; b\";3\n", "$titan map --csv echo :::: t.csv", &["--colsep ';'"]);
+    refuses(b"\x1f\x8b\x08\0x", "$titan map echo :::: t.csv", &["t.csv: it is compressed: zcat FILE"]);
     refuses("a\0b\0", "cat t.csv | $titan map echo :::: t.csv", &["line 1: it holds a NUL byte", "need -0"]);
     refuses(
         utf16("ab\ncd\n", u16::to_le_bytes),

@@ -1,5 +1,6 @@
 //! The fault matrix: disks are full or read-only, on hosts and on the laptop.
 
+use titan_tests::matrix::stage::open_gate_on;
 use titan_tests::matrix::{BOTH, COMMANDS, KERNELS, Pace, Recovery, Row, Stage};
 use titan_tests::rig::{Home, HostSpec, Rig};
 
@@ -35,10 +36,10 @@ pub(super) const ROWS: &[Row] = &[
             let host = stage.host("beta");
             host.stop_sshd();
             host.end_sessions();
-            stage.open_gate();
+            // alpha stays slow: alone it could end the batch during the outage.
+            open_gate_on(stage.host("beta"));
             stage.lasts(std::time::Duration::from_secs(2));
-            // The clock starts before sshd does: when sshd is seen to listen, titan may have gone on already and
-            // finished its last tiles.
+            // The clock starts before sshd does: when sshd is seen to listen, titan may have gone on already.
             stage.restart_clock();
             stage.host("beta").start_sshd();
         })

@@ -42,8 +42,8 @@ pub(super) const ROWS: &[Row] = &[
         recovery: Recovery::NewAttempt,
         ..Row::new("partition longer than the lease", |stage| {
             stage.host("beta").cut();
-            open_gate_on(stage.host("alpha"));
             stage.run().wait_for("beta's session is given up", |events| events.was("beta", "restarting"));
+            open_gate_on(stage.host("alpha"));
             stage.wait_until_tried_again();
             let left = stage.host("beta").processes();
             let is_twice = stage.kind == Kind::Command && !left.is_empty();

@@ -6,7 +6,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use super::{rig_with, scene_with, titan};
-use titan_tests::cli::Outcome;
+use titan_tests::cli::{Outcome, drawn};
 use titan_tests::rig::{Host, Rig, Signal, wait_until};
 use titan_tests::scene::{ClusterText, KILLED_CLEAN_SPAN, Scene, picture};
 
@@ -45,22 +45,28 @@ struct Night<'s> {
 
 static TURNS: [Mutex<()>; 2] = [Mutex::new(()), Mutex::new(())];
 
+/// Waits until no other batch of this kind runs.
+fn turn(work: Work) -> MutexGuard<'static, ()> {
+    TURNS[work as usize].lock().unwrap_or_else(PoisonError::into_inner)
+}
+
 impl<'s> Night<'s> {
-    /// Begins a batch on all five hosts, and leaves it to them.
+    /// Begins a batch on all five hosts, and leaves it to them. On a machine under load they may hear nothing for longer than half a minute,
+    /// and a lease that is over ends their tasks.
     fn begin(scene: &'s Scene, work: Work) -> Self {
-        Self::begin_with(scene, work, &[])
+        Self::begin_with(scene, work, "10m")
     }
 
-    /// Does the same with more options.
-    fn begin_with(scene: &'s Scene, work: Work, options: &[&str]) -> Self {
-        let turn = TURNS[work as usize].lock().unwrap_or_else(PoisonError::into_inner);
+    /// Does the same with another lease.
+    fn begin_with(scene: &'s Scene, work: Work, lease: &str) -> Self {
+        let turn = turn(work);
         let (cluster, picture) = (scene.write_cluster(&ClusterText::of(&FIVE, SLOW)), scene.work_file("png"));
         let values: Vec<String> = (1..=TASKS).map(|value| value.to_string()).collect();
         let members = MEMBERS.join(",");
         let place = ["--cluster", cluster.to_str().unwrap(), "--detach", "--managers", &members];
         let waits = "for _ in 1 2 3 4 5 6 7 8; do test -e ~/go || sleep 0.5; done";
         let line = &format!("echo {{}} >>~/ran; echo {{}} $$; {waits}; echo {{}} $$");
-        let rules = if options.is_empty() { RULES.to_vec() } else { [&RULES[..4], options].concat() };
+        let rules = [&RULES[..5], &[lease]].concat();
         let words: Vec<&str> = match work {
             Work::Commands => [&["map"], &place[..], &rules, &["-s", line, ":::"]].concat(),
             Work::Picture => [&picture::ARGUMENTS[..], &place, &rules, &["-o", picture.to_str().unwrap()]].concat(),
@@ -148,7 +154,8 @@ fn a_picture_gets_over_the_death_of_its_manager() {
 
 fn the_leaders_host_is_switched_off(work: Work) {
     let Some(scene) = scene_with(5) else { return };
-    let night = Night::begin(&scene, work);
+    // Its commands are tried again when they have certainly ended.
+    let night = Night::begin_with(&scene, work, "30s");
     let leader = night.leader();
     leader.power_off();
     night.morning();
@@ -171,8 +178,7 @@ fn a_picture_gets_over_the_loss_of_its_managers_host() {
 
 fn managers_are_cut_off(work: Work) {
     let Some(scene) = scene_with(5) else { return };
-    // On a machine under load hosts are cut off for longer than half a minute, and a lease that is over ends their tasks.
-    let night = Night::begin_with(&scene, work, &["--lease", "10m"]);
+    let night = Night::begin(&scene, work);
     let leader = night.leader().name();
     let followers: Vec<&str> = MEMBERS.into_iter().filter(|member| *member != leader).collect();
     // One of three is no loss.
@@ -257,7 +263,7 @@ fn a_batch_is_left_to_its_hosts_in_its_middle() {
     run.wait_until_midway(&FIVE);
     titan(&scene, &["detach"]).expect(0);
     let left = run.finish();
-    left.assert_code(0);
+    left.assert_code(1);
     assert!(left.picture.is_none(), "it isn't complete yet");
     titan(&scene, &["attach"]).expect(0);
     let pictures = scene.files_in(".").into_iter().filter(|(name, _)| name.ends_with(".png"));
@@ -268,6 +274,7 @@ fn a_batch_is_left_to_its_hosts_in_its_middle() {
 #[test]
 fn commands_are_left_to_their_hosts_in_their_middle() {
     let Some(scene) = scene_with(5) else { return };
+    let _turn = turn(Work::Commands);
     let cluster = scene.write_cluster(&ClusterText::of(&FIVE, ""));
     let place = ["map", "--cluster", cluster.to_str().unwrap(), "-k", "-s", "echo {} >>~/ran; sleep 2; echo {}", ":::"];
     let values: Vec<String> = (0..50).map(|value| value.to_string()).collect();
@@ -278,15 +285,59 @@ fn commands_are_left_to_their_hosts_in_their_middle() {
     wait_until(PATIENCE, "some tasks are COMPLETED", || done() > Some(0));
     titan(&scene, &["detach"]).expect(0);
     let before: Outcome = began.wait_with_output().unwrap().into();
+    let page = drawn(&titan(&scene, &["report", "-o", "-"]).expect(0).text());
+    let mut labels: Vec<&str> = page["bars"].as_array().unwrap().iter().map(|bar| bar[6].as_str().unwrap()).collect();
+    labels.sort_unstable();
+    assert!(labels.len() > 5 && labels.windows(2).all(|pair| pair[0] != pair[1]), "drawn twice: {labels:?}");
     let after = titan(&scene, &["attach"]).expect(0);
     let shown = before.text() + &after.text();
     assert_eq!(shown.lines().collect::<Vec<_>>(), values, "{}\n{}", before.stderr, after.stderr);
     let ran = scene.rig.hosts().iter().map(|host| host.exec_as_worker("cat ran; rm ran").stdout);
-    assert_eq!(
-        ran.collect::<Vec<_>>().concat().split(|byte| *byte == b'\n').count(),
-        values.len() + 1,
-        "tasks ran twice"
+    let ran: Vec<String> = ran.map(|lines| String::from_utf8_lossy(&lines).replace('\n', " ")).collect();
+    let count: usize = ran.iter().map(|values| values.split_whitespace().count()).sum();
+    assert_eq!(count, values.len(), "tasks ran twice: {ran:#?}\n{}\n{}", before.stderr, after.stderr);
+    scene.assert_clean(KILLED_CLEAN_SPAN);
+}
+
+#[test]
+fn hosts_get_what_finished_jobs_have_left_here_and_who_cleans_takes_them_nothing() {
+    let Some(scene) = scene_with(1) else { return };
+    let cluster = scene.write_cluster(&ClusterText::of(&["alpha"], ""));
+    scene.write("given", "given\n");
+    let file = scene.write(
+        "b.toml",
+        r#"
+        [[job]]
+        name = "first"
+        shell = "echo 1 >a.txt"
+        outputs = ["a.txt"]
+        [[job]]
+        name = "second"
+        shell = "until test -e ~/go; do sleep 0.1; done; cat given >b.txt"
+        inputs = ["given"]
+        outputs = ["b.txt"]
+        [[job]]
+        name = "third"
+        shell = "cat a.txt b.txt given >c.txt"
+        inputs = [{ job = "first" }, { job = "second" }, "given"]
+        outputs = ["c.txt"]
+        "#,
     );
+    let words = ["batch", "--cluster", cluster.to_str().unwrap(), file.to_str().unwrap()];
+    let began = scene.titan(words).spawn().expect("titan can be started");
+    wait_until(PATIENCE, "the first job is over", || scene.rig.laptop().work_dir().join("a.txt").exists());
+    let refused = titan(&scene, &["clean", "--hosts", "alpha"]).expect(1);
+    assert!(refused.text().contains("a batch runs there and may need its files"), "{}", refused.text());
+    titan(&scene, &["detach", "--managers", "nobody"]).expect(2).says("that is no host of batch");
+    titan(&scene, &["detach"]).expect(0);
+    let left: Outcome = began.wait_with_output().unwrap().into();
+    left.expect(1);
+    // Deleted inputs are sent again.
+    scene.rig.host("alpha").exec_as_worker("rm -rf ~/.cache/titan/blobs; touch ~/go");
+    titan(&scene, &["attach"]).expect(0);
+    let whole = std::fs::read_to_string(scene.rig.laptop().work_dir().join("c.txt")).unwrap();
+    assert_eq!(whole, "1\ngiven\ngiven\n");
+    scene.rig.host("alpha").exec_as_worker("rm ~/go");
     scene.assert_clean(KILLED_CLEAN_SPAN);
 }
 
@@ -350,6 +401,21 @@ fn hosts_that_were_restarted_are_taken_in_again_by_those_that_can_log_in_there()
     titan(&scene, &["cancel", batch.text().trim()]).expect(0);
     titan(&scene, &["attach"]).expect(1);
     scene.rig.hosts().iter().for_each(|host| drop(host.exec_as_worker("rm -f ran")));
+    scene.assert_clean(KILLED_CLEAN_SPAN);
+}
+
+#[test]
+fn a_batch_that_has_just_been_left_to_its_hosts_is_told_of_and_cancelled_as_any_other() {
+    let Some(scene) = scene_with(3) else { return };
+    let cluster = scene.write_cluster(&ClusterText::of(&MEMBERS, ""));
+    let place = ["--cluster", cluster.to_str().unwrap(), "--detach"];
+    titan(&scene, &[&["map"], &place[..], &["sleep", ":::", "30", "31", "32"]].concat()).expect(0);
+    let tasks = || titan(&scene, &["status", "--json"]).expect(0).json()[0]["tasks"].clone();
+    assert_eq!(tasks()["total"], 3);
+    let cancelled = titan(&scene, &["cancel", "map"]).expect(0);
+    assert_eq!((&tasks()["cancelled"], &tasks()["total"]), (&3.into(), &3.into()));
+    let shown = titan(&scene, &["attach"]).expect(1);
+    assert_eq!((shown.text(), shown.stderr), (String::new(), cancelled.stderr));
     scene.assert_clean(KILLED_CLEAN_SPAN);
 }
 

@@ -91,7 +91,9 @@ fn a_host_whose_sshd_is_gone_for_good_is_left_to_the_others() {
 #[test]
 fn an_agent_that_is_frozen_and_thawed_counts_no_tile_twice() {
     let Some(scene) = scene_with(2) else { return };
-    let cluster = ClusterText::of(&TWO, UNTIL_FINISH).hasty();
+    // Silence is noticed soon, and the lease isn't over before the other host has come to those tiles.
+    let cluster = ClusterText::of(&TWO, UNTIL_FINISH)
+        .scheduler("tick = '100ms'\nheartbeat = '200ms'\nunhealthy_after = '1500ms'");
     let mut run = scene.start(&cluster);
     run.wait_until_midway(&TWO);
     let host = scene.rig.host("beta");

@@ -71,7 +71,6 @@ impl Server {
             decoder.push(&rest);
             line.stage = Stage::Talking(decoder);
         }
-        self.decide(Event::Heard)?;
         self.receive()
     }
 

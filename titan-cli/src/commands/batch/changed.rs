@@ -7,13 +7,12 @@ use titan::batch::{Batch, Kind};
 use titan::deputy::change;
 use titan::deputy::home::Away;
 use titan::files::needed;
-use titan::state::ended::EndMark;
-use titan::state::live::Live;
 use titan::state::{Store, Stored, dir, lock};
 use titan::text::printable;
 
 use super::BatchArgs;
 use super::earlier::{mark_of, of_name};
+use crate::background;
 use crate::exit::{self, Failure};
 use crate::released;
 use crate::tell::{print, to_stderr};
@@ -43,6 +42,10 @@ pub(crate) fn change_running(args: &BatchArgs) -> Result<Option<u8>, Failure> {
             running.id,
             running.command("status -f")
         ));
+        if let Some(holder) = lock::holder(&running.path).filter(|_| !background::is_detached(&running)) {
+            let cancel = running.command("cancel");
+            to_stderr(&format!("  they end with {holder}, which was begun without --detach; to begin anew: {cancel}"));
+        }
     }
     Ok(Some(exit::SUCCESS))
 }
@@ -51,11 +54,7 @@ pub(crate) fn change_running(args: &BatchArgs) -> Result<Option<u8>, Failure> {
 fn find(batch: &Batch, batch_dir: Option<&Path>) -> Result<Option<Stored>, Failure> {
     let Kind::File(file) = &batch.kind else { return Ok(None) };
     let all = Store::find(batch_dir)?.list();
-    let is_over =
-        |path: &Path| EndMark::read(path).is_some() || Live::read(path).is_some_and(|live| live.end.is_some());
-    let runs = |other: &&Stored| {
-        lock::holder(&other.path).is_some() || (Away::of(&other.path).is_some() && !is_over(&other.path))
-    };
+    let runs = |other: &&Stored| other.is_under_way();
     Ok(of_name(&all, &batch.name).filter(runs).find(|other| mark_of(other, file).is_some()).cloned())
 }
 

@@ -21,6 +21,7 @@ use titan::text::{counted, printable};
 use titan::toml_file::Problems;
 use titan_proto::id::JobId;
 
+use crate::background;
 use crate::batch::Running;
 use crate::batch::begin::begin;
 use crate::batch_file::{self, BatchFile, Entry, KnownHost, Surroundings};
@@ -96,6 +97,10 @@ pub(crate) fn run(args: &BatchArgs) -> Result<u8, Failure> {
     }
     if args.dry_run {
         return dry_run::dry_run(&batch);
+    }
+    if args.reuse && background::handed_to().is_some() {
+        let hint = "--managers here stays on this machine and keeps them, or leave out --reuse";
+        return Err(Failure::hinted(exit::USAGE, "hosts that run a batch alone can't reuse earlier results", hint));
     }
     let batch_dir = args.common.state.batch_dir.as_deref();
     earlier::warn(&batch, batch_dir, None)?;

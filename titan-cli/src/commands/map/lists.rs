@@ -18,32 +18,40 @@ use super::args::{MapArgs, ValueOptions};
 use crate::exit::{self, Failure};
 
 /// Makes the lists of a new batch. A pipe can be read only once. If it is the only source, it is read while the batch runs, and returned here;
-/// otherwise its text becomes a part of the lists.
+/// otherwise the text of each pipe becomes a part of the lists.
 pub(super) fn of(args: &MapArgs, sources: Vec<Source>) -> Result<(Lists, Option<Intake>), Failure> {
     let options = &args.values;
     let reading = reading(options)?;
     check(&sources, args)?;
     let mut lists = Lists { sources, reading, shuffle: options.shuf.then(seed), earlier: None };
-    let Some(name) = read_once(&lists.sources) else { return Ok((lists, None)) };
+    while let Some(name) = read_once(&lists.sources) {
+        let (shown, mut pipe) = open_pipe(&name)?;
+        if lists.sources.len() == 1 && lists.shuffle.is_none() {
+            let intake = Intake::begin(&shown, lists.reading.end.last_byte(), pipe);
+            lists.sources[0].kind = SourceKind::Pipe { name: shown };
+            return Ok((lists, Some(intake)));
+        }
+        let mut text = Vec::new();
+        pipe.read_to_end(&mut text).map_err(|error| unread(&shown, &error))?;
+        for source in lists.sources.iter_mut().filter(|source| source.kind == SourceKind::File(name.clone())) {
+            source.kind = SourceKind::Text { name: shown.clone(), text: text.clone() };
+        }
+    }
+    Ok((lists, None))
+}
+
+/// Opens a pipe. Returns its name for people too.
+fn open_pipe(name: &Path) -> Result<(String, File), Failure> {
     let is_stdin = name.as_os_str() == "-";
     let shown = if is_stdin { "stdin".to_owned() } else { printable(&name.to_string_lossy()) };
     if is_stdin && io::stdin().is_terminal() {
         crate::tell::to_stderr("titan: reading values from the terminal, one a line, Ctrl-D ends");
     }
-    let opened = if is_stdin { crate::tell::stdin() } else { File::open(&name) };
-    let mut pipe = opened.map_err(|error| unread(&shown, &error))?;
-    let (kind, intake) = if lists.sources.len() == 1 && lists.shuffle.is_none() {
-        let intake = Intake::begin(&shown, lists.reading.end.last_byte(), pipe);
-        (SourceKind::Pipe { name: shown }, Some(intake))
-    } else {
-        let mut text = Vec::new();
-        pipe.read_to_end(&mut text).map_err(|error| unread(&shown, &error))?;
-        (SourceKind::Text { name: shown, text }, None)
-    };
-    for source in lists.sources.iter_mut().filter(|source| source.kind == SourceKind::File(name.clone())) {
-        source.kind = kind.clone();
+    let opened = if is_stdin { crate::tell::stdin() } else { File::open(name) };
+    match opened {
+        Ok(pipe) => Ok((shown, pipe)),
+        Err(error) => Err(unread(&shown, &error).into()),
     }
-    Ok((lists, intake))
 }
 
 /// Returns the source that can be read only once: stdin, or else the first other pipe.
@@ -66,6 +74,11 @@ fn check(sources: &[Source], args: &MapArgs) -> Result<(), Failure> {
     let of_stdin = sources.iter().filter(|source| source.kind == SourceKind::File("-".into())).count();
     if of_stdin > 1 {
         return Err(Failure::plain(exit::USAGE, "stdin can be one source only"));
+    }
+    let of_tasks = args.process.stdin.as_deref().map(OsStrExt::as_bytes).unwrap_or_default();
+    if of_tasks.starts_with(b"/dev/fd/") || of_tasks.starts_with(b"/proc/self/fd/") {
+        let hint = "have titan read it, for all tasks: … | titan map --stdin - …";
+        return Err(Failure::hinted(exit::USAGE, "tasks can't read a pipe that is open only here", hint));
     }
     if of_stdin == 1 && args.process.stdin.as_deref() == Some(OsStr::new("-")) {
         let hint = "give the values after :::, or in a file after ::::";

@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// Time for which tasks are held: the lease and 10 s.
+/// Time for which tasks are held after the last sign of life: the lease and 10 s.
 const HOLD: Duration = Duration::from_secs(70);
 
 fn commands(tasks: u32) -> Event {
@@ -48,14 +48,15 @@ fn only_what_may_not_run_twice_is_held_and_only_until_its_agent_is_known_to_be_d
 }
 
 #[test]
-fn silence_for_the_length_of_the_lease_ends_the_session_and_its_tasks_are_held_from_then_on() {
+fn silence_for_the_length_of_the_lease_ends_the_session_and_its_tasks_are_held_a_little_longer() {
     let mut cluster = Cluster::new();
     cluster.on(commands(1)).join(1, 1).begins(1, 1).later(55);
     assert!(!cluster.effects.contains(&Effect::EndSession { worker: WorkerId(1) }));
     cluster.later(5);
     assert!(cluster.effects.contains(&Effect::EndSession { worker: WorkerId(1) }));
-    assert!(cluster.reported(&Report::Held { host: HostId(1), tasks: 1, span: HOLD }));
-    assert_eq!(cluster.manager.next_wake(), Some(cluster.now + HOLD));
+    let span = Duration::from_secs(10);
+    assert!(cluster.reported(&Report::Held { host: HostId(1), tasks: 1, span }));
+    assert_eq!(cluster.manager.next_wake(), Some(cluster.now + span));
 }
 
 #[test]
@@ -64,6 +65,8 @@ fn a_silent_worker_keeps_what_may_not_run_twice() {
     cluster.on(commands(1)).join(1, 1).begins(1, 1).later(15).join(2, 1).later(20);
     assert_eq!(cluster.manager.workers().next().unwrap().health, Health::Unhealthy);
     assert_eq!(cluster.starts(), []);
+    let waits = cluster.manager.waits();
+    assert!(waits.len() == 1 && waits[0].starts_with("what a silent host has may still run there"), "{waits:?}");
 }
 
 #[test]

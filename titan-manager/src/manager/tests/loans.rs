@@ -23,8 +23,12 @@ fn a_task_begins_only_where_it_has_the_time_that_it_may_take() {
         .join_with(1, lent(60))
         .on(Event::Submit(vec![limited(2, 300), limited(1, 20)]));
     assert_eq!(cluster.tasks_started(), [(1, 0)]);
+    cluster.ends(1, 1, completed());
+    let no_time = "no host has enough time left for another task (--timeout, or the time that such tasks take)";
+    assert_eq!(cluster.manager.waits(), [no_time]);
     cluster.join_with(2, lent(3_600));
     assert_eq!(cluster.tasks_started(), [(0, 0)]);
+    assert_eq!(cluster.manager.waits(), [] as [&str; 0]);
 }
 
 #[test]

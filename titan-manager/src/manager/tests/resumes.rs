@@ -95,6 +95,19 @@ fn tries_that_failed_count_in_the_next_life() {
 }
 
 #[test]
+fn a_failure_that_is_noted_counts_once_though_its_agent_tells_of_it_again() {
+    let mut cluster = Cluster::new();
+    let twice = || with(|spec| (spec.tasks, spec.retries) = (1, 1));
+    cluster.join(1, 1).on(twice()).ends(1, 1, Outcome::failed("exit 1"));
+    let mut cluster = cluster.dies(false);
+    let held = Held { state: HeldState::Ended, ..runs(1, task(0)) };
+    cluster.on(twice()).on(joins(1, 1, capacity(1), true, vec![held]));
+    assert!(cluster.sent(&ToAgent::Forget { attempt: attempt(1) }));
+    cluster.ends_in_second_life(1, 1, completed());
+    assert_eq!(cluster.verdict(), verdict(End::Done, 1, 0, 0));
+}
+
+#[test]
 fn what_may_not_run_twice_waits_until_the_lease_of_the_earlier_agent_is_over() {
     let lost = || with(|spec| (spec.tasks, spec.rerun) = (2, Rerun::Lost));
     let mut cluster = Cluster::new();

@@ -19,6 +19,17 @@ fn a_halt_that_is_soon_lets_what_runs_end() {
 }
 
 #[test]
+fn nothing_more_begins_when_results_cannot_be_kept() {
+    let mut cluster = Cluster::new();
+    cluster.on(Event::Submit(vec![JobSpec { retries: 0, ..spec(9) }])).join(1, 1).begins(1, 1).on(Event::Halt);
+    assert!(cluster.sent(&ToAgent::Recall { attempt: attempt(2) }), "it waits there");
+    cluster.on(Event::Halt).ends(1, 1, Outcome::failed("no room"));
+    assert_eq!(cluster.starts(), []);
+    cluster.says(1, ToManager::Recalled { attempt: attempt(2) });
+    assert_eq!(cluster.verdict(), verdict(End::Halted(false), 0, 1, 8));
+}
+
+#[test]
 fn a_halt_that_is_now_stops_what_runs() {
     let mut cluster = halts(true, HaltWhy::Completed(1));
     cluster.submit(2).join(1, 2).begins(1, 1).begins(1, 2).ends(1, 1, completed());
