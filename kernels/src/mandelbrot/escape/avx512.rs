@@ -223,6 +223,8 @@ fn iterate(x: &mut Vectors, y: &mut Vectors, (re, im): (&[f64; GROUP_LANES], &[f
         return;
     }
     let ([x0, x1, x2, x3, x4, x5, x6], [y0, y1, y2, y3, y4, y5, y6]) = (x, y);
+    // rustc types a discarded output (`_`) as a scalar. With those, LLVM runs out of registers here at opt-level 0.
+    let [t0, t1, t2, t3, t4, t5, t6] = &mut [splat(0.0); GROUP];
     #[expect(unsafe_code, reason = "the compiler moves values between registers")]
     // SAFETY: reads re and im, which have seven vectors; writes registers only.
     unsafe {
@@ -251,8 +253,8 @@ fn iterate(x: &mut Vectors, y: &mut Vectors, (re, im): (&[f64; GROUP_LANES], &[f
             x4 = inout(zmm_reg) *x4, x5 = inout(zmm_reg) *x5, x6 = inout(zmm_reg) *x6,
             y0 = inout(zmm_reg) *y0, y1 = inout(zmm_reg) *y1, y2 = inout(zmm_reg) *y2, y3 = inout(zmm_reg) *y3,
             y4 = inout(zmm_reg) *y4, y5 = inout(zmm_reg) *y5, y6 = inout(zmm_reg) *y6,
-            t0 = out(zmm_reg) _, t1 = out(zmm_reg) _, t2 = out(zmm_reg) _, t3 = out(zmm_reg) _,
-            t4 = out(zmm_reg) _, t5 = out(zmm_reg) _, t6 = out(zmm_reg) _,
+            t0 = out(zmm_reg) *t0, t1 = out(zmm_reg) *t1, t2 = out(zmm_reg) *t2, t3 = out(zmm_reg) *t3,
+            t4 = out(zmm_reg) *t4, t5 = out(zmm_reg) *t5, t6 = out(zmm_reg) *t6,
             options(pure, readonly, nostack),
         );
     }
