@@ -22,6 +22,9 @@ pub(super) static NAMES_FOR_FILMS: &[&str] = NAMES.split_at(PLAIN).0;
 /// Cycles of the gradient for each doubling of the count.
 const CYCLES_PER_DOUBLING: f64 = 0.5;
 
+/// Cycles of the gradient for each unit of the count's square root.
+const CYCLES_PER_ROOT: f64 = 0.1;
+
 /// Place in the cycle of a count of 1: chosen so that points far from the set are dark.
 const FIRST_PLACE: f64 = 0.8125;
 
@@ -87,6 +90,8 @@ pub(super) enum Palette {
     Smooth(Table),
     /// A gradient, gone through as a line says.
     Ramped(Table, Ramp),
+    /// A gradient indexed by the square root of the count.
+    Rooted(Table),
 }
 
 impl Palette {
@@ -109,10 +114,11 @@ impl Palette {
     }
 
     /// Makes the palette of a film, in which a point has one colour at all depths.
-    pub(super) fn of_film(colours: &Colours, ramp: Ramp) -> Self {
-        match Self::new(colours) {
-            Self::Smooth(table) => Self::Ramped(table, ramp),
-            other => other,
+    pub(super) fn of_film(colours: &Colours, ramp: Option<Ramp>) -> Self {
+        match (Self::new(colours), ramp) {
+            (Self::Smooth(table), Some(ramp)) => Self::Ramped(table, ramp),
+            (Self::Smooth(table), None) => Self::Rooted(table),
+            (other, _) => other,
         }
     }
 
@@ -127,6 +133,9 @@ impl Palette {
                 }
             }
             Self::Smooth(table) => colour_smoothly(table, batch, limit, colours, place_by_logarithm),
+            Self::Rooted(table) => {
+                colour_smoothly(table, batch, limit, colours, |count| count.sqrt() * CYCLES_PER_ROOT + FIRST_PLACE);
+            }
             Self::Ramped(table, ramp) => {
                 let mut near = 0;
                 colour_smoothly(table, batch, limit, colours, |count| ramp.place(count, &mut near) + FIRST_PLACE);

@@ -9,12 +9,15 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::SystemTime;
 
+use kernels::Kernel;
+use kernels::mandelbrot::zoom::{FORMAT_2, Zoom};
 use serde::{Deserialize, Serialize};
 use titan_proto::codec;
 
 use crate::Error;
-use crate::batch::{Batch, FileMark, Kind};
+use crate::batch::{Batch, FileMark, Kind, Run};
 use crate::paths::named;
+use crate::pattern::Pattern;
 
 /// Name of the file in a batch's directory.
 pub(super) const FILE: &str = "specification";
@@ -22,6 +25,8 @@ pub(super) const FILE: &str = "specification";
 const MAGIC: &[u8] = b"TITANSP";
 /// Version of the part that holds the batch.
 const VERSION: u8 = 2;
+/// Format of the stored batch as a whole, including its task results.
+const FORMAT: u8 = 3;
 /// Bytes before each part, for its length and its CRC-32.
 const FRONT_BYTES: usize = 12;
 /// Longest heading, in bytes.
@@ -52,6 +57,8 @@ pub struct Specification {
 /// The second part of the file.
 #[derive(Serialize, Deserialize)]
 struct Body<B> {
+    /// Absent in format 2.
+    format: Option<u8>,
     secret: u64,
     batch: B,
 }
@@ -98,7 +105,7 @@ impl Specification {
 
     pub(super) fn encode(&self) -> io::Result<Vec<u8>> {
         let heading = codec::encode(&self.heading).map_err(io::Error::other)?;
-        let body = serde_json::to_vec(&Body { secret: self.secret, batch: &self.batch })?;
+        let body = serde_json::to_vec(&Body { format: Some(FORMAT), secret: self.secret, batch: &self.batch })?;
         let mut bytes = [MAGIC, &[VERSION]].concat();
         for part in [heading, body] {
             bytes.extend((part.len() as u64).to_le_bytes());
@@ -124,7 +131,12 @@ impl Specification {
     }
 
     fn decode(heading: Heading, body: &[u8]) -> Option<Self> {
-        let Body { secret, batch } = serde_json::from_slice(body).ok()?;
+        let Body { format, secret, mut batch } = serde_json::from_slice(body).ok()?;
+        match format {
+            None => migrate_from_format_2(&mut batch),
+            Some(FORMAT) => {}
+            Some(_) => return None,
+        }
         Some(Self { heading, secret, batch })
     }
 
@@ -132,6 +144,21 @@ impl Specification {
     pub(crate) fn of_bytes(bytes: &[u8]) -> Option<Self> {
         let (_, heading, body) = parts(bytes)?;
         Self::decode(heading, body)
+    }
+}
+
+/// Format 3 changes the colours and the frame encoding of videos. Those that were started in format 2 keep theirs.
+fn migrate_from_format_2(batch: &mut Batch) {
+    for job in &mut batch.jobs {
+        match &mut job.run {
+            Run::Kernel(run) if run.kernel == Zoom.name() => {
+                run.options.insert(FORMAT_2.to_owned(), String::new());
+            }
+            Run::Kernels { kernel, options } if kernel == Zoom.name() => {
+                options.push((FORMAT_2.to_owned(), Pattern::default()));
+            }
+            _ => {}
+        }
     }
 }
 
@@ -185,7 +212,7 @@ impl Heading {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::batch::{Job, Run};
+    use crate::batch::Job;
 
     fn specification(word: &[u8]) -> Specification {
         let job = Job { run: Run::Command(vec![word.into()]), ..Job::default() };

@@ -15,8 +15,9 @@ use crate::mandelbrot::tiles::Tiling;
 use crate::picture::small;
 use crate::{Cancel, ComputeError, Outputs, Plan, Results, Sink};
 
-/// The first bytes of the encoding: its name and version.
-const MAGIC: [u8; 4] = *b"ZOM3";
+/// The first bytes of the encoded parameters, for each [`Format`].
+const MAGIC_V2: &str = "ZOM2";
+const MAGIC_V3: &str = "ZOM3";
 /// The most bytes that one task's frames have in a film, unless a single frame has more.
 const MOST_BYTES: u64 = 64 << 20;
 /// Bytes of the length of a frame in a task's result.
@@ -51,14 +52,23 @@ impl Middle {
     }
 }
 
+/// How frames are coloured and stored in task results. A video keeps the format that it was started with, so that frames rendered
+/// before and after an upgrade match.
+#[derive(Debug, Clone, PartialEq)]
+pub(super) enum Format {
+    /// Colours follow the square root of the iteration count, and frames are uncompressed.
+    V2,
+    /// Colours follow a ramp, and each frame is its length (u32, little-endian) followed by a PNG image.
+    V3(Ramp),
+}
+
 /// All that a host needs to compute any frame.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Film {
     /// The last frame.
     last: Params,
     pub(super) course: Course,
-    /// Places in the gradient by count.
-    ramp: Ramp,
+    format: Format,
     fps: u32,
     middle: Middle,
     /// Frames are wanted for a film, and as pictures.
@@ -71,12 +81,12 @@ pub(super) struct Film {
 impl Film {
     pub(super) fn new(
         last: Params,
-        (course, ramp): (Course, Ramp),
+        (course, format): (Course, Format),
         fps: u32,
         middle: Middle,
         (has_film, has_frames): (bool, bool),
     ) -> Self {
-        let mut film = Self { last, course, ramp, fps, middle, has_film, has_frames, tasks: Vec::new() };
+        let mut film = Self { last, course, format, fps, middle, has_film, has_frames, tasks: Vec::new() };
         // Frames depend on their task's key, so tasks are the same whatever is written.
         film.tasks = course.tasks((MOST_BYTES / film.yuv_bytes().max(1)).clamp(1, 1 << 16) as u32);
         film
@@ -110,16 +120,22 @@ impl Film {
         LENGTH_BYTES as u64 + small::most_bytes(file.0, file.1)
     }
 
-    /// Adds a frame to a task's result: its length (u32, little-endian), and its picture. If pictures aren't wanted, that has what the film
-    /// needs, as shades of gray.
-    pub(super) fn pack(&self, frame: &[[u8; 3]], result: &mut Vec<u8>) -> io::Result<()> {
+    /// Size of the image that stores a frame: RGB if image files are wanted, otherwise the video's YUV planes as one gray image.
+    fn stored_size(&self) -> (u32, u32) {
         let (columns, rows) = self.size();
+        (columns, if self.has_frames { rows } else { rows * 3 / 2 })
+    }
+
+    /// Appends a frame to a task's result.
+    pub(super) fn pack(&self, frame: &[[u8; 3]], result: &mut Vec<u8>) -> io::Result<()> {
+        let pixels = if self.has_frames { frame.as_flattened() } else { &yuv(frame, self.size()) };
+        if self.format == Format::V2 {
+            result.extend(pixels);
+            return Ok(());
+        }
         let at = result.len();
         result.extend([0; LENGTH_BYTES]);
-        match self.has_frames {
-            true => small::write(&mut *result, (columns, rows), frame.as_flattened())?,
-            false => small::write(&mut *result, (columns, rows * 3 / 2), &yuv(frame, (columns, rows)))?,
-        }
+        small::write(&mut *result, self.stored_size(), pixels)?;
         let length = (result.len() - at - LENGTH_BYTES) as u32;
         result[at..][..LENGTH_BYTES].copy_from_slice(&length.to_le_bytes());
         Ok(())
@@ -127,6 +143,14 @@ impl Film {
 
     /// Reads the picture of a frame that begins there in a task's result, and moves on to the next.
     pub(super) fn picture_at(&self, task: u32, at: &mut u64, results: &dyn Results) -> io::Result<Vec<u8>> {
+        if self.format == Format::V2 {
+            let bytes = if self.has_frames { self.pixels() * RGB_BYTES } else { self.yuv_bytes() };
+            let (mut pixels, mut image) = (vec![0; bytes as usize], Vec::new());
+            results.read_at(task, *at, &mut pixels)?;
+            *at += bytes;
+            small::write(&mut image, self.stored_size(), &pixels)?;
+            return Ok(image);
+        }
         let mut length = [0; LENGTH_BYTES];
         results.read_at(task, *at, &mut length)?;
         let length = u32::from_le_bytes(length);
@@ -181,25 +205,40 @@ impl Film {
     }
 
     pub(super) fn palette(&self) -> Palette {
-        Palette::of_film(&self.last.colours, self.ramp.clone())
+        Palette::of_film(&self.last.colours, self.ramp().cloned())
+    }
+
+    fn ramp(&self) -> Option<&Ramp> {
+        match &self.format {
+            Format::V2 => None,
+            Format::V3(ramp) => Some(ramp),
+        }
     }
 
     /// Writes the parameters: a line of text, then those of the last frame.
     fn encode(&self) -> Vec<u8> {
-        let Self { course: Course { octaves, frames, is_soft }, ramp, fps, middle, has_film, has_frames, .. } = self;
+        let Self { course: Course { octaves, frames, is_soft }, fps, middle, has_film, has_frames, .. } = self;
         let Middle { from, center } = middle;
         let octaves = octaves.to_bits();
-        let line = format!("{octaves} {frames} {is_soft} {ramp} {fps} {has_film} {has_frames} {from} {center}\n");
-        [&MAGIC[..], line.as_bytes(), &self.last.encode()].concat()
+        let line = format!("{octaves} {frames} {is_soft} {fps} {has_film} {has_frames} {from} {center}\n");
+        let header = self.ramp().map_or_else(|| MAGIC_V2.to_owned(), |ramp| format!("{MAGIC_V3}{ramp} "));
+        [header.as_bytes(), line.as_bytes(), &self.last.encode()].concat()
     }
 
     /// Reads the bytes that [`Film::encode`] wrote.
     pub(super) fn decode(bytes: &[u8]) -> Result<Self, String> {
         let parts = || {
-            let bytes = bytes.strip_prefix(&MAGIC)?;
             let end = bytes.iter().position(|byte| *byte == b'\n')?;
-            let words: Vec<&str> = std::str::from_utf8(&bytes[..end]).ok()?.splitn(9, ' ').collect();
-            let [octaves, frames, is_soft, ramp, fps, has_film, has_frames, from, center] = words[..] else {
+            let line = std::str::from_utf8(&bytes[..end]).ok()?;
+            let (format, line) = match line.strip_prefix(MAGIC_V2) {
+                Some(line) => (Format::V2, line),
+                None => {
+                    let (ramp, line) = line.strip_prefix(MAGIC_V3)?.split_once(' ')?;
+                    (Format::V3(ramp.parse().ok()?), line)
+                }
+            };
+            let words: Vec<&str> = line.splitn(8, ' ').collect();
+            let [octaves, frames, is_soft, fps, has_film, has_frames, from, center] = words[..] else {
                 return None;
             };
             let octaves = Some(f64::from_bits(octaves.parse().ok()?)).filter(|octaves| (0.0..1e5).contains(octaves))?;
@@ -207,7 +246,7 @@ impl Film {
             let course = Course { octaves, frames, is_soft: is_soft.parse().ok()? };
             let has = (has_film.parse().ok()?, has_frames.parse().ok()?);
             Some((
-                (course, ramp.parse().ok()?),
+                (course, format),
                 fps.parse().ok()?,
                 Middle { from: from.to_owned(), center: center.to_owned() },
                 has,
@@ -274,7 +313,8 @@ impl Plan for Film {
     }
 
     fn found(&self) -> Vec<(&'static str, String)> {
-        vec![("iterations", self.last.iterations.to_string()), (SPREAD, self.ramp.to_string())]
+        let spread = self.ramp().map(|ramp| (SPREAD, ramp.to_string()));
+        [("iterations", self.last.iterations.to_string())].into_iter().chain(spread).collect()
     }
 
     fn sink(&self, outputs: Box<dyn Outputs>) -> io::Result<Box<dyn Sink>> {

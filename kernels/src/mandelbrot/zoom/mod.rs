@@ -20,7 +20,7 @@ mod sink;
 mod spread;
 
 use course::Course;
-use film::{Film, Middle};
+use film::{Film, Format, Middle};
 use frames::Frames;
 
 use super::deep::Decimal;
@@ -35,6 +35,8 @@ const FILM: &str = "output";
 const FRAMES: &str = "frames";
 /// Name of an option that nobody types: the colours by count that the plan has found.
 const SPREAD: &str = "spread";
+/// Internal flag for a video whose batch was stored in format 2. It keeps that format's colours and frame encoding.
+pub const FORMAT_2: &str = "format-2";
 /// The most frames of a film: over nine hours.
 const MOST_FRAMES: f64 = 1e6;
 /// Times by which a preview is smaller on each side.
@@ -243,14 +245,15 @@ fn film(request: &Request) -> Result<Film, OptionError> {
     let course = Course { octaves, frames: frames as u32, is_soft: named(request, "speed", &["soft", "even"])? == 0 };
     let middle = Middle { from: from.to_owned(), center };
     let known = request.options.get(SPREAD).and_then(|ramp| ramp.parse().ok());
-    let ramp = match known {
-        Some(ramp) => ramp,
+    let format = match known {
+        Some(ramp) => Format::V3(ramp),
+        None if request.options.contains_key(FORMAT_2) => Format::V2,
         None => {
             let end =
                 middle.end(params.tiling.size, octaves).map_err(|reason| refused("to", reason, "that is the least"))?;
-            spread::spread(&end, (params.tiling.size, octaves), params.iterations)
+            Format::V3(spread::spread(&end, (params.tiling.size, octaves), params.iterations))
         }
     };
     let has = |name: &str| request.outputs.contains(name);
-    Ok(Film::new(params, (course, ramp), fps, middle, (has(FILM), has(FRAMES))))
+    Ok(Film::new(params, (course, format), fps, middle, (has(FILM), has(FRAMES))))
 }
