@@ -62,6 +62,8 @@ impl Bars {
         self.drawn = true;
         for line in self.picture.iter_mut().flat_map(|(_, lines)| lines) {
             *line = self.all.add(line.clone());
+            // A line is drawn only when it is updated, and the next tile may take long.
+            line.tick();
         }
         self.whole = self.all.add(self.whole.clone());
         for bar in &mut self.hosts {
