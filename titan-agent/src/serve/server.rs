@@ -234,9 +234,7 @@ impl Server {
                 self.on_happening(happening)?;
             }
             if self.now() >= next_tick {
-                // Attempts whose announcement can't leave begin all the same: a channel that takes nothing is no reason to be idle.
-                self.starts.leave();
-                self.starts.have_left();
+                self.starts.tick(self.line.is_some());
                 self.decide(Event::Tick)?;
                 // Attempts behind those that were given up needn't wait for room again.
                 let pause = if self.give_up()? { Duration::ZERO } else { MAX_TICK / 4 };

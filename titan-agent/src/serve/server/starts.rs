@@ -37,6 +37,8 @@ pub(super) struct Starts {
     /// Attempts whose announcement hasn't left yet. The first `leaving` of them are in the write under way.
     unannounced: VecDeque<Start>,
     leaving: usize,
+    /// True if attempts were unannounced at the last tick, and no write has completed since.
+    is_stalled: bool,
     /// Attempts that begin now.
     ready: VecDeque<Start>,
 }
@@ -60,6 +62,16 @@ impl Starts {
     /// Notes that these announcements have been written, so that their attempts can begin.
     pub(super) fn have_left(&mut self) {
         self.ready.extend(self.unannounced.drain(..std::mem::take(&mut self.leaving)));
+        self.is_stalled = false;
+    }
+
+    /// Starts attempts unannounced if there is no connection or it has stalled for a whole tick: that is no reason to be idle.
+    pub(super) fn tick(&mut self, is_connected: bool) {
+        if self.is_stalled || !is_connected {
+            self.leave();
+            self.have_left();
+        }
+        self.is_stalled = self.has_unannounced();
     }
 
     pub(super) fn next(&mut self) -> Option<Start> {
@@ -94,6 +106,19 @@ mod tests {
 
     fn begun(starts: &mut Starts) -> Vec<u32> {
         std::iter::from_fn(|| starts.next()).map(|start| start.attempt.number).collect()
+    }
+
+    #[test]
+    fn a_tick_skips_the_announcement_only_if_the_connection_is_stalled_or_gone() {
+        let mut starts = Starts::default();
+        starts.add(start(1, 1, false));
+        starts.tick(true);
+        assert!(starts.next().is_none());
+        starts.tick(true);
+        assert!(starts.next().is_some());
+        starts.add(start(2, 1, false));
+        starts.tick(false);
+        assert!(starts.next().is_some());
     }
 
     #[test]
