@@ -11,7 +11,7 @@ use titan_proto::message::Outcome;
 
 use crate::core::Computed;
 use crate::crew::Crew;
-use crate::faults::Faults;
+use crate::faults;
 use crate::panics;
 use crate::process::{AttemptNews, Listener, timed_out};
 
@@ -52,15 +52,14 @@ pub(crate) struct Pool {
     /// Kernels of the last runs, with their parameters.
     runs: VecDeque<(JobId, Vec<u8>, Arc<dyn Compute>)>,
     running: BTreeMap<AttemptId, Arc<Running>>,
-    faults: Arc<Faults>,
 }
 
 impl Pool {
     /// Makes a pool of at most `slots` threads. The listener is told when a computation ends.
     pub(crate) fn new(slots: u32, listener: Arc<dyn Listener>) -> Self {
         let crew = Crew::new(slots, |number| format!("slot-{number}"), STACK_BYTES);
-        let (jobs, running, faults) = (BTreeMap::new(), BTreeMap::new(), Arc::new(Faults::of_environment()));
-        Self { crew, unended: Arc::default(), listener, jobs, runs: VecDeque::new(), running, faults }
+        let (jobs, running) = (BTreeMap::new(), BTreeMap::new());
+        Self { crew, unended: Arc::default(), listener, jobs, runs: VecDeque::new(), running }
     }
 
     /// Loads a job's kernel. If that fails, each task of the job fails with the reason.
@@ -81,16 +80,16 @@ impl Pool {
         {
             running.cancel.set();
         }
-        let (faults, unended) = (Arc::clone(&self.faults), Arc::clone(&self.unended));
+        let unended = Arc::clone(&self.unended);
         let listener = Arc::clone(&self.listener);
         unended.fetch_add(1, Ordering::Relaxed);
         self.crew.give_quietly(attempt, move |_| {
             let end = match kernel {
-                Ok(kernel) => compute(&*kernel, index, &running, &faults),
+                Ok(kernel) => compute(&*kernel, index, &running),
                 Err(reason) => Computed::Failed { reason },
             };
             let left = unended.fetch_sub(1, Ordering::Relaxed) - 1;
-            listener.hear(attempt, AttemptNews::Ended(end), left % HEARD_TOGETHER != 0);
+            listener.hear(attempt, AttemptNews::Ended(end), !left.is_multiple_of(HEARD_TOGETHER));
         });
     }
 
@@ -148,11 +147,11 @@ fn load(name: &str, params: &[u8]) -> Result<Arc<dyn Compute>, String> {
     }
 }
 
-fn compute(kernel: &dyn Compute, task: u32, running: &Running, faults: &Faults) -> Computed {
+fn compute(kernel: &dyn Compute, task: u32, running: &Running) -> Computed {
     let (started, cancel) = (Instant::now(), &running.cancel);
     let _ = running.begun.set(started);
     let outcome = panics::caught(|| {
-        faults.before(task, cancel)?;
+        faults::before_task(task, cancel)?;
         kernel.compute(task, cancel)
     });
     match outcome {

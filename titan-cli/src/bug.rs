@@ -18,7 +18,6 @@ static NOTICED: LazyLock<watch::Sender<bool>> = LazyLock::new(|| watch::channel(
 
 /// Makes sure that every panic from now on is noticed.
 pub(crate) fn watch() {
-    titan::faults::watch();
     let tell = panic::take_hook();
     panic::set_hook(Box::new(move |panic| {
         tell(panic);

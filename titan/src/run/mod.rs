@@ -39,7 +39,7 @@ use crate::launch::Locale;
 use crate::sinks::{JobSink, Reporter, SinkThread};
 use crate::state::dir::BatchDir;
 use crate::state::intake::Intake;
-use crate::tasks::feed::{self, Before, Fed, Remaining};
+use crate::tasks::feed::{self, Fed, Remaining};
 use crate::tasks::parts::Asking;
 use crate::tasks::spec::{ReadyJob, ReadyTasks};
 use crate::values::Warn;
@@ -197,9 +197,9 @@ impl<'a> Ready<'a> {
         let sinks = self.sinks(&committed, outputs.as_ref())?;
         let (sender, mut fed) = mpsc::channel(MAX_FED);
         for (job, source) in std::mem::take(&mut self.sources) {
-            let ReadyTasks::Command(tasks) = &self.jobs[job.0 as usize].tasks else { continue };
-            let before = Before::of(&mut self.past, job);
-            feed::start(job, Arc::clone(tasks), source, before, self.directory.journal().clone(), sender.clone())?;
+            let ReadyJob { spec, tasks: ReadyTasks::Command(tasks) } = &mut self.jobs[job.0 as usize] else { continue };
+            let journal = self.directory.journal().clone();
+            spec.tasks = feed::start(job, Arc::clone(tasks), source, &mut self.past, journal, sender.clone())?;
         }
         drop(sender);
         match self.options.asking.take() {
@@ -230,6 +230,13 @@ impl<'a> Ready<'a> {
             let journal = self.directory.journal();
             let mut tasks = self.past.marks(job).len() as u32;
             let of_job = &self.batch.jobs[job.0 as usize];
+            for task in (0..tasks).map(|index| TaskId { job, index }) {
+                if !self.past.is_told(task)
+                    && let Some(values) = self.past.values(task)
+                {
+                    needed.add(of_job, &values, task.index);
+                }
+            }
             if let Remaining::Whole(values) | Remaining::Rest(values) = source {
                 for values in values.skip(tasks as usize) {
                     let values = values.map_err(Error::asked)?;

@@ -223,7 +223,7 @@ fn write(
             Err(RecvTimeoutError::Timeout) => continue,
             Err(RecvTimeoutError::Disconnected) => return Err(io::Error::other("the batch was given up")),
         };
-        crate::faults::panic_if_told();
+        crate::faults::checkpoint();
         for announcement in announcements {
             match announcement {
                 Announcement::Begun(attempt, task) => {

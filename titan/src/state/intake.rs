@@ -13,7 +13,7 @@ use std::thread;
 use std::time::Duration;
 
 use crate::ending;
-use crate::faults::{lock, panic_if_told};
+use crate::faults::{checkpoint, lock};
 use crate::paths::named;
 use crate::text::{counted, cut, printable};
 
@@ -168,7 +168,7 @@ impl Intake {
         let mut buffer = vec![0; READ_BYTES];
         let mut last = None;
         let end = loop {
-            panic_if_told();
+            checkpoint();
             let mut inner = self.lock();
             while inner.given - inner.used >= MAX_AHEAD_BYTES {
                 inner = self.wait(inner);

@@ -14,7 +14,7 @@ use tokio::sync::watch;
 
 use super::copies::Copies;
 use super::disk::{sync, sync_files, sync_folders_of};
-use crate::faults::{lock, panic_if_told};
+use crate::faults::{checkpoint, lock};
 use crate::paths::named;
 
 /// Name of the journal in a batch's directory.
@@ -289,7 +289,7 @@ fn keep_synced(file: &File, shared: &Weak<Shared>, woken: &mpsc::Receiver<()>) {
     let _last = Last(shared);
     let mut patience = Patience::new(Instant::now());
     while woken.recv().is_ok() {
-        panic_if_told();
+        checkpoint();
         if patience.gathers_for_sync(Instant::now()) {
             thread::sleep(GATHERING_SPAN);
         }

@@ -13,7 +13,7 @@ use super::table::Table;
 use crate::faults;
 use crate::state::journal::Journal;
 use crate::text::cut;
-use crate::values::combine::{Rows, Values};
+use crate::values::combine::Rows;
 
 /// Most tasks of a job: a task is numbered in 32 bits.
 const MAX_TASKS: u32 = u32::MAX - 1;
@@ -35,25 +35,6 @@ pub enum Fed {
     Failed { job: JobId, reason: String },
 }
 
-/// Values that an earlier titan process has taken.
-pub(crate) struct Before {
-    /// The values of each task; `None` if the task's end is already reported.
-    tasks: Vec<Option<Values>>,
-    /// Marks that tell whether a task's values are still the same.
-    marks: Vec<ValuesMark>,
-}
-
-impl Before {
-    pub(crate) fn of(past: &mut Past, job: JobId) -> Self {
-        let marks = past.marks(job).to_vec();
-        let tasks = (0..marks.len() as u32).map(|index| {
-            let task = TaskId { job, index };
-            if past.is_told(task) { None } else { past.values(task) }
-        });
-        Self { tasks: tasks.collect(), marks }
-    }
-}
-
 /// Values that are still to be taken.
 pub(crate) enum Remaining {
     /// A list, which begins with the values that an earlier titan process has taken.
@@ -64,18 +45,26 @@ pub(crate) enum Remaining {
     Closed,
 }
 
-/// Starts the thread for a job.
+/// Restores the tasks that the journal has of a job, then starts the thread that reads the remaining values. Returns the number of
+/// restored tasks.
+///
+/// Restoring is synchronous because the manager must know these tasks before any agent connects: it stops attempts of unknown tasks.
 pub(crate) fn start(
     job: JobId,
     tasks: Arc<CommandTasks>,
     source: Remaining,
-    before: Before,
+    past: &mut Past,
     journal: Journal,
     fed: mpsc::Sender<Fed>,
-) -> std::io::Result<()> {
+) -> std::io::Result<u32> {
+    let marks = past.marks(job).to_vec();
+    let restored = marks.len() as u32;
+    for task in (0..restored).map(|index| TaskId { job, index }) {
+        table_of(&tasks).add_again(if past.is_told(task) { None } else { past.values(task) });
+    }
     let feed = move || {
-        let TaskValues::Table(table) = &tasks.values else { unreachable!("only such jobs grow") };
-        let last = match feed(job, table, source, before, &journal, &fed) {
+        faults::checkpoint();
+        let last = match feed(job, table_of(&tasks), source, &marks, &journal, &fed) {
             Ok(true) => Fed::Closed { job },
             Ok(false) => return,
             Err(reason) => Fed::Failed { job, reason },
@@ -83,7 +72,13 @@ pub(crate) fn start(
         // Sending fails only when the batch is over.
         let _ = fed.blocking_send(last);
     };
-    thread::Builder::new().name("values".to_owned()).spawn(feed).map(drop)
+    thread::Builder::new().name("values".to_owned()).spawn(feed)?;
+    Ok(restored)
+}
+
+fn table_of(tasks: &CommandTasks) -> &Table {
+    let TaskValues::Table(table) = &tasks.values else { unreachable!("only such jobs grow") };
+    table
 }
 
 /// Passes on all values. Returns false if the batch was over before.
@@ -91,25 +86,20 @@ fn feed(
     job: JobId,
     table: &Table,
     source: Remaining,
-    Before { tasks, marks }: Before,
+    marks: &[ValuesMark],
     journal: &Journal,
     fed: &mpsc::Sender<Fed>,
 ) -> Result<bool, String> {
-    let taken = tasks.len() as u32;
-    tasks.into_iter().for_each(|values| table.add_again(values));
-    if taken > 0 && fed.blocking_send(Fed::More { job, tasks: taken }).is_err() {
-        return Ok(false);
-    }
     let values = match source {
         Remaining::Closed => return Ok(true),
         Remaining::Rest(values) => values,
         Remaining::Whole(mut values) => {
-            skip_taken(&mut values, &marks)?;
+            skip_taken(&mut values, marks)?;
             values
         }
     };
     for values in values {
-        faults::panic_if_told();
+        faults::checkpoint();
         let values = values?;
         if table.added() >= MAX_TASKS {
             return Err(format!("a batch has {MAX_TASKS} tasks at most"));
