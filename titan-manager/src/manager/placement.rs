@@ -155,10 +155,24 @@ impl Manager {
         worker.health == Health::Healthy && !self.is_quarantined(worker.host)
     }
 
-    /// Returns true if that worker gets tasks, doesn't hold this one yet, and could take it if nothing else ran there.
+    /// Returns true if that worker gets tasks, holds neither this one nor one that must not run beside it, and could take it
+    /// if nothing else ran there.
     fn fits(&self, task: TaskId, worker: &Worker) -> bool {
         let holds_it = self.task(task).state.live().any(|attempt| worker.attempts.contains(&attempt));
-        self.gets_tasks(worker) && !holds_it && self.could_take(task, worker) && self.has_time(task.job, worker)
+        // Tasks that are lost together are retried together. Unless they are separated, one that crashes its agent fails the others too.
+        let must_be_separated = self.is_near_crash_limit(task)
+            && worker.attempts.iter().any(|attempt| self.is_near_crash_limit(self.attempts[attempt].task));
+        self.gets_tasks(worker)
+            && !holds_it
+            && !must_be_separated
+            && self.could_take(task, worker)
+            && self.has_time(task.job, worker)
+    }
+
+    /// Returns true if a task has been lost with its agent, and one more loss fails it. Replicas do not count: they never finish.
+    fn is_near_crash_limit(&self, task: TaskId) -> bool {
+        let losses = self.task(task).losses;
+        losses > 0 && losses + 1 >= self.config.crash_limit && !self.is_service(task.job)
     }
 
     /// Returns true if a worker has a place and everything that tasks of that job ask for, at the moment.

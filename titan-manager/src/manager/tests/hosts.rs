@@ -67,6 +67,18 @@ fn the_fifth_loss_of_a_running_task_fails_it_and_losses_before_it_began_do_not_c
 }
 
 #[test]
+fn a_task_that_crashes_its_agent_does_not_fail_the_task_beside_it() {
+    let mut cluster = Cluster::new();
+    cluster.submit(2);
+    for worker in 1..=4 {
+        cluster.join(worker, 2).begins(worker, 2 * worker - 1).begins(worker, 2 * worker).loses(worker, true);
+    }
+    assert_eq!(cluster.join(5, 2).tasks_started(), [(0, 0)]);
+    cluster.begins(5, 9).loses(5, true).join(6, 2).begins(6, 10).ends(6, 10, completed());
+    assert_eq!(cluster.verdict(), verdict(End::Done, 1, 1, 0));
+}
+
+#[test]
 fn nothing_starts_before_min_workers_are_there() {
     let mut cluster = Cluster::with(Config { min_workers: 2, ..config() });
     cluster.starting(1).starting(2).submit(2).join(1, 1);
