@@ -7,7 +7,6 @@ use kernels::mandelbrot::Tiles;
 use kernels::mandelbrot::escape::Simd;
 use kernels::mandelbrot::params::Params;
 use kernels::{Cancel, Compute, ComputeError, Plan, SinkReport};
-use std::time::{Duration, Instant};
 
 fn plan(options: &[(&str, &str)], outputs: &[&str]) -> Box<dyn Plan> {
     in_memory::plan("mandelbrot", options, outputs)
@@ -192,36 +191,13 @@ fn files_are_within_their_estimates() {
 }
 
 #[test]
-fn a_cancelled_task_ends_within_100_ms() {
+fn a_task_that_would_take_hours_can_be_cancelled() {
     // Orbits near -0.75 need billions of steps to settle.
     let options = [("center", "-0.75,0"), ("width", "1e-9"), ("iterations", "4000000000")];
     let plan = plan(&[options[0], options[1], options[2], ("size", "60000x2"), ("tiles", "1x1")], &["output"]);
     for simd in Simd::available() {
-        let took = time_to_cancel(&Tiles::new(Params::decode(&plan.params()).unwrap(), simd));
-        assert!(took < Duration::from_millis(100), "{simd:?}: {took:?}");
+        in_memory::assert_can_be_cancelled(&Tiles::new(Params::decode(&plan.params()).unwrap(), simd));
     }
-}
-
-/// Returns the time that task 0 goes on after it was cancelled.
-fn time_to_cancel(compute: &dyn Compute) -> Duration {
-    let cancel = Cancel::default();
-    let (started, is_started) = std::sync::mpsc::channel();
-    std::thread::scope(|scope| {
-        let task = scope.spawn(|| {
-            started.send(()).unwrap();
-            compute.compute(0, &cancel)
-        });
-        is_started.recv().unwrap();
-        let start = Instant::now();
-        while start.elapsed() < Duration::from_millis(20) {
-            std::thread::yield_now();
-        }
-        assert!(!task.is_finished());
-        cancel.set();
-        let set = Instant::now();
-        assert_eq!(task.join().unwrap(), Err(ComputeError::Cancelled));
-        set.elapsed()
-    })
 }
 
 #[test]

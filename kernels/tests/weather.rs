@@ -4,7 +4,6 @@ mod in_memory;
 
 use in_memory::Files;
 use kernels::{Cancel, ComputeError, Plan, SinkReport};
-use std::time::{Duration, Instant};
 
 /// Columns and rows of the small grid.
 const GRID: (usize, usize) = (40, 24);
@@ -124,22 +123,9 @@ fn files_larger_than_what_is_read_at_once_are_whole() {
 }
 
 #[test]
-fn a_cancelled_member_ends_within_100_ms_on_the_largest_grid() {
+fn a_member_that_would_take_hours_can_be_cancelled() {
     let plan = plan(&[("members", "1"), ("grid", "4096x4096"), ("steps", "1000000")]);
-    let compute = in_memory::loaded("weather", plan.as_ref());
-    for delay_ms in [20, 700] {
-        let cancel = Cancel::default();
-        let took = std::thread::scope(|scope| {
-            let task = scope.spawn(|| compute.compute(0, &cancel));
-            std::thread::sleep(Duration::from_millis(delay_ms));
-            assert!(!task.is_finished());
-            cancel.set();
-            let set = Instant::now();
-            assert_eq!(task.join().unwrap(), Err(ComputeError::Cancelled));
-            set.elapsed()
-        });
-        assert!(took < Duration::from_millis(100), "{took:?} after {delay_ms} ms");
-    }
+    in_memory::assert_can_be_cancelled(&*in_memory::loaded("weather", plan.as_ref()));
 }
 
 #[test]

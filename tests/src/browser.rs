@@ -12,12 +12,25 @@ use base64::engine::general_purpose::STANDARD;
 use image::RgbImage;
 use serde_json::{Value, json};
 use tempfile::TempDir;
+use titan_prerequisites::{can_unshare, has_programs};
+
+use crate::budget::Permit;
 
 /// Starts Chromium, which finds the pipe at descriptors 3 and 4.
 const START: &str = "exec chromium --headless=new --no-sandbox --disable-gpu --disable-dev-shm-usage --no-first-run \
     --remote-debugging-pipe --user-data-dir=\"$0\" about:blank 3<&0 4>&1 </dev/null >/dev/null 2>&1";
 /// Longest wait for an answer, and for what a page does: drawing takes its time on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(60);
+
+/// Units of the concurrency budget for a test with a browser.
+const BUDGET_UNITS: usize = 6;
+
+/// Checks that Chromium can run in a network namespace, and waits for its share of the budget. None if the test is skipped.
+pub fn permit() -> Option<Permit> {
+    let is_available =
+        has_programs(&["chromium", "ip", "nsenter"]) && can_unshare(&["--net", "--map-root-user"], "ip link set lo up");
+    is_available.then(|| Permit::acquire(BUDGET_UNITS))
+}
 
 /// A browser with one page.
 #[derive(Debug)]
@@ -33,10 +46,12 @@ pub struct Browser {
 
 impl Browser {
     /// Starts a browser whose page has this size. `shell` is a command that runs `/bin/sh` where the browser is to be.
-    ///
-    /// # Errors
-    /// There is no Chromium, or it can't run here.
-    pub fn start(mut shell: Command, (width, height): (u32, u32)) -> Result<Self, String> {
+    #[track_caller]
+    pub fn start(shell: Command, size: (u32, u32)) -> Self {
+        Self::try_start(shell, size).expect("Chromium starts")
+    }
+
+    fn try_start(mut shell: Command, (width, height): (u32, u32)) -> Result<Self, String> {
         let profile = tempfile::tempdir().map_err(|error| error.to_string())?;
         let command = shell.args(["-c", START]).arg(profile.path()).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = command.spawn().map_err(|error| error.to_string())?;
@@ -56,9 +71,8 @@ impl Browser {
         });
         let (session, complaints) = (None, Vec::new());
         let mut browser = Self { child, requests, answers, session, asked: 0, complaints, _profile: profile };
-        let targets = browser.try_call("Target.getTargets", &json!({}))?;
-        let pages = targets["targetInfos"].as_array().into_iter().flatten().find(|target| target["type"] == "page");
-        let target = pages.ok_or("the browser has no page")?["targetId"].clone();
+        // The browser answers before its first page exists, so the test creates its own.
+        let target = browser.try_call("Target.createTarget", &json!({ "url": "about:blank" }))?["targetId"].take();
         let attached = browser.try_call("Target.attachToTarget", &json!({ "targetId": target, "flatten": true }))?;
         browser.session = attached["sessionId"].as_str().map(str::to_owned);
         for domain in ["Page", "Runtime", "Log"] {

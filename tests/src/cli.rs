@@ -26,15 +26,18 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::TempDir;
+use titan_prerequisites::{can_unshare, has_programs, is_root};
 
+use crate::diagnostics;
 use crate::program::titan;
 use crate::rig::wait_until;
 pub use running::{Outcome, Running};
 
 /// Longest wait for a condition that usually needs no more than a moment.
-pub const PATIENCE: Duration = Duration::from_secs(20);
+pub const PATIENCE: Duration = Duration::from_secs(60);
 
 /// The width that texts are wrapped at, in columns.
 pub const COLUMNS: &str = "100";
@@ -48,6 +51,18 @@ pub struct Desk {
 impl Default for Desk {
     fn default() -> Self {
         Self::new()
+    }
+}
+
+impl Drop for Desk {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            diagnostics::record_batch_logs(&self.batches(), |program| self.command(program));
+            diagnostics::record_kept(self.folder.path());
+            self.folder.disable_cleanup(true);
+        }
+        // The agents of a killed titan would otherwise stay for their lease, and load the machine for later tests.
+        self.processes().into_iter().for_each(|(pid, _)| running::send_signal(pid, Signal::KILL));
     }
 }
 
@@ -151,6 +166,39 @@ impl Desk {
         let mut running = Running::start(self.titan(words).env(titan_agent::faults::VARIABLE, faults));
         running.wait_for(" starts on ");
         running
+    }
+
+    /// The file that [`unblock`](Self::unblock) creates.
+    pub fn gate(&self) -> PathBuf {
+        self.folder.path().join("gate")
+    }
+
+    /// A fault that blocks kernel tasks (`N` or `N..`) until [`unblock`](Self::unblock).
+    pub fn block(&self, tasks: &str) -> String {
+        format!("block:{tasks}:{}", self.gate().display())
+    }
+
+    /// Shell code that blocks until [`unblock`](Self::unblock).
+    pub fn blocking_script(&self) -> String {
+        format!("until test -e {}; do sleep 0.05; done", self.gate().display())
+    }
+
+    /// Lets blocked tasks continue.
+    pub fn unblock(&self) {
+        fs::write(self.gate(), "").expect("the desk can be written");
+    }
+
+    /// Runs a shell script with a private file system of that size mounted on `directory`. None if the test is skipped.
+    #[track_caller]
+    pub fn sh_with_small_disk(&self, directory: &str, size_bytes: u64, script: &str) -> Option<Outcome> {
+        if !(is_root() && has_programs(&["mount"]) && can_unshare(&["-m"], "mount -t tmpfs none /tmp")) {
+            return None;
+        }
+        let mount = format!("mkdir -p {directory} && mount -t tmpfs -o size={size_bytes},mode=700 none {directory}");
+        Some(
+            Running::start(self.command("unshare").args(["-m", "sh", "-c", &format!("{mount} || exit 99\n{script}")]))
+                .wait(),
+        )
     }
 
     /// The folder that holds the directories of batches.

@@ -1,7 +1,9 @@
 //! Whole-program tests of titan, and the parts that they are made of.
 
 pub mod browser;
+pub mod budget;
 pub mod cli;
+mod diagnostics;
 pub mod map_page;
 pub mod matrix;
 pub mod program;

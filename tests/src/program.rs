@@ -4,7 +4,7 @@ use std::io::Write as _;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 
 /// Variable that names a titan to test, instead of the one that is built from this tree.
 const VARIABLE: &str = "TITAN_BIN";
@@ -12,7 +12,22 @@ const VARIABLE: &str = "TITAN_BIN";
 /// Path of titan's executable, built if it isn't up to date.
 pub fn titan() -> &'static Path {
     static PATH: OnceLock<PathBuf> = OnceLock::new();
-    PATH.get_or_init(|| std::env::var_os(VARIABLE).map_or_else(|| without_symbols(built()), PathBuf::from))
+    PATH.get_or_init(|| {
+        stop_passing_on_ignored_signals();
+        std::env::var_os(VARIABLE).map_or_else(|| without_symbols(built()), PathBuf::from)
+    })
+}
+
+/// Under `nohup` or `&` the tests start with signals ignored, and titan would inherit that. An empty handler has the same effect on
+/// this process, but `exec` resets it.
+fn stop_passing_on_ignored_signals() {
+    let status = std::fs::read_to_string("/proc/self/status").expect("/proc is mounted");
+    let mask = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
+    for signal in [libc::SIGHUP, libc::SIGINT, libc::SIGQUIT] {
+        if mask.is_some_and(|mask| mask >> (signal - 1) & 1 == 1) {
+            signal_hook::flag::register(signal, Arc::default()).expect("these signals can be handled");
+        }
+    }
 }
 
 /// Returns a copy of the titan in this folder that is half as large: tests send it to many hosts. Without binutils it is that titan.
@@ -59,10 +74,14 @@ fn built() -> &'static Path {
     FOLDER.get_or_init(build)
 }
 
-fn build() -> PathBuf {
+/// The directory `target/PROFILE` of the running test.
+pub(crate) fn profile_directory() -> PathBuf {
     let test = std::env::current_exe().expect("a test knows its own path");
-    // target/PROFILE/deps/TEST-HASH
-    let folder = test.parent().and_then(Path::parent).expect("tests lie in target/PROFILE/deps");
+    test.ancestors().nth(2).expect("tests are in target/PROFILE/deps").to_owned()
+}
+
+fn build() -> PathBuf {
+    let folder = profile_directory();
     let mut command = Command::new(env!("CARGO"));
     // Builds titan as tests of the workspace are built, with the features that only tests want (`--examples` adds them). With other
     // features all dependencies would be compiled again.
@@ -74,7 +93,13 @@ fn build() -> PathBuf {
     if let Some(target) = folder.parent() {
         command.env("CARGO_TARGET_DIR", target);
     }
+    // Cargo sets these for the running test. The build script of `ring` watches them, so they would cause a rebuild.
+    for (name, _) in std::env::vars_os() {
+        if ["CARGO_PKG_", "CARGO_MANIFEST_"].iter().any(|prefix| name.to_string_lossy().starts_with(prefix)) {
+            command.env_remove(name);
+        }
+    }
     let status = command.status().expect("cargo runs");
     assert!(status.success(), "titan can't be built");
-    folder.to_owned()
+    folder
 }

@@ -6,12 +6,15 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 use tempfile::TempDir;
+use titan_prerequisites::{can_unshare, has_programs, is_root};
 
+use crate::budget::Permit;
 use crate::cli::{Desk, PATIENCE};
-use crate::rig::{skipped_for, wait_until};
+use crate::diagnostics;
+use crate::rig::wait_until;
 
-/// Programs that it needs: Debian has them in slurm-wlm.
-const PROGRAMS: [&str; 3] = ["slurmctld", "slurmd", "srun"];
+/// Programs that it needs.
+const PROGRAMS: [&str; 5] = ["slurmctld", "slurmd", "srun", "ip", "nsenter"];
 
 /// It ends when this is dropped.
 #[derive(Debug)]
@@ -20,14 +23,16 @@ pub struct Slurm {
     /// Keeps the network, and a name for this machine that leads to it.
     holder: Child,
     daemons: Vec<Child>,
+    _permit: Permit,
 }
 
 impl Slurm {
     /// Starts one with that many nodes: n1, n2 and so on. Each has one GPU more than the one before. None: it can't run here.
     pub fn start(nodes: usize) -> Option<Self> {
-        if skipped_for("tests with Slurm need root and slurm-wlm", available()) {
+        if !(is_root() && has_programs(&PROGRAMS) && can_unshare(&["--net", "--uts"], "true")) {
             return None;
         }
+        let permit = Permit::acquire(nodes + 1);
         let folder = tempfile::tempdir().expect("a folder can be made");
         // Names are looked up only where there is more than a loopback.
         let begin = "hostname localhost && ip link set lo up && ip link add v0 type veth peer name v1 && \
@@ -36,7 +41,7 @@ impl Slurm {
         let holder = holder.args(["--net", "--uts", "sh", "-c", begin]).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut holder = holder.spawn().expect("root may have a network of its own");
         holder.stdout.as_mut().unwrap().read_exact(&mut [0; 3]).expect("it is up");
-        let mut slurm = Self { folder, holder, daemons: Vec::new() };
+        let mut slurm = Self { folder, holder, daemons: Vec::new(), _permit: permit };
         slurm.write_files(nodes);
         slurm.begin("slurmctld", &["-D", "-i"]);
         for node in 1..=nodes {
@@ -124,23 +129,14 @@ impl Slurm {
 
 impl Drop for Slurm {
     fn drop(&mut self) {
+        if std::thread::panicking() {
+            diagnostics::record_kept(self.folder.path());
+            self.folder.disable_cleanup(true);
+        }
         self.ask("scancel", &["--state=PENDING,RUNNING", "--user=root"]);
         for daemon in self.daemons.iter_mut().chain([&mut self.holder]) {
             let _ = daemon.kill();
             let _ = daemon.wait();
         }
-    }
-}
-
-fn available() -> Result<(), String> {
-    if !rustix::process::geteuid().is_root() {
-        return Err("this user isn't root".to_owned());
-    }
-    let is_there = |program: &&str| {
-        std::env::split_paths(&std::env::var_os("PATH").unwrap_or_default()).any(|folder| folder.join(program).exists())
-    };
-    match PROGRAMS.iter().find(|program| !is_there(program)) {
-        Some(missing) => Err(format!("{missing} isn't installed")),
-        None => Ok(()),
     }
 }

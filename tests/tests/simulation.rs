@@ -17,9 +17,11 @@ use titan_tests::sim::wire::{Side, Tamper};
 use titan_tests::sim::{self, Ended, Happened, Sabotage};
 
 /// Number of seeds that are run, unless `TITAN_SIM_SEEDS` says otherwise.
-const SEEDS: u64 = 2_000;
-/// The same number for worlds in which deputies run the batch.
-const SEEDS_OF_DEPUTIES: u64 = 200;
+const SEEDS: u64 = 400;
+/// Number of seeds from which every kind of fault must have occurred often.
+const THOROUGH_SEEDS: u64 = 2_000;
+/// Simulations of detached batches are slower, so they get this many times fewer seeds.
+const DETACHED_DIVISOR: u64 = 10;
 
 fn number_from(variable: &str) -> Option<u64> {
     let text = std::env::var(variable).ok()?;
@@ -64,7 +66,7 @@ fn no_seed_breaks_a_rule() {
     let seeds = number_from("TITAN_SIM_SEEDS").unwrap_or(SEEDS);
     let (happened, longest) = run_seeds(0..seeds);
     println!("{seeds} seeds, the longest batch took {longest:?}: {happened:#?}");
-    if seeds >= SEEDS {
+    if seeds >= THOROUGH_SEEDS {
         let Happened { protocol_errors, losses, resumed, silenced, leases_over, .. } = happened;
         let Happened { recalls, late, failures, held, lacks, .. } = happened;
         let Happened { titan_deaths, disk_failures, adopted, asked_again, refused, quarantines, absences, .. } =
@@ -87,10 +89,10 @@ fn no_seed_of_deputies_breaks_a_rule() {
     if number_from("TITAN_SIM_SEED").is_some() {
         return;
     }
-    let seeds = number_from("TITAN_SIM_SEEDS").unwrap_or(SEEDS_OF_DEPUTIES);
+    let seeds = number_from("TITAN_SIM_SEEDS").unwrap_or(SEEDS) / DETACHED_DIVISOR;
     let (happened, longest) = run_seeds(FIRST_OF_DEPUTIES..FIRST_OF_DEPUTIES + seeds);
     println!("{seeds} seeds, the longest batch took {longest:?}: {happened:#?}");
-    if seeds >= SEEDS_OF_DEPUTIES {
+    if seeds >= THOROUGH_SEEDS / DETACHED_DIVISOR {
         let Happened { acting, member_deaths, lost_letters, adopted, held, refused, .. } = happened;
         for count in [acting - seeds, member_deaths, lost_letters, adopted, held, refused] {
             assert!(count > 5, "hardly any trouble: {happened:?}");

@@ -85,3 +85,15 @@ pub(crate) fn run(
     let files = memory.0.lock().unwrap().clone();
     (files, report)
 }
+
+/// Cancels task 0 while it runs. The benchmark `latency` measures how long it takes to stop.
+pub(crate) fn assert_can_be_cancelled(compute: &dyn Compute) {
+    let cancel = Cancel::default();
+    let (sender, result) = std::sync::mpsc::channel();
+    std::thread::scope(|scope| {
+        scope.spawn(|| sender.send(compute.compute(0, &cancel)).unwrap());
+        assert!(result.recv_timeout(std::time::Duration::from_millis(20)).is_err(), "it has finished by itself");
+        cancel.set();
+        assert_eq!(result.recv().unwrap(), Err(kernels::ComputeError::Cancelled));
+    });
+}

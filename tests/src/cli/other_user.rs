@@ -7,8 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use super::Desk;
-use crate::program::titan;
-use crate::rig::availability::skipped_for;
+use crate::program;
 
 /// Parents of the folders in which an agent's socket may be.
 const PARENTS: [&str; 3] = ["/tmp", "/var/tmp", "/dev/shm"];
@@ -25,11 +24,7 @@ impl OtherUser {
     /// Makes a desk for the user of that number. Returns None, after a loud line on stderr, if titan can't be run as
     /// that user.
     pub fn become_one(uid: u32) -> Option<Self> {
-        let answer = match rustix::process::geteuid().is_root() {
-            true => Ok(()),
-            false => Err("this user isn't root".to_owned()),
-        };
-        if skipped_for("becoming another user", answer) {
+        if !titan_prerequisites::is_root() {
             return None;
         }
         let desk = Desk::new();
@@ -40,20 +35,25 @@ impl OtherUser {
         fs::set_permissions(base, fs::Permissions::from_mode(0o755)).expect("it is ours");
         let user = Self { desk, uid };
         user.remove_meetings();
-        let answer = user.titan("--version").output().map(drop).map_err(|error| error.to_string());
-        (!skipped_for("titan that any user may run", answer)).then_some(user)
+        // The checkout may be in a directory that only its owner can enter.
+        program::write(&user.executable(), &fs::read(program::titan()).expect("titan is built"));
+        Some(user)
+    }
+
+    fn executable(&self) -> PathBuf {
+        self.desk.home().with_file_name("titan")
     }
 
     /// A command that runs a program as that user.
     pub fn command(&self, program: impl AsRef<Path>) -> Command {
         let mut command = self.desk.command(program);
-        command.uid(self.uid).gid(self.uid);
+        command.uid(self.uid).gid(self.uid).env("titan", self.executable());
         command
     }
 
     /// A titan command with these arguments, as that user.
     pub fn titan(&self, words: &str) -> Command {
-        let mut command = self.command(titan());
+        let mut command = self.command(self.executable());
         command.args(words.split_whitespace());
         command
     }

@@ -11,16 +11,17 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 use super::PATIENCE;
-use crate::program;
 use crate::rig::wait::holds_within;
+use crate::{diagnostics, program};
 
 /// Longest time that titan may run before it counts as hung.
-const LONGEST: Duration = Duration::from_secs(60);
+const LONGEST: Duration = Duration::from_secs(120);
 
 /// A running titan, or another program. Killed when it is dropped.
 #[derive(Debug)]
 pub struct Running {
     child: Child,
+    arguments: String,
     stdout: Reader,
     stderr: Reader,
 }
@@ -63,19 +64,15 @@ impl Reader {
 impl Running {
     /// Starts a command, and reads its stdout and stderr.
     pub fn start(command: &mut Command) -> Self {
-        let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
-        Self::of(child.unwrap_or_else(|error| panic!("{command:?}: {error}")))
+        Self::start_with_stdout(command, Stdio::piped())
     }
 
     /// Starts a command that writes its stdout to `stdout`, and reads its stderr.
     pub fn start_with_stdout(command: &mut Command, stdout: impl Into<Stdio>) -> Self {
         let child = command.stdout(stdout).stderr(Stdio::piped()).spawn();
-        Self::of(child.unwrap_or_else(|error| panic!("{command:?}: {error}")))
-    }
-
-    fn of(mut child: Child) -> Self {
+        let mut child = child.unwrap_or_else(|error| panic!("{command:?}: {error}"));
         let (stdout, stderr) = (Reader::start(child.stdout.take()), Reader::start(child.stderr.take()));
-        Self { child, stdout, stderr }
+        Self { child, arguments: format!("{:?}", command.get_args().collect::<Vec<_>>()), stdout, stderr }
     }
 
     /// Pid of the process.
@@ -96,8 +93,17 @@ impl Running {
     /// Waits until stderr contains this text.
     #[track_caller]
     pub fn wait_for(&mut self, text: &str) {
-        let said = holds_within(PATIENCE, || self.stderr().contains(text) || self.has_ended());
-        assert!(said && self.stderr().contains(text), "'{text}' isn't in: {}", self.stderr());
+        self.wait_for_times(1, text);
+    }
+
+    /// Waits until stderr contains this text at least that many times.
+    #[track_caller]
+    pub fn wait_for_times(&mut self, times: usize, text: &str) {
+        // The stream is checked, not the process: output can still be unread when the process has exited.
+        let is_closed = || self.stderr.thread.as_ref().is_none_or(JoinHandle::is_finished);
+        let is_there = || self.stderr().matches(text).count() >= times;
+        holds_within(PATIENCE, || is_there() || is_closed());
+        assert!(is_there(), "'{text}' is not {times} times in: {}", self.stderr());
     }
 
     /// True if the process has ended.
@@ -127,6 +133,7 @@ impl Drop for Running {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
+        diagnostics::record(&format!("stderr of {}", self.arguments), &self.stderr.so_far());
     }
 }
 

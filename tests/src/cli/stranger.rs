@@ -36,9 +36,7 @@ pub fn good_hello() -> Vec<u8> {
 
 /// A cluster file with one host, `stranger`, which is reached through this shell script.
 pub fn cluster(script: &str) -> String {
-    format!(
-        "[ssh]\nstart_timeout = \"3s\"\n[[host]]\nname = \"stranger\"\ncommand = [\"sh\", \"-c\", '''\n{script}''']\n"
-    )
+    format!("[[host]]\nname = \"stranger\"\ncommand = [\"sh\", \"-c\", '''\n{script}''']\n")
 }
 
 /// A cluster file whose host says that the agent is there, and then runs this script.

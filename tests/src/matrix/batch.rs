@@ -1,11 +1,10 @@
 //! The two batches that rows are played with. One is a map of commands: each notes on its host that it has begun, and then
-//! waits for a file there. The other is the picture of [`crate::scene`] with slow tiles.
+//! waits for a file there. The other is the picture of [`crate::scene`] with tiles that wait for the same file.
 
 use super::Row;
-use crate::scene::{Events, Scene, picture};
+use crate::scene::{Scene, picture};
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::fmt;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -13,10 +12,8 @@ use std::path::{Path, PathBuf};
 pub const NOTES: &str = "/run/matrix";
 /// Number of tasks of the map.
 pub const COMMANDS: usize = 16;
-/// Least time that a tile takes until the gate opens, in ms: so many of them last long enough for the fault to come in their middle.
-const LEAST_SLOW_MS: u32 = 1_200;
-/// Number of the map's first tasks, which wait for nothing.
-const FREE: u64 = 4;
+/// Number of a batch's first tasks, which are not blocked.
+pub(super) const FREE: u64 = 4;
 
 /// Kind of a batch's tasks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,20 +38,11 @@ pub struct Batch {
 
 impl Batch {
     pub(super) fn on(scene: &Scene, row: &Row, kind: Kind) -> Self {
-        let cluster = row.pace.set((row.cluster)(scene, &kind.faults(row)));
+        let cluster = row.pace.set((row.cluster)(scene, &format!("block:{FREE}..:{NOTES}/go")));
         let cluster = scene.write_cluster(&cluster);
         let out = scene.work_file("out");
         let words = kind.words(scene, row, &cluster, &out);
         Self { kind, words, out, whole: kind.make_results(row, scene) }
-    }
-}
-
-impl fmt::Display for Kind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Command => "commands",
-            Self::Kernel => "kernels",
-        })
     }
 }
 
@@ -64,22 +52,6 @@ impl Kind {
         match self {
             Self::Command => COMMANDS,
             Self::Kernel => picture::TILES,
-        }
-    }
-
-    /// The tasks that run on a host, without those that may end at any moment.
-    pub(super) fn running_on(self, events: &Events, host: &str) -> Vec<u64> {
-        let mut running = events.running_on(host);
-        running.retain(|task| self == Self::Kernel || *task >= FREE);
-        running
-    }
-
-    /// Faults that the agents have from the start.
-    pub(super) fn faults(self, row: &Row) -> String {
-        match self {
-            Self::Command => String::new(),
-            // The gate ends this: a machine under load may take long until the fault.
-            Self::Kernel => format!("slow:{}:{NOTES}/go", row.slow_ms.max(LEAST_SLOW_MS)),
         }
     }
 
@@ -99,7 +71,7 @@ impl Kind {
         words.extend(["--cluster".into(), cluster.into()]);
         words.extend(row.options.iter().map(Into::into));
         if self == Self::Command {
-            let waits = format!("test {{}} -le {FREE} || until test -e {NOTES}/go; do sleep 0.2; done");
+            let waits = format!("test {{}} -le {FREE} || until test -e {NOTES}/go; do sleep 0.1; done");
             let script = format!("{}; echo $$ >> {NOTES}/{{}}; {waits}; {}; {}", row.begins, row.ends, row.script);
             words.extend(["-s".into(), script.into(), "-a".into(), write_numbers(scene).into()]);
         }

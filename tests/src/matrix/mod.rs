@@ -7,7 +7,7 @@
 //! took.
 //!
 //! # Layout
-//! - this file: rows, and playing them side by side.
+//! - this file: rows, and the macro that makes tests of them.
 //! - [`batch`]: the two batches that they are played with.
 //! - [`stage`]: one row while it is played. `proof`: what is asserted of it.
 //! - [`version`]: a titan of another version.
@@ -17,39 +17,30 @@ mod proof;
 pub mod stage;
 pub mod version;
 
+use crate::budget::Permit;
 use crate::rig::{self, Rig};
 use crate::scene::{ClusterText, Scene};
 pub use batch::Kind;
 pub use stage::Stage;
-use std::env;
-use std::io::{self, Write};
-use std::sync::Mutex;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::thread;
-use std::time::Duration;
 
-/// Both kinds of batch: commands and kernels.
-pub const BOTH: &[Kind] = &[Kind::Command, Kind::Kernel];
-/// Batches of commands alone.
-pub const COMMANDS: &[Kind] = &[Kind::Command];
-/// Batches of kernels alone.
-pub const KERNELS: &[Kind] = &[Kind::Kernel];
-
-/// Variable that, if set to `all`, has each row played with all its kinds of batch. Otherwise each row is played with one kind, by
-/// turns.
-const ALL_VARIABLE: &str = "TITAN_MATRIX";
-/// Variable with a part of a name: only rows whose name contains it are played.
-const ONLY_VARIABLE: &str = "TITAN_MATRIX_ONLY";
-/// Number of rows played at once. They wait more than they compute.
-const ROWS_AT_ONCE: usize = 6;
+/// Declares the tests of rows. `row: commands, kernels;` makes the tests `row::commands` and `row::kernels` of the function `row`.
+#[macro_export]
+macro_rules! matrix_tests {
+    (@kind commands) => { $crate::matrix::Kind::Command };
+    (@kind kernels) => { $crate::matrix::Kind::Kernel };
+    ($($row:ident: $($kind:ident),+;)+) => {$(
+        mod $row {$(
+            #[test]
+            fn $kind() {
+                super::$row().run($crate::matrix_tests!(@kind $kind));
+            }
+        )+}
+    )+};
+}
 
 /// One fault, and the recovery that is expected.
 #[derive(Clone, Copy)]
 pub struct Row {
-    /// Name of the fault, as in docs/reliability.md.
-    pub name: &'static str,
-    /// Kinds of batch that the row is played with.
-    pub kinds: &'static [Kind],
     /// Makes the hosts.
     pub rig: fn() -> Rig,
     /// Makes the cluster file. The second argument names the faults of the agents.
@@ -64,8 +55,8 @@ pub struct Row {
     pub ends: &'static str,
     /// Shell code whose output is the command's result.
     pub script: &'static str,
-    /// Time that a tile takes, in ms.
-    pub slow_ms: u32,
+    /// True if no other heavy test may run at the same time.
+    pub is_exclusive: bool,
     /// Hosts that are in the middle of tasks when the fault happens.
     pub struck: &'static [&'static str],
     /// Causes the fault, and ends it if it is to end.
@@ -88,28 +79,19 @@ pub enum Recovery {
 /// Timeouts for silent hosts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Pace {
-    /// A host is UNHEALTHY after 8 s, and its lease is 30 s.
+    /// No timeout expires during the test.
     Steady,
-    /// A host is UNHEALTHY after 2 s, and its lease is 30 s.
+    /// A silent host is soon UNHEALTHY. Its lease does not expire.
     Watchful,
-    /// A host is UNHEALTHY after 2 s, and its lease is 5 s.
+    /// A silent host is soon UNHEALTHY, and its lease is short.
     Hasty,
-}
-
-/// Result of playing a row.
-struct Seen {
-    title: String,
-    /// Time from the fault, or from its end if it lasts, until titan has recovered. None if the row has failed.
-    took: Option<Duration>,
 }
 
 impl Row {
     /// A row with the usual values: a fault in the middle of a batch of either kind on two hosts. It strikes beta, whose tasks go
     /// on.
-    pub const fn new(name: &'static str, strike: fn(&mut Stage)) -> Self {
+    pub const fn new(strike: fn(&mut Stage)) -> Self {
         Self {
-            name,
-            kinds: BOTH,
             rig: two_hosts,
             cluster: by_ssh,
             pace: Pace::Steady,
@@ -117,7 +99,7 @@ impl Row {
             begins: ":",
             ends: ":",
             script: "seq {} 500; echo {} >&2",
-            slow_ms: 300,
+            is_exclusive: false,
             struck: &["beta"],
             strike,
             recovery: Recovery::GoesOn,
@@ -125,55 +107,39 @@ impl Row {
         }
     }
 
-    /// A row for commands alone: titan calls beta UNHEALTHY soon.
-    pub const fn of_commands(name: &'static str, strike: fn(&mut Stage)) -> Self {
-        Self { kinds: COMMANDS, pace: Pace::Watchful, ..Self::new(name, strike) }
+    /// A row in which beta becomes UNHEALTHY, and its commands continue.
+    pub const fn with_silent_host(strike: fn(&mut Stage)) -> Self {
+        Self { pace: Pace::Watchful, ..Self::new(strike) }
     }
 
-    /// A row for kernels alone: titan calls beta UNHEALTHY soon, and has beta's slow tiles done elsewhere.
-    pub const fn of_slow_tiles(name: &'static str, strike: fn(&mut Stage)) -> Self {
-        Self {
-            kinds: KERNELS,
-            pace: Pace::Watchful,
-            recovery: Recovery::NewAttempt,
-            cluster: by_ssh_with_a_slow_beta,
-            slow_ms: 150,
-            ..Self::new(name, strike)
+    /// A row in which beta becomes UNHEALTHY, and alpha reruns its tiles. `strike` must leave beta reachable.
+    pub const fn with_rerun_tiles(strike: fn(&mut Stage)) -> Self {
+        Self { recovery: Recovery::NewAttempt, cluster: with_last_tile_blocked, ..Self::with_silent_host(strike) }
+    }
+
+    /// Runs the row with one kind of batch.
+    pub fn run(&self, kind: Kind) {
+        if rig::skipped() {
+            return;
         }
-    }
-
-    fn title(&self, kind: Kind) -> String {
-        format!("{} ({kind})", self.name)
-    }
-
-    fn play(&self, kind: Kind) -> Duration {
+        let _permit = self.is_exclusive.then(Permit::exclusive);
         let mut stage = Stage::set(self, kind);
         stage.wait_until_midway();
         (self.strike)(&mut stage);
         stage.restart_clock_once();
         stage.wait_for_recovery();
-        stage.prove()
+        println!("recovered after {:.1} s", stage.prove().as_secs_f64());
     }
 }
 
 impl Pace {
-    /// Time that an agent works on without hearing from titan.
-    pub fn lease(self) -> Duration {
-        match self {
-            Self::Steady | Self::Watchful => Duration::from_secs(30),
-            Self::Hasty => Duration::from_secs(5),
-        }
-    }
-
     fn set(self, cluster: ClusterText) -> ClusterText {
-        let unhealthy_after = if self == Self::Steady { "8s" } else { "2s" };
-        cluster
-            .ssh("connect_timeout = '2s'")
-            .scheduler("tick = '100ms'")
-            .scheduler("heartbeat = '300ms'")
-            .scheduler("speculate = 'off'")
-            .scheduler(&format!("unhealthy_after = '{unhealthy_after}'"))
-            .scheduler(&format!("lease = '{}s'", self.lease().as_secs()))
+        let cluster = cluster.scheduler("speculate = 'off'");
+        match self {
+            Self::Steady => cluster.scheduler("tick = '100ms'\nheartbeat = '300ms'\nunhealthy_after = '5m'"),
+            Self::Watchful => cluster.short_health_timeout(),
+            Self::Hasty => cluster.short_lease(),
+        }
     }
 }
 
@@ -186,63 +152,7 @@ pub fn by_ssh(scene: &Scene, faults: &str) -> ClusterText {
     scene.rig.hosts().iter().fold(ClusterText::new(), |cluster, host| cluster.host(host.name(), faults))
 }
 
-/// A cluster file with alpha and beta, by ssh. The tiles of beta take so long that titan acts before they are done.
-pub fn by_ssh_with_a_slow_beta(_: &Scene, faults: &str) -> ClusterText {
-    let of_beta = if faults.is_empty() { "" } else { "slow:8000" };
-    ClusterText::new().host("alpha", faults).host("beta", of_beta)
-}
-
-/// Plays all rows, several at once, and says what each has seen.
-#[track_caller]
-pub fn play(rows: &[Row]) {
-    if rig::skipped() {
-        return;
-    }
-    let only = env::var(ONLY_VARIABLE).unwrap_or_default();
-    // A row that is asked for by its name is played whole.
-    let has_all = !only.is_empty() || env::var(ALL_VARIABLE).is_ok_and(|value| value == "all");
-    let mut plays: Vec<(&Row, Kind)> = Vec::new();
-    for (at, row) in rows.iter().enumerate() {
-        let kinds = if has_all { row.kinds } else { &row.kinds[at % row.kinds.len()..][..1] };
-        plays.extend(kinds.iter().map(|kind| (row, *kind)));
-    }
-    let plays: Vec<_> = plays.into_iter().filter(|(row, kind)| row.title(*kind).contains(&only)).collect();
-    let (next, failed) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
-    thread::scope(|scope| {
-        for _ in 0..ROWS_AT_ONCE {
-            scope.spawn(|| {
-                while let Some((row, kind)) = plays.get(next.fetch_add(1, Ordering::Relaxed)) {
-                    let seen = play_one(row, *kind);
-                    seen.print(row.recovery);
-                    if seen.took.is_none() {
-                        failed.lock().expect("no row panics here").push(seen.title);
-                    }
-                }
-            });
-        }
-    });
-    let failed = failed.into_inner().expect("no row panics here");
-    assert!(failed.is_empty(), "{} of {} rows failed: {failed:#?}", failed.len(), plays.len());
-}
-
-/// Plays a row on a thread of its own, whose panic is that row's failure and is printed with its name.
-fn play_one(row: &Row, kind: Kind) -> Seen {
-    let title = row.title(kind);
-    let took = thread::scope(|scope| {
-        let thread = thread::Builder::new().name(title.clone()).spawn_scoped(scope, || row.play(kind));
-        thread.expect("there is room for a thread").join().ok()
-    });
-    Seen { title, took }
-}
-
-impl Seen {
-    fn print(&self, recovery: Recovery) {
-        let seen = match (self.took, recovery) {
-            (None, _) => "FAILED".to_owned(),
-            (Some(took), Recovery::GoesOn) => format!("goes on after {:.2} s", took.as_secs_f64()),
-            (Some(took), Recovery::NewAttempt) => format!("tried again after {:.2} s", took.as_secs_f64()),
-        };
-        // Not println: the test harness would swallow that.
-        let _ = writeln!(io::stderr(), "matrix: {}: {seen}", self.title);
-    }
+/// Blocks the last tile until [`Stage::open_gate`], so that one host cannot finish the batch before the other is back.
+fn with_last_tile_blocked(scene: &Scene, faults: &str) -> ClusterText {
+    by_ssh(scene, &format!("{faults},block:{}:{}/end", Kind::Kernel.tasks() - 1, batch::NOTES))
 }

@@ -1,8 +1,9 @@
 //! One row of the matrix while it is played.
 
 use super::{Kind, Recovery, Row};
-use crate::matrix::batch::{Batch, NOTES};
-use crate::rig::{Host, Process, Signal, holds_within, wait_until};
+use crate::cli::PATIENCE;
+use crate::matrix::batch::{Batch, FREE, NOTES};
+use crate::rig::{Host, Process, Signal, wait_until};
 use crate::scene::{Events, Finished, Run, Scene};
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -12,10 +13,6 @@ use std::path::PathBuf;
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// Longest wait for what takes milliseconds, such as the start of a process: for machines under load.
-const PATIENCE: Duration = Duration::from_secs(20);
-/// Time in which a lost task is tried again, once its agent's lease is over and if there is a slot for it.
-const GATE_SPAN: Duration = Duration::from_secs(45);
 /// Slots of each host in cluster files of these tests.
 const SLOTS: usize = 2;
 /// Text in the command line of every agent, and of no other process.
@@ -42,14 +39,10 @@ pub struct Stage {
 /// The time of the fault, and the tasks and agents that ran then.
 pub(super) struct Fault {
     at: Instant,
-    /// Number of events that the running titan had reported when the clock was started.
-    said: usize,
     /// True if the clock was started again after the fault.
     is_over: bool,
     /// The tasks that ran on each struck host.
     pub(super) running: BTreeMap<&'static str, Vec<u64>>,
-    /// Tasks that were seen to be tried again.
-    pub(super) tried: Vec<u64>,
     /// The agents of the struck hosts.
     agents: BTreeMap<&'static str, Vec<Process>>,
     pub(super) took: Option<Duration>,
@@ -57,15 +50,7 @@ pub(super) struct Fault {
 
 impl Fault {
     fn none() -> Self {
-        Self {
-            at: Instant::now(),
-            said: 0,
-            is_over: false,
-            running: BTreeMap::new(),
-            tried: Vec::new(),
-            agents: BTreeMap::new(),
-            took: None,
-        }
+        Self { at: Instant::now(), is_over: false, running: BTreeMap::new(), agents: BTreeMap::new(), took: None }
     }
 }
 
@@ -136,14 +121,14 @@ impl Stage {
         self.run.as_mut().expect("a titan runs")
     }
 
-    /// Waits until some task is COMPLETED and every struck host is in the middle of tasks.
+    /// Waits until some task is COMPLETED and all slots of the struck hosts run blocked tasks.
     #[track_caller]
     pub fn wait_until_midway(&mut self) {
-        let (kind, struck, has_past) = (self.kind, self.row.struck, !self.past.is_empty());
+        let (struck, has_past) = (self.row.struck, !self.past.is_empty());
         let what = "some tasks are COMPLETED and some RUNNING on each struck host";
         let events = self.run().events_when(what, |events| {
             let is_midway = has_past || !events.completed().is_empty();
-            is_midway && struck.iter().all(|host| !kind.running_on(events, host).is_empty())
+            is_midway && struck.iter().all(|host| blocked_on(events, host).len() == SLOTS)
         });
         if self.id.is_empty() {
             self.id = self.newest_batch();
@@ -156,7 +141,7 @@ impl Stage {
     fn mark(&mut self, events: &Events) {
         assert!(!events.completed().is_empty() || !self.past.is_empty(), "nothing is COMPLETED yet:\n{events}");
         let struck = self.row.struck;
-        let running = |host: &&'static str| (*host, self.kind.running_on(events, host));
+        let running = |host: &&'static str| (*host, blocked_on(events, host));
         self.fault.running = struck.iter().map(running).collect();
         assert!(self.fault.running.values().all(|tasks| !tasks.is_empty()), "nothing runs:\n{events}");
         if self.kind == Kind::Command {
@@ -170,7 +155,6 @@ impl Stage {
 
     /// Starts the clock of the recovery again: the fault has just happened, or was just mended.
     pub fn restart_clock(&mut self) {
-        self.fault.said = self.run.as_ref().map_or(0, |run| run.events().count());
         (self.fault.at, self.fault.took, self.fault.is_over) = (Instant::now(), None, true);
     }
 
@@ -181,7 +165,7 @@ impl Stage {
         }
     }
 
-    /// Waits as long as the fault is to last.
+    /// Keeps a fault in place for a minimum time. Only for rows whose subject is that duration: tasks stay blocked meanwhile.
     pub fn lasts(&self, span: Duration) {
         thread::sleep(span);
     }
@@ -193,9 +177,11 @@ impl Stage {
         processes
     }
 
-    /// Lets commands end, on all hosts that are up.
+    /// Unblocks all tasks, on all hosts that are up.
     pub fn open_gate(&self) {
-        self.hosts_that_are_up().iter().for_each(|host| open_gate_on(host));
+        for host in self.hosts_that_are_up() {
+            host.exec(&format!("mkdir -p -m 777 {NOTES}; touch {NOTES}/go {NOTES}/end"));
+        }
     }
 
     /// Waits until the running titan ends, and asserts its exit code.
@@ -203,13 +189,6 @@ impl Stage {
     pub fn end_titan(&mut self, code: i32) -> Finished {
         let done = self.run.take().expect("a titan runs").finish();
         assert_eq!(crate::program::code(done.status), code, "{}", done.events);
-        // Some of the tasks may have ended since the fault.
-        for (host, tasks) in &mut self.fault.running {
-            let running = self.kind.running_on(&done.events, host);
-            if !running.is_empty() {
-                *tasks = running;
-            }
-        }
         let _ = writeln!(self.past, "{}", done.events);
         done
     }
@@ -253,38 +232,36 @@ impl Stage {
         match self.row.recovery {
             _ if self.fault.took.is_some() => {}
             Recovery::GoesOn => {
-                // Once tasks are quick, a host may do them all before another one has come back.
-                if self.titans > 1 {
-                    let struck = self.row.struck;
-                    let are_there = |events: &Events| struck.iter().all(|host| events.was(host, "healthy"));
-                    self.run().wait_for(&format!("{struck:?} are there"), are_there);
-                }
-                // Other hosts stay slow, so that titan doesn't end before a struck one is back.
+                // Other hosts stay blocked, so that they cannot take over the struck hosts' tiles.
                 self.row.struck.iter().for_each(|host| open_gate_on(self.host(host)));
                 self.wait_until_it_goes_on();
             }
-            Recovery::NewAttempt => {
-                // Tasks that ran for a titan that is gone can't end any more, so the gate may open. Others could end
-                // before titan acts.
-                if self.titans > 1 {
-                    self.open_gate();
-                } else if self.kind == Kind::Kernel {
-                    // Another host may have these tiles at once, and needs a slot for them.
-                    self.hosts_without_fault().for_each(open_gate_on);
-                }
-                self.wait_until_tried_again();
-            }
+            Recovery::NewAttempt => self.wait_until_tried_again(),
         }
         self.open_gate();
     }
 
-    /// Waits until each struck host has completed a task since the fault, with the same agent as before.
+    /// Waits until a host is healthy.
+    #[track_caller]
+    pub fn wait_until_healthy(&mut self, host: &str) {
+        self.run().wait_for(&format!("{host} is healthy"), |events| events.is_healthy(host));
+    }
+
+    /// Takes all unfinished tasks as the struck ones. For faults of the local machine, which hit whichever result arrives next.
+    #[track_caller]
+    pub fn strike_unfinished_tasks(&mut self) {
+        let unfinished = self.table().into_iter().filter(|task| task["state"] != "COMPLETED");
+        let tasks: Vec<u64> = unfinished.filter_map(|task| task["task"].as_u64()).collect();
+        assert!(!tasks.is_empty(), "the fault has not affected any task");
+        self.fault.running = BTreeMap::from([("laptop", tasks)]);
+    }
+
+    /// Waits until each struck host has completed the tasks that it ran at the fault, with the same agent as before.
     #[track_caller]
     pub fn wait_until_it_goes_on(&mut self) {
-        let (struck, said) = (self.row.struck, self.fault.said);
-        self.run().wait_for(&format!("something is done on each of {struck:?}"), |events| {
-            let new = events.since(said);
-            struck.iter().all(|host| !new.completed_on(host).is_empty())
+        let running = self.fault.running.clone();
+        self.run().wait_for(&format!("{running:?} are completed"), |events| {
+            running.iter().all(|(host, tasks)| tasks.iter().all(|task| events.completed_on(host).contains(task)))
         });
         self.recovered();
         // A host may have no agent by now, if the batch is over. While an agent starts another process, that one looks
@@ -295,28 +272,20 @@ impl Stage {
         wait_until(PATIENCE, "no struck host has another agent", has_same);
     }
 
-    /// Waits until a task that ran on a struck host is tried again.
+    /// Waits until every task that ran on a struck host has been started again.
     #[track_caller]
     pub fn wait_until_tried_again(&mut self) {
-        let (struck, running) = (self.row.struck, self.struck_tasks());
-        let is_resumed = !self.past.is_empty();
-        let tried = |events: &Events| {
-            let began = |task: u64| events.starts_of(task) + usize::from(is_resumed && running.contains(&task));
-            let mut tasks: Vec<u64> = struck.iter().flat_map(|host| events.started_on(host)).collect();
-            tasks.extend(&running);
-            tasks.retain(|task| began(*task) > 1);
-            tasks
-        };
-        // The task may have to wait for a slot on a living host, whose commands don't end before the gate opens.
-        let mut is_over = || self.run().has_ended() || !tried(&self.run().events()).is_empty();
-        if !holds_within(GATE_SPAN, &mut is_over) {
-            let events = self.run().events();
-            let is_full = |host: &&Host| events.running_on(host.name()).len() >= SLOTS;
-            self.hosts_without_fault().filter(is_full).for_each(open_gate_on);
+        // New attempts need free slots. Struck hosts stay blocked as long as their old attempts could still count.
+        let is_resumed = self.titans > 1;
+        match is_resumed {
+            true => self.open_gate(),
+            false => self.hosts_without_fault().for_each(open_gate_on),
         }
-        self.run().wait_for(&format!("something of {running:?} is tried again"), |events| !tried(events).is_empty());
+        let (tasks, starts) = (self.struck_tasks(), if is_resumed { 1 } else { 2 });
+        self.run().wait_for(&format!("{tasks:?} are retried"), |events| {
+            tasks.iter().all(|task| events.starts_of(*task) >= starts)
+        });
         self.recovered();
-        self.fault.tried = tried(&self.run().events());
     }
 
     /// Notes the time that titan took to recover, unless it was noted before.
@@ -333,12 +302,17 @@ impl Stage {
     }
 }
 
+/// The blocked tasks that run on a host.
+fn blocked_on(events: &Events, host: &str) -> Vec<u64> {
+    events.running_on(host).into_iter().filter(|task| *task >= FREE).collect()
+}
+
 /// Makes the folder in which a host's commands note that they have begun.
 pub fn prepare(host: &Host) {
     host.exec(&format!("mkdir -p -m 777 {NOTES}"));
 }
 
-/// Lets commands on that host end.
+/// Unblocks tasks on that host.
 pub fn open_gate_on(host: &Host) {
     host.exec(&format!("mkdir -p -m 777 {NOTES}; touch {NOTES}/go"));
 }

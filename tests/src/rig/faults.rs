@@ -4,13 +4,10 @@ use super::host::{Host, is_sshd};
 use super::processes::{self, Process};
 use super::wait::wait_until;
 use super::{Signal, etc, tools};
+use crate::cli::PATIENCE;
 use std::fs;
 use std::io;
 use std::process::Output;
-use std::time::Duration;
-
-/// Longest wait for sshd and the kernel. They answer in milliseconds; this is for machines under load.
-const PATIENCE: Duration = Duration::from_secs(10);
 
 /// States of a bridge's port: this one lets nothing pass, the next one everything.
 const PORT_DISABLED: &str = "0";
@@ -64,7 +61,7 @@ impl Host {
 
     /// Starts sshd, after [`stop_sshd`](Self::stop_sshd) or on a host without one, and waits until it listens.
     pub fn start_sshd(&self) {
-        let sshd = tools::find("sshd").expect("available() has found it");
+        let sshd = tools::find("sshd").expect("skipped() has found it");
         self.run(&format!("{} -E /etc/ssh/sshd.log </dev/null >/dev/null 2>&1", sshd.display()));
         self.wait_for_sshd();
     }

@@ -5,6 +5,7 @@ use std::io::ErrorKind;
 use std::ops::Deref;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::thread;
 
 /// A rig's folder, which is removed when this is dropped. A rig's script has usually removed it before, even if the
 /// test was killed.
@@ -24,6 +25,13 @@ impl RigFolder {
             }
         }
     }
+
+    /// If the test has failed, tells the rig's script to keep the directory. Must be called before that script exits.
+    pub(super) fn keep_if_failed(&self) {
+        if thread::panicking() && fs::write(self.0.join("keep"), "").is_ok() {
+            crate::diagnostics::record_kept(&self.0);
+        }
+    }
 }
 
 impl Deref for RigFolder {
@@ -36,6 +44,8 @@ impl Deref for RigFolder {
 
 impl Drop for RigFolder {
     fn drop(&mut self) {
-        let _ = fs::remove_dir_all(&self.0);
+        if !thread::panicking() {
+            let _ = fs::remove_dir_all(&self.0);
+        }
     }
 }

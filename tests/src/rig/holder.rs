@@ -33,7 +33,7 @@ impl Holder {
             .stdout(Stdio::piped())
             .stderr(stderr)
             .spawn()
-            .expect("available() has run unshare before");
+            .expect("skipped() has run unshare before");
         let lifeline = child.stdin.take();
         let lines = BufReader::new(child.stdout.take().expect("stdout is piped"));
         Self { child, lifeline, lines, log }

@@ -86,7 +86,7 @@ impl Host {
 
     /// Runs a line of sh on the host as root, without ssh.
     pub fn exec(&self, line: &str) -> Output {
-        self.enter(&["sh", "-c", line]).output().expect("available() has found nsenter")
+        self.enter(&["sh", "-c", line]).output().expect("skipped() has found nsenter")
     }
 
     /// Runs a line of sh on the host as the worker, in the home, without ssh.
@@ -94,7 +94,7 @@ impl Host {
         let (user, group) = (format!("--reuid={}", etc::WORKER), format!("--regid={}", etc::WORKER));
         let mut command = self.enter(&["setpriv", &user, &group, "--init-groups", "sh", "-c"]);
         command.env("HOME", self.home()).arg(format!("cd && {line}"));
-        command.output().expect("available() has found nsenter")
+        command.output().expect("skipped() has found nsenter")
     }
 
     /// The processes on the host, without its process 1 and its sshd. Empty if the host is switched off.
@@ -204,7 +204,7 @@ impl Host {
             Home::Full => (FULL_KIB.to_string(), ""),
             Home::Small { kib } => (kib.to_string(), ""),
         };
-        let sshd = tools::find("sshd").expect("available() has found it");
+        let sshd = tools::find("sshd").expect("skipped() has found it");
         vec![
             ("HOST", self.spec.name.clone()),
             ("HOST_DIR", self.dir.display().to_string()),

@@ -24,6 +24,8 @@ while [ "$found" = yes ]; do
         [ "$pid" = $$ ] || { kill -KILL "$pid" 2>/dev/null && found=yes; }
     done
 done
+# A failed test keeps its files.
+[ ! -e "$RIG_DIR/keep" ] || exit 0
 # The hosts may be ending at this very moment and still write a log line.
 for _ in 1 2 3 4 5; do
     rm -rf -- "$RIG_DIR" && break

@@ -4,13 +4,13 @@
 //! `$XDG_*`) of the rig. On the client's side an `ssh` that comes first in PATH reads the rig's configuration, because
 //! without a mount namespace nothing can tell the real one that its user lives elsewhere.
 
-use super::availability::skipped_for;
 use super::environment::{Person, write};
 use super::folder::RigFolder;
 use super::processes::{self, Process};
 use super::snapshot::{Inventory, Observable};
 use super::wait::holds_within;
 use super::{Signal, files, tools};
+use crate::cli::PATIENCE;
 use crate::program;
 use std::collections::{BTreeMap, BTreeSet};
 use std::env;
@@ -20,13 +20,9 @@ use std::io::Read;
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, Command, Stdio};
-use std::time::Duration;
 
 /// The name by which the client knows the host.
 pub const LOOPBACK_HOST: &str = "loopback";
-
-/// Longest wait for sshd. It listens after some tens of milliseconds; this is for machines under load.
-const PATIENCE: Duration = Duration::from_secs(10);
 
 /// Number of tries to start sshd. Another program may take a free port before sshd has it.
 const ATTEMPTS: u32 = 5;
@@ -40,7 +36,7 @@ exec >/dev/null
 while read -r _; do :; done
 kill -KILL $sshd
 wait
-rm -rf -- "$RIG_DIR"
+[ -e "$RIG_DIR/keep" ] || rm -rf -- "$RIG_DIR"
 "#;
 
 /// An sshd on a loopback port, and a client that knows it as [`LOOPBACK_HOST`].
@@ -58,9 +54,7 @@ impl LoopbackSshd {
     /// True if there is no sshd here. A loud line says so, and the test is to return.
     #[must_use]
     pub fn skipped() -> bool {
-        let missing = ["sshd", "ssh", "ssh-keygen"].into_iter().find(|program| tools::find(program).is_none());
-        let answer = missing.map_or(Ok(()), |program| Err(format!("the program {program} isn't installed")));
-        skipped_for("loopback tests need sshd", answer)
+        !titan_prerequisites::has_programs(&["sshd", "ssh", "ssh-keygen"])
     }
 
     /// Starts an sshd, and waits until it answers.
@@ -171,6 +165,7 @@ impl Observable for LoopbackSshd {
 
 impl Drop for LoopbackSshd {
     fn drop(&mut self) {
+        self.folder.keep_if_failed();
         // Sessions outlive their listener, so they are ended while it still is their parent.
         holds_within(PATIENCE, || {
             let sessions = if self.runs() { processes::descendants_of(self.sshd) } else { Vec::new() };

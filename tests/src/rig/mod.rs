@@ -49,7 +49,7 @@ pub mod spec;
 mod tools;
 pub mod wait;
 
-pub use availability::{available, required, skipped, skipped_for};
+pub use availability::skipped;
 pub use etc::{PASSWORD, WORKER};
 pub use host::Host;
 pub use laptop::{Laptop, Names};
@@ -60,6 +60,7 @@ pub use snapshot::{Observable, Snapshot};
 pub use spec::{Home, HostSpec, Shell};
 pub use wait::{holds_within, wait_until};
 
+use crate::budget::Permit;
 use environment::Person;
 use folder::RigFolder;
 use snapshot::Inventory;
@@ -76,8 +77,9 @@ const NAMES: [&str; 6] = ["alpha", "beta", "gamma", "delta", "epsilon", "zeta"];
 pub struct Rig {
     hosts: Vec<Host>,
     laptop: Arc<Laptop>,
-    // The last field, so that the folder is empty when it is dropped.
+    // After the machines, so that the directory is empty when it is dropped.
     folder: RigFolder,
+    _permit: Permit,
 }
 
 impl Rig {
@@ -91,6 +93,7 @@ impl Rig {
     pub fn of(hosts: impl IntoIterator<Item = HostSpec>) -> Self {
         let specs: Vec<HostSpec> = hosts.into_iter().collect();
         assert!(specs.len() <= network::MAX_HOSTS, "a rig has at most {} hosts", network::MAX_HOSTS);
+        let permit = Permit::acquire(specs.len());
         let folder = RigFolder::create();
         let person = Person::create(folder.to_owned());
         let laptop_key = tools::make_key(&person.ssh_dir().join("id_ed25519"));
@@ -106,7 +109,7 @@ impl Rig {
         let count = specs.len();
         let new_host = |(index, spec)| Host::new(spec, index + 1, count, host_dir(index + 1), Arc::clone(&laptop));
         let hosts = specs.into_iter().enumerate().map(new_host).collect();
-        let rig = Self { hosts, laptop, folder };
+        let rig = Self { hosts, laptop, folder, _permit: permit };
         rig.boot();
         rig
     }
@@ -168,6 +171,11 @@ impl Observable for Rig {
 
 impl Drop for Rig {
     fn drop(&mut self) {
+        if std::thread::panicking() {
+            let batches = self.laptop.state_dir().join("titan/batches");
+            crate::diagnostics::record_batch_logs(&batches, |program| self.command(program));
+        }
+        self.folder.keep_if_failed();
         // Hangs up on all hosts at once, before it waits for each.
         self.hosts.iter().for_each(Host::hang_up);
     }

@@ -23,8 +23,13 @@ pub enum Shell {
 }
 
 impl Shell {
-    /// The shells that people log in to.
-    pub const ALL: [Self; 5] = [Self::Bash, Self::Dash, Self::Zsh, Self::Fish, Self::Tcsh];
+    /// The login shells that are installed. The others are reported as skipped.
+    pub fn installed() -> Vec<Self> {
+        let all = [Self::Bash, Self::Dash, Self::Zsh, Self::Fish, Self::Tcsh];
+        all.into_iter()
+            .filter(|shell| titan_prerequisites::has_programs(&[&format!("{shell:?}").to_lowercase()]))
+            .collect()
+    }
 
     /// Path of the shell, or None if it isn't installed.
     pub fn find_path(&self) -> Option<PathBuf> {

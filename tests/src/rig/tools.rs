@@ -1,19 +1,11 @@
 //! Finds and runs the system's programs that a rig needs.
 
-use std::env;
 use std::ffi::OsStr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, Output};
 
-/// Folders that hold sshd and the tools for networks, whatever the PATH of the person who runs the tests.
-const SYSTEM_DIRS: [&str; 6] = ["/usr/local/sbin", "/usr/sbin", "/sbin", "/usr/local/bin", "/usr/bin", "/bin"];
-
-/// Finds a program in PATH, or in the folders where systems keep the programs of their administrators.
-pub(super) fn find(program: &str) -> Option<PathBuf> {
-    let path = env::var_os("PATH").unwrap_or_default();
-    let system = SYSTEM_DIRS.iter().map(PathBuf::from);
-    env::split_paths(&path).chain(system).map(|dir| dir.join(program)).find(|file| file.is_file())
-}
+use titan_prerequisites::SYSTEM_DIRS;
+pub(super) use titan_prerequisites::find;
 
 /// A PATH with the system's folders alone.
 pub(super) fn system_path() -> String {
@@ -46,7 +38,7 @@ pub(super) fn make_key(file: &Path) -> String {
     for old in [file, &public] {
         let _ = std::fs::remove_file(old);
     }
-    run(clean_command(find("ssh-keygen").expect("looked for by available()"))
+    run(clean_command(find("ssh-keygen").expect("looked for by skipped()"))
         .args(["-q", "-t", "ed25519", "-N", "", "-C", "rig", "-f"])
         .arg(file));
     let line = std::fs::read_to_string(public).expect("ssh-keygen wrote it");

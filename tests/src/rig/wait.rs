@@ -5,11 +5,13 @@ use std::time::{Duration, Instant};
 
 /// Time between two checks of a condition, if a check is quick.
 const POLL: Duration = Duration::from_millis(5);
+/// Maximum time between two checks.
+const MAX_POLL: Duration = Duration::from_millis(500);
 
 /// Waits until `condition` holds.
 #[track_caller]
 pub fn wait_until(deadline: Duration, what: &str, condition: impl FnMut() -> bool) {
-    assert!(holds_within(deadline, condition), "waited {deadline:?} in vain until {what}");
+    assert!(holds_within(deadline, condition), "timed out after {deadline:?} waiting until {what}");
 }
 
 /// True if `condition` comes to hold within `deadline`. It is checked once more at the end.
@@ -24,7 +26,7 @@ pub fn holds_within(deadline: Duration, mut condition: impl FnMut() -> bool) -> 
         if last {
             return false;
         }
-        // Checks take half of the time at most, because the process that is waited for may need this core.
-        thread::sleep(look.elapsed().max(POLL));
+        // Expensive checks run less often, because the process that is waited for may need this core.
+        thread::sleep((look.elapsed() * 3).clamp(POLL, MAX_POLL));
     }
 }

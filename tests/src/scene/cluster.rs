@@ -1,6 +1,10 @@
 //! The text of cluster files.
 
 use std::fmt::Write as _;
+use std::time::Duration;
+
+/// The lease in tests of lease expiry.
+pub const SHORT_LEASE: Duration = Duration::from_secs(6);
 
 /// A cluster file in the making; each method adds to it.
 #[derive(Clone, Debug, Default)]
@@ -54,15 +58,16 @@ impl ClusterText {
         self
     }
 
-    /// Sets short timeouts: silence is noticed after a second or two, and a session is given up four seconds after its
-    /// last word.
+    /// Marks a silent host as unhealthy after 3 s. For tests of that timeout.
     #[must_use]
-    pub fn hasty(self) -> Self {
-        self.ssh("connect_timeout = '2s'")
-            .scheduler("tick = '100ms'")
-            .scheduler("heartbeat = '200ms'")
-            .scheduler("unhealthy_after = '1500ms'")
-            .scheduler("lease = '4s'")
+    pub fn short_health_timeout(self) -> Self {
+        self.scheduler("tick = '100ms'").scheduler("heartbeat = '300ms'").scheduler("unhealthy_after = '3s'")
+    }
+
+    /// Also sets the lease to [`SHORT_LEASE`]. For tests of lease expiry.
+    #[must_use]
+    pub fn short_lease(self) -> Self {
+        self.short_health_timeout().scheduler(&format!("lease = '{}s'", SHORT_LEASE.as_secs()))
     }
 
     /// Text of the file.

@@ -51,11 +51,6 @@ impl Events {
         self.in_state("RUNNING", Some(host))
     }
 
-    /// Tasks that were RUNNING or COMPLETED on a host.
-    pub fn seen_on(&self, host: &str) -> Vec<u64> {
-        [self.started_on(host), self.completed_on(host)].concat()
-    }
-
     /// Number of times that a task was started.
     pub fn starts_of(&self, task: u64) -> usize {
         let is_start =
@@ -88,6 +83,11 @@ impl Events {
     /// True if a host was in that state.
     pub fn was(&self, host: &str, state: &str) -> bool {
         self.states_of(host).contains(&state)
+    }
+
+    /// True if a host's latest state is healthy.
+    pub fn is_healthy(&self, host: &str) -> bool {
+        self.states_of(host).last() == Some(&"healthy")
     }
 
     /// The lines for people, joined.

@@ -1,6 +1,6 @@
 //! Runs titan on a rig: it makes one small picture, which is watched meanwhile, and must leave nothing behind.
 //!
-//! The picture is small and its tiles are many. The fault `slow` in the hosts' environment makes a run last. Everything
+//! The picture is small and its tiles are many. A fault in the hosts' environment blocks them midway. Everything
 //! here panics when it can't do what it says.
 //!
 //! # Layout
@@ -14,12 +14,12 @@ pub mod events;
 pub mod picture;
 pub mod run;
 
-pub use cluster::ClusterText;
+pub use cluster::{ClusterText, SHORT_LEASE};
 pub use events::Events;
 pub use run::{Finished, Run};
 
 use crate::program::titan;
-use crate::rig::{Rig, Snapshot};
+use crate::rig::{Host, Rig, Snapshot};
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs;
@@ -32,11 +32,12 @@ use std::time::Duration;
 pub const CLEAN_SPAN: Duration = Duration::from_secs(10);
 /// Time in which every process is gone after a SIGKILL of titan.
 pub const KILLED_CLEAN_SPAN: Duration = Duration::from_secs(30);
-/// Fault for a batch that is ended midway: its tiles take so long that it isn't over before, even on a machine under load.
-pub const UNHURRIED: &str = "slow:2000";
-
-/// Fault for a batch in whose middle a test waits for something: its tiles are slow until [`Run::finish`].
-pub const UNTIL_FINISH: &str = "slow:1000:/etc/ssh/finish";
+/// Fault for a batch that is stopped midway: each agent completes two tiles and blocks all others.
+pub const BLOCKED: &str = "block-after:2";
+/// Like [`BLOCKED`], but only until [`Scene::unblock`] or [`Run::finish`].
+pub const UNTIL_FINISH: &str = "block-after:2:/etc/ssh/finish";
+/// Shell code that blocks until [`Scene::unblock`].
+pub const BLOCKING_SCRIPT: &str = "until test -e /etc/ssh/finish; do sleep 0.1; done";
 
 /// A rig on whose laptop titan runs.
 pub struct Scene {
@@ -67,7 +68,9 @@ impl Scene {
 
     /// Runs titan with these arguments, and returns its output.
     pub fn output(&self, args: &[&str]) -> Output {
-        self.titan(args).output().expect("titan can be started")
+        let output = self.titan(args).output().expect("titan can be started");
+        crate::diagnostics::record(&format!("stderr of {args:?}"), &output.stderr);
+        output
     }
 
     /// Starts a titan that makes the picture on the hosts of that cluster.
@@ -85,8 +88,32 @@ impl Scene {
         let picture = self.work_file("png");
         let mut command = self.titan(picture::ARGUMENTS);
         command.args(place).arg("-o").arg(&picture);
-        let hosts = self.rig.hosts().iter().map(|host| host.etc_ssh().join("finish"));
-        Run::start(command, picture).hurried_by(hosts.collect())
+        let gates: Vec<PathBuf> = self.rig.hosts().iter().map(gate).collect();
+        gates.iter().for_each(|file| drop(fs::remove_file(file)));
+        Run::start(command, picture).hurried_by(gates)
+    }
+
+    /// Renders the image so that each of these hosts completes some tiles, however late it joins.
+    #[track_caller]
+    pub fn run_on_each(&self, hosts: &[&str]) -> Finished {
+        let mut run = self.start(&ClusterText::of(hosts, UNTIL_FINISH));
+        run.wait_until_midway(hosts);
+        run.finish()
+    }
+
+    /// Renders the image on a cluster with the fault [`UNTIL_FINISH`], and finishes only after titan has given up these hosts.
+    #[track_caller]
+    pub fn run_without(&self, cluster: &ClusterText, unusable: &[&str]) -> Finished {
+        let mut run = self.start(cluster);
+        run.wait_for(&format!("{unusable:?} are down"), |events| unusable.iter().all(|host| events.was(host, "down")));
+        run.finish()
+    }
+
+    /// Lets the blocked tasks of these hosts continue.
+    pub fn unblock(&self, hosts: &[&str]) {
+        for host in hosts {
+            fs::write(gate(self.rig.host(host)), "").expect("the rig's directory is writable");
+        }
     }
 
     /// Writes a cluster file into the work folder.
@@ -146,6 +173,11 @@ impl Scene {
         let hidden = |path: &PathBuf| path.file_name().is_some_and(|name| name.to_string_lossy().starts_with('.'));
         entries.map(|entry| entry.path()).filter(hidden).collect()
     }
+}
+
+/// The file that unblocks a host's tasks. It is in /etc/ssh because tests can write there even while the host is off.
+fn gate(host: &Host) -> PathBuf {
+    host.etc_ssh().join("finish")
 }
 
 /// True for files that titan may leave behind: agents for the next run on hosts, and the folder of batches on the laptop.

@@ -12,10 +12,10 @@ use std::path::PathBuf;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Longest wait for a condition. Most take seconds; this is for machines under load.
-const PATIENCE: Duration = Duration::from_secs(60);
+const PATIENCE: Duration = Duration::from_secs(120);
 
 /// A running titan. Dropped, it is killed.
 pub struct Run {
@@ -24,7 +24,6 @@ pub struct Run {
     events: Arc<Mutex<Events>>,
     stderr: Option<JoinHandle<()>>,
     stdout: Option<JoinHandle<Vec<u8>>>,
-    begun: Instant,
     hurried_by: Vec<PathBuf>,
 }
 
@@ -38,8 +37,6 @@ pub struct Finished {
     pub summary: Value,
     /// The picture's file, if there is one.
     pub picture: Option<Vec<u8>>,
-    /// Time from its start to its end.
-    pub took: Duration,
 }
 
 impl Run {
@@ -69,7 +66,7 @@ impl Run {
                 bytes
             })
         });
-        Self { child, picture, events, stderr, stdout, begun: Instant::now(), hurried_by: Vec::new() }
+        Self { child, picture, events, stderr, stdout, hurried_by: Vec::new() }
     }
 
     /// Sets the files that tell hosts that a test only waits for the end: see [`UNTIL_FINISH`](super::UNTIL_FINISH).
@@ -95,7 +92,8 @@ impl Run {
     pub fn events_when(&mut self, what: &str, condition: impl Fn(&Events) -> bool) -> Events {
         let (mut ended, mut then) = (false, None);
         holds_within(PATIENCE, || {
-            let before = self.has_ended();
+            // Events can still be unread when the process has exited.
+            let before = self.stderr.as_ref().is_none_or(JoinHandle::is_finished);
             let events = lock(&self.events);
             then = condition(&events).then(|| events.clone());
             ended = before && then.is_none();
@@ -128,7 +126,6 @@ impl Run {
         }
         let ended = holds_within(PATIENCE, || self.has_ended());
         assert!(ended, "titan doesn't end:\n{}", self.events());
-        let took = self.begun.elapsed();
         let status = self.child.wait().expect("it is our child");
         if let Some(stderr) = self.stderr.take() {
             let _ = stderr.join();
@@ -136,7 +133,7 @@ impl Run {
         let stdout = self.stdout.take().and_then(|stdout| stdout.join().ok()).unwrap_or_default();
         let last = stdout.split(|byte| *byte == b'\n').rfind(|line| !line.is_empty()).unwrap_or_default();
         let summary = serde_json::from_slice(last).unwrap_or_default();
-        Finished { status, events: self.events(), summary, picture: fs::read(&self.picture).ok(), took }
+        Finished { status, events: self.events(), summary, picture: fs::read(&self.picture).ok() }
     }
 
     /// True if titan has ended.
@@ -149,6 +146,7 @@ impl Drop for Run {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
+        crate::diagnostics::record("stderr of titan", self.events().to_string().as_bytes());
     }
 }
 

@@ -8,6 +8,12 @@ use std::process::{Command, Output, Stdio};
 
 const SPAN: Duration = Duration::from_secs(10);
 
+/// The POSIX shells that are installed. The others are reported as skipped.
+fn shells() -> impl Iterator<Item = &'static [&'static str]> {
+    let shells = [&["sh"][..], &["dash"], &["bash"], &["zsh"], &["busybox", "sh"]];
+    shells.into_iter().filter(|shell| titan_prerequisites::has_programs(&shell[..1]))
+}
+
 fn binary(bytes: &[u8]) -> Binary {
     use sha2::{Digest, Sha256};
     let hash = Sha256::digest(bytes).iter().map(|byte| format!("{byte:02x}")).collect();
@@ -79,10 +85,7 @@ fn start_after(lines: &str, shell: &[&str], home: &Path, fast_span: Duration, ch
 
 #[test]
 fn every_shell_that_is_here_takes_an_agent() {
-    for shell in [&["sh"][..], &["dash"], &["bash"], &["zsh"], &["busybox", "sh"]] {
-        if Command::new(shell[0]).args(&shell[1..]).args(["-c", "exit 0"]).output().is_err() {
-            continue;
-        }
+    for shell in shells() {
         let home = tempfile::tempdir().unwrap();
         let text = start_after("", shell, home.path(), Duration::MAX, |_| {});
         assert!(text.ends_with("mark placed\nruns agent meet\n"), "{shell:?}: {text}");
@@ -158,11 +161,9 @@ fn each_way_of_giving_a_time_limit_will_do() {
         let (home, bin) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         write_program(&bin.path().join("timeout"), &format!("#!/bin/sh\n{check}exec /usr/bin/timeout \"$@\"\n"));
         let path = format!("PATH='{}':$PATH\n", bin.path().display());
-        for shell in [&["sh"][..], &["bash"], &["zsh"], &["busybox", "sh"]] {
+        for shell in shells() {
             let text = start_after(&path, shell, home.path(), Duration::ZERO, |_| {});
-            if !text.is_empty() {
-                assert!(text.ends_with("runs agent meet\n"), "{name} {shell:?}: {text}");
-            }
+            assert!(text.ends_with("runs agent meet\n"), "{name} {shell:?}: {text}");
             run("sh", &forget(&agent().hash), home.path());
         }
         let used = std::fs::read_to_string(bin.path().join("timeout.log")).unwrap();
@@ -173,12 +174,15 @@ fn each_way_of_giving_a_time_limit_will_do() {
 #[test]
 fn a_missing_loader_is_told_by_whatever_is_sh() {
     let program = std::fs::read("/bin/true").unwrap();
-    let text = b"/lib64/ld-linux";
-    let Some(place) = program.windows(text.len()).position(|window| window == text) else { return };
+    let text = b"/ld-linux";
+    let place = program.windows(text.len()).position(|window| window == text);
+    if !titan_prerequisites::require(place.is_some(), "a /bin/true that is linked against glibc") {
+        return;
+    }
     let mut lacking = program;
-    lacking[place..place + text.len()].copy_from_slice(b"/lib64/ld-nowhe");
+    lacking[place.unwrap()..][..text.len()].copy_from_slice(b"/ld-nowhe");
     let agent = binary(&lacking);
-    for shell in [&["sh"][..], &["dash"], &["bash"], &["busybox", "sh"]] {
+    for shell in shells().filter(|shell| shell[0] != "zsh") {
         let home = tempfile::tempdir().unwrap();
         let cache = home.path().join(".cache/titan");
         std::fs::create_dir_all(&cache).unwrap();
@@ -190,9 +194,12 @@ fn a_missing_loader_is_told_by_whatever_is_sh() {
         let script = start("mark", "meet", std::slice::from_ref(&agent), &env, None, SPAN);
         let mut command = Command::new(shell[0]);
         command.args(&shell[1..]).args(["-c", &script]).env("HOME", home.path()).env_remove("XDG_CACHE_HOME");
-        let Ok(output) = command.output() else { continue };
+        let output = command.output().unwrap();
         let said = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert!(said.contains(&format!("{NO_LOADER}/lib64/ld-nowhe")), "{shell:?}: {said}");
+        assert!(
+            ["lib", "lib64"].iter().any(|lib| said.contains(&format!("{NO_LOADER}/{lib}/ld-nowhe"))),
+            "{shell:?}: {said}"
+        );
     }
 }
 

@@ -117,6 +117,11 @@ fn a_command_line_can_be_pasted() {
     assert_eq!(String::from_utf8(for_paste(&words)).unwrap(), r"echo 'a b' 'it'\''s' '' 'x=1' 'if'");
 }
 
+/// The shells that are installed. The others are reported as skipped.
+static SHELLS: std::sync::LazyLock<Vec<&str>> = std::sync::LazyLock::new(|| {
+    ["sh", "dash", "bash"].into_iter().filter(|shell| titan_prerequisites::has_programs(&[shell])).collect()
+});
+
 /// Runs a line in a shell. Returns its output, and true if anything ran that writes `PWNED` to its stderr or its
 /// folder.
 fn run(shell: &str, line: &[u8]) -> (Vec<u8>, bool) {
@@ -206,13 +211,12 @@ const SCRIPTS: [&str; 38] = [
 
 #[test]
 fn no_value_gets_out_of_a_script_in_any_shell() {
-    let shells: Vec<&str> = ["sh", "dash", "bash"].into_iter().filter(|shell| run(shell, b":").0.is_empty()).collect();
     for script in SCRIPTS {
         for value in hostile() {
             let Some(line) = filled(&format!("p() {{ printf '<%s>' \"$@\"; }}\n{script}"), &value) else {
                 continue;
             };
-            for shell in &shells {
+            for shell in &*SHELLS {
                 let (stdout, is_pwned) = run(shell, &line);
                 let shown = String::from_utf8_lossy(&line);
                 assert!(!is_pwned, "{shell} ran a value: {shown}");
@@ -261,7 +265,7 @@ proptest! {
         let script = pieces.concat();
         if let Some(benign) = filled(&script, b"x") {
             // Effects that the script has by itself don't count.
-            for shell in ["dash", "bash"].into_iter().filter(|shell| !run(shell, &benign).1) {
+            for shell in SHELLS.iter().filter(|shell| **shell != "sh" && !run(shell, &benign).1) {
                 for value in hostile() {
                     let line = filled(&script, &value).unwrap();
                     prop_assert!(!run(shell, &line).1, "{} ran a value: {}", shell, String::from_utf8_lossy(&line));

@@ -1,0 +1,193 @@
+//! `titan explore`: a real browser uses the map on a network that leads nowhere, and strangers ask for what they shouldn't get.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+
+use image::RgbImage;
+use serde_json::{Value, json};
+use titan_tests::browser::{self, Browser};
+use titan_tests::cli::{Desk, Outcome, PATIENCE};
+use titan_tests::map_page::{self, IS_DRAWN, start};
+use titan_tests::program::titan;
+use titan_tests::rig::{Signal, wait_until};
+
+/// Size of the map in the browser.
+const SIZE: (u32, u32) = (640, 400);
+
+/// A network with nothing but a loopback of its own.
+struct Nowhere(Child);
+
+impl Nowhere {
+    fn new(desk: &Desk) -> Self {
+        let mut holder = desk.command("unshare");
+        holder.args(["--net", "--map-root-user", "sh", "-c", "ip link set lo up && echo up && exec cat"]);
+        let mut holder = holder.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("unshare is there");
+        holder.stdout.as_mut().unwrap().read_exact(&mut [0; 3]).expect("a network of one's own can be had");
+        Self(holder)
+    }
+
+    /// Returns a command that runs a program there.
+    fn command(&self, desk: &Desk, program: &Path) -> Command {
+        let mut command = desk.command("nsenter");
+        command.args(["--user", "--net", "--preserve-credentials", "--target", &self.0.id().to_string()]).arg(program);
+        command
+    }
+}
+
+impl Drop for Nowhere {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+/// Asserts that the map shows what a command draws that the page names, and returns it.
+#[track_caller]
+fn assert_same_as_command(desk: &Desk, browser: &mut Browser) -> RgbImage {
+    let (seen, command) = map_page::seen(browser);
+    let command = command.replacen("titan", "$titan", 1);
+    desk.sh(&format!("{command} -q -o same.png")).expect(0);
+    assert_eq!(seen.dimensions(), SIZE);
+    map_page::assert_alike(&seen, &desk.path("same.png"));
+    seen
+}
+
+#[test]
+fn the_map_follows_the_hand_and_shows_what_the_command_line_draws() {
+    let Some(_permit) = browser::permit() else { return };
+    let (desk, middle) = (Desk::new(), [320.0, 200.0]);
+    let nowhere = Nowhere::new(&desk);
+    let (mut titan, address) = start(nowhere.command(&desk, titan()).args(["explore", "--no-open", "--stay", "0s"]));
+    let mut browser = Browser::start(nowhere.command(&desk, Path::new("/bin/sh")), SIZE);
+    browser.open(&address);
+    let whole = assert_same_as_command(&desk, &mut browser);
+    browser.wait_for("location.hash.includes('width=4')");
+
+    browser.drag(middle, [220.0, 170.0]);
+    browser.wait_for(IS_DRAWN);
+    browser.scroll([260.0, 160.0], -700.0);
+    let near = assert_same_as_command(&desk, &mut browser);
+    assert_ne!(near, whole);
+    browser.wait_for("!location.hash.includes('width=4')");
+    for key in ["ArrowLeft", "ArrowDown", "+", "p"] {
+        browser.press(key);
+    }
+    browser.run("document.querySelector('[name=samples][value=\"4\"]').click()");
+    assert_same_as_command(&desk, &mut browser);
+
+    browser.run("document.querySelector('[name=samples][value=\"1\"]').click()");
+    browser.run("history.go(1 - history.length + 1)");
+    browser.wait_for("location.hash.includes('width=4')");
+    assert_eq!(assert_same_as_command(&desk, &mut browser), whole, "back where it was");
+
+    // A place far deeper than 64-bit numbers go.
+    browser.click("[data-panel=places]");
+    browser.wait_for("document.querySelectorAll('#place-list button').length > 5");
+    browser.run(
+        "[...document.querySelectorAll('#place-list button')].find(it => it.textContent.startsWith('amulet')).click()",
+    );
+    browser.wait_for("document.getElementById('depth').textContent.startsWith('1e-30')");
+    assert_same_as_command(&desk, &mut browser);
+    assert_eq!(browser.complaints(), [""; 0]);
+
+    browser.open("about:blank");
+    wait_until(PATIENCE, "titan ends after its page", || titan.has_ended());
+    titan.wait().expect(0).says("the page was closed");
+}
+
+/// Where a map is: its port, and the path that has the secret.
+struct Site(String, String);
+
+impl Site {
+    fn of(address: &str) -> Self {
+        let parts: Vec<&str> = address.split([':', '/']).collect();
+        Self(format!("127.0.0.1:{}", parts[4]), format!("/{}/", parts[5]))
+    }
+
+    fn connect(&self) -> TcpStream {
+        TcpStream::connect(&self.0).expect("the port is open")
+    }
+
+    /// Sends a request, and returns the answer with its status as the exit code.
+    fn ask(&self, request: &str) -> Outcome {
+        let (mut stream, mut stdout) = (self.connect(), Vec::new());
+        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.write_all(request.as_bytes()).unwrap();
+        stream.read_to_end(&mut stdout).unwrap();
+        let code = String::from_utf8_lossy(&stdout).split(' ').nth(1).and_then(|code| code.parse().ok()).unwrap_or(0);
+        Outcome { code, signal: None, stdout, stderr: String::new() }
+    }
+
+    /// Makes a request for a small view, with some of its fields changed.
+    fn view(&self, changes: &Value) -> String {
+        let mut view = json!({
+            "page": 1, "sheet": { "center": "-0.5,0", "width": "3", "columns": 64 }, "at": [8160, 8160], "size": [64, 64],
+            "center": "-0.5,0", "iterations": 100, "is_auto": false, "from_count": null, "palette": "ultra", "samples": 1,
+        });
+        view.as_object_mut().unwrap().extend(changes.as_object().unwrap().clone());
+        let (body, root) = (view.to_string(), &self.1);
+        let head = format!("POST {root}view HTTP/1.1\r\nHost: localhost:1\r\nOrigin: http://localhost:1\r\n");
+        format!("{head}Content-Length: {}\r\n\r\n{body}", body.len())
+    }
+}
+
+#[test]
+fn strangers_get_nothing_and_keep_nobody_out() {
+    let desk = Desk::new();
+    let (mut titan, address) = start(&mut desk.titan("explore --no-open --local=1"));
+    let site = Site::of(&address);
+    let get = |path: &str, more: &str| site.ask(&format!("GET {path} HTTP/1.1\r\nHost: 127.0.0.1:1\r\n{more}\r\n"));
+    get(&site.1, "").expect(200);
+    for (path, more, code) in [
+        ("/", "", 403),
+        ("/00000000000000000000000000000000/", "", 403),
+        ("/once/00000000000000000000000000000000", "", 403),
+        (&format!("{}../../etc/passwd", site.1), "", 404),
+        (&site.1, "Origin: http://elsewhere.example\r\n", 403),
+        (&site.1, "Host: elsewhere.example\r\n", 400),
+    ] {
+        get(path, more).expect(code);
+    }
+    // A name of somebody else's that leads here, and a page of somebody else's.
+    site.ask(&format!("GET {} HTTP/1.1\r\nHost: elsewhere.example\r\n\r\n", site.1)).expect(421);
+    site.ask(&site.view(&json!({})).replace("Origin: http://localhost:1\r\n", "")).expect(403);
+    for absurd in [
+        json!({ "sheet": { "center": "0,0", "width": "1e-999999", "columns": 64 } }),
+        json!({ "size": [4_000_000_000_u32, 1] }),
+        json!({ "iterations": 4_000_000_000_u32 }),
+        json!({ "samples": 99 }),
+    ] {
+        site.ask(&site.view(&absurd)).expect(400);
+    }
+
+    // Connections that say nothing, or never end, make room for those that ask.
+    let silent: Vec<TcpStream> = (0..1_000).map(|_| site.connect()).collect();
+    let drawn = site.ask(&site.view(&json!({}))).expect(200);
+    assert!(drawn.text().contains("\"done\":true"), "{} bytes", drawn.stdout.len());
+    drop(silent);
+
+    titan.signal(Signal::INT);
+    titan.wait().expect(130);
+    desk.wait_until_tidy();
+}
+
+#[test]
+fn what_nobody_looks_at_any_more_isnt_drawn() {
+    let desk = Desk::new();
+    let (mut titan, address) = start(&mut desk.titan("explore --no-open --local=1 -j1"));
+    let site = Site::of(&address);
+    let place = json!({ "center": "-1.7497,0.00001", "width": "1e-2000", "columns": 64 });
+    // An orbit that takes minutes.
+    let slow = json!({ "sheet": place, "center": place["center"], "iterations": 8_000_000 });
+    let mut left = site.connect();
+    left.write_all(site.view(&slow).as_bytes()).unwrap();
+    left.read_exact(&mut [0; 12]).unwrap();
+    drop(left);
+    // The only slot is free again.
+    site.ask(&site.view(&json!({ "page": 2 }))).expect(200);
+    titan.signal(Signal::TERM);
+    titan.wait().expect(143);
+    desk.wait_until_tidy();
+}

@@ -1,0 +1,90 @@
+//! Signals that end titan, and their effect on the programs around it.
+
+use std::fs;
+
+use rustix::process::Signal;
+use titan_tests::cli::batches::{begun, line, newest, start};
+use titan_tests::cli::terminal::Terminal;
+use titan_tests::cli::{Desk, PATIENCE, Running};
+use titan_tests::rig::wait::wait_until;
+
+#[test]
+fn whoever_asks_twice_for_the_end_gets_it_at_once_and_nothing_stays() {
+    let desk = Desk::new();
+    let mut running = start(
+        &desk,
+        "$titan map -j2 --kill-after 1h -s 'trap \"\" TERM; echo {} >> begun; sleep 100; sleep 100' ::: 1 2",
+    );
+    wait_until(PATIENCE, "both run", || begun(&desk).len() == 2);
+    running.signal(Signal::INT);
+    running.wait_for("stopping; once more to stop at once");
+    // A closed terminal may send SIGHUP twice, so SIGHUP never counts as the second request.
+    running.signal(Signal::HUP);
+    running.signal(Signal::INT);
+    running.wait().expect(130);
+    desk.wait_until_tidy();
+}
+
+/// Every command that runs a batch, with a task that takes long.
+const LONG: [&str; 3] = [
+    "$titan map -v sleep ::: 100",
+    "$titan batch -v long.toml",
+    "$titan run mandelbrot -v --size 8x8 --tiles 1x1 -o out.png",
+];
+
+fn start_long(desk: &Desk, text: &str) -> Running {
+    desk.write("long.toml", "[[job]]\nname = \"long\"\nshell = \"sleep 100\"\n");
+    let mut running = Running::start(line(desk, text).env(titan_agent::faults::VARIABLE, "block:0"));
+    running.wait_for(" starts on ");
+    running
+}
+
+#[test]
+fn titan_ends_by_the_signal_that_it_was_sent_when_it_has_cleaned_up() {
+    let desk = Desk::new();
+    for (command, signal) in LONG.into_iter().zip([Signal::INT, Signal::TERM, Signal::HUP]) {
+        for command in [command, "$titan resume -v --retry-failed"] {
+            let mut running = start_long(&desk, command);
+            running.signal(signal);
+            let outcome = running.wait();
+            assert_eq!(outcome.signal, Some(signal.as_raw()), "{command}: {}", outcome.stderr);
+            outcome.expect(128 + signal.as_raw()).assert_interrupted("0 of 1");
+        }
+    }
+    desk.wait_until_tidy();
+}
+
+#[test]
+fn ctrl_c_ends_titan_its_agents_and_the_script_around_it() {
+    let (desk, mut terminal) = (Desk::new(), Terminal::open());
+    desk.write("steps.sh", "$titan map -v sleep ::: 100\necho the next step\n");
+    let mut bash = desk.command("setsid");
+    let mut bash = terminal.seat(bash.args(["--ctty", "--wait", "bash", "steps.sh"])).spawn().expect("it is installed");
+    wait_until(PATIENCE, "the task starts", || terminal.received().contains(" starts on "));
+    terminal.type_bytes(b"\x03");
+    wait_until(PATIENCE, "the script ends", || bash.try_wait().unwrap().is_some());
+    assert_eq!(titan_tests::program::code(bash.wait().unwrap()), 130);
+    let seen = terminal.seen();
+    assert!(seen.contains("interrupted: 0 of 1 done; continue with: titan resume "), "{seen}");
+    assert!(!seen.contains("the next step"), "{seen}");
+    // Agents are never in the foreground group, so none of them has died of the key.
+    assert!(!seen.contains("lost"), "{seen}");
+    desk.wait_until_tidy();
+}
+
+#[test]
+fn whoever_only_watches_leaves_without_a_fault_and_what_is_ignored_stays_ignored() {
+    let desk = Desk::new();
+    let script = "trap '' INT; \"$titan\" map -v -s 'until test -e go; do sleep 0.02; done; echo done' -n0 ::: 1";
+    let mut running = Running::start(desk.command("sh").args(["-c", script]));
+    running.wait_for(" starts on ");
+    let mut watching = Running::start(&mut line(&desk, "$titan status -f"));
+    wait_until(PATIENCE, "it looks", || !watching.stdout().is_empty());
+    watching.signal(Signal::INT);
+    assert!(watching.wait().expect(0).stderr.contains("still runs"));
+    let titan = fs::read_to_string(newest(&desk).join("lock")).unwrap();
+    titan_tests::cli::running::send_signal(titan.split(' ').next().unwrap().parse().unwrap(), Signal::INT);
+    desk.write("go", "");
+    assert_eq!(running.wait().expect(0).text(), "done\n");
+    desk.wait_until_tidy();
+}

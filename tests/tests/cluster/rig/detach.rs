@@ -1,0 +1,43 @@
+//! Batches without a terminal, and films, on hosts of which one goes in the middle.
+
+use super::{scene_with, titan, wait_until_running};
+use titan_tests::scene::{BLOCKING_SCRIPT, ClusterText, KILLED_CLEAN_SPAN, UNTIL_FINISH};
+
+const TWO: [&str; 2] = ["alpha", "beta"];
+
+#[test]
+fn a_detached_batch_gets_over_a_host_that_is_switched_off() {
+    let Some(scene) = scene_with(2) else { return };
+    let cluster = scene.write_cluster(&ClusterText::of(&TWO, "").short_lease());
+    let place = ["--cluster", cluster.to_str().unwrap()];
+    let script = format!("{BLOCKING_SCRIPT}; echo {{}}");
+    let line = ["--detach", "-k", "-j2", "-s", &script, ":::", "1", "2", "3", "4", "5", "6", "7", "8", "9"];
+    titan(&scene, &[&["map"], &place[..], &line].concat()).expect(0);
+    wait_until_running(&scene, 0, 4);
+    scene.rig.host("beta").power_off();
+    scene.unblock(&TWO);
+    let shown = titan(&scene, &["attach"]).expect(0);
+    assert_eq!(shown.text(), "1\n2\n3\n4\n5\n6\n7\n8\n9\n", "{}", shown.stderr);
+    scene.rig.host("beta").power_on();
+    titan(&scene, &["clean"]).expect(0);
+    scene.assert_no_process(KILLED_CLEAN_SPAN);
+}
+
+#[test]
+fn a_film_is_the_same_from_hosts_of_which_one_is_switched_off() {
+    let Some(scene) = scene_with(2) else { return };
+    let film = ["run", "zoom", "--view", "amulet", "--size", "96x54", "--seconds", "8", "--fps", "30"];
+    titan(&scene, &[&film[..], &["-o", "here.y4m"]].concat()).expect(0);
+    let cluster = scene.write_cluster(&ClusterText::of(&TWO, UNTIL_FINISH).short_lease());
+    let place = ["--cluster", cluster.to_str().unwrap(), "--detach", "-o", "there.y4m"];
+    titan(&scene, &[&film[..], &place].concat()).expect(0);
+    wait_until_running(&scene, 0, 4);
+    scene.rig.host("beta").power_off();
+    scene.unblock(&TWO);
+    titan(&scene, &["attach"]).expect(0);
+    let read = |name: &str| std::fs::read(scene.rig.laptop().work_dir().join(name)).unwrap();
+    assert!(read("here.y4m") == read("there.y4m"));
+    scene.rig.host("beta").power_on();
+    titan(&scene, &["clean"]).expect(0);
+    scene.assert_no_process(KILLED_CLEAN_SPAN);
+}

@@ -1,0 +1,141 @@
+//! Nodes that a real Slurm lends: they come when tasks wait, and whatever happens to titan, none stays behind.
+
+use std::collections::BTreeSet;
+
+use titan_tests::cli::{Desk, PATIENCE, Running};
+use titan_tests::rig::{Signal, wait_until};
+use titan_tests::slurm::Slurm;
+
+fn wait_for_no_jobs(slurm: &Slurm) {
+    wait_until(PATIENCE, "Slurm has no job left", || slurm.jobs().iter().all(|job| job.starts_with("COMPLETING")));
+}
+
+#[test]
+fn nodes_come_when_tasks_wait_and_go_when_they_are_idle() {
+    let Some(slurm) = Slurm::start(3) else { return };
+    let desk = Desk::new();
+    let line =
+        format!(": {{}}; echo $SLURMD_NODENAME; until test -e {}; do sleep 0.05; done", desk.path("go").display());
+    let words = ["map", "-v", "--slurm", "-c 2 -N 2 -t 5", "-s", &line, ":::", "1", "2", "3", "4"];
+    let mut running = Running::start(&mut slurm.titan(&desk, &words));
+    for task in ["task 1 starts", "task 2 starts", "task 3 starts", "task 4 starts"] {
+        running.wait_for(task);
+    }
+    assert_eq!(slurm.jobs().len(), 2, "as many as were asked for");
+    desk.write("go", "");
+    let nodes: BTreeSet<String> = running.wait().expect(0).text().lines().map(str::to_owned).collect();
+    assert_eq!(nodes.len(), 2, "{nodes:?}");
+    wait_for_no_jobs(&slurm);
+
+    // They run where titan does, since clusters share their disks.
+    desk.write("some.txt", "shared\n");
+    let seen =
+        Running::start(&mut slurm.titan(&desk, &["map", "--slurm", "--mem=300M", "cat", "{}", ":::", "some.txt"]))
+            .wait();
+    assert_eq!(seen.expect(0).text(), "shared\n");
+
+    // Without options the nodes are those of the job that titan runs in.
+    let titan = titan_tests::program::titan().display();
+    let inside = format!("{titan} map --slurm -k -s 'echo {{}} $SLURMD_NODENAME' ::: 1 2 3 4");
+    let said = slurm.ask("salloc", &["--quiet", "-N2", "-c2", "sh", "-c", &inside]);
+    assert_eq!(said.lines().count(), 4, "{said}");
+    assert!(said.lines().all(|line| line.contains(" n")), "{said}");
+
+    // A pool of the cluster file gives back what has nothing to do, while others go on.
+    let file =
+        "[[host]]\nname = \"pool\"\nslurm = \"-c 1\"\nnodes = 2\nidle = \"100ms\"\n[[host]]\nlocal = true\nslots = 1\n";
+    desk.write("c.toml", file);
+    // Tasks block on the local host only, so the pool is needed first and idle later.
+    let line = format!(": {{}}; test $TITAN_HOST != localhost || {}", desk.blocking_script());
+    let words = ["map", "-v", "--cluster", "c.toml", "-s", &line, ":::", "1", "2", "3", "4", "5"];
+    let mut running = Running::start(&mut slurm.titan(&desk, &words));
+    running.wait_for(" starts on pool-");
+    wait_for_no_jobs(&slurm);
+    desk.unblock();
+    running.wait().expect(0);
+}
+
+#[test]
+fn nothing_is_left_in_the_queue_however_titan_ends() {
+    let Some(slurm) = Slurm::start(1) else { return };
+    let desk = Desk::new();
+    let words = ["map", "--slurm=-c 2", "-v", "-s", "sleep 1000", ":::", "1", "2", "3"];
+    for signal in [Signal::TERM, Signal::KILL] {
+        // The first one has the only node, and the second one waits.
+        let mut first = Running::start(&mut slurm.titan(&desk, &words));
+        first.wait_for("task 1 starts");
+        let mut second = Running::start(&mut slurm.titan(&desk, &words));
+        second.wait_for("slurm: waits in Slurm's queue (Resources)");
+        assert_eq!(slurm.jobs().len(), 2);
+        for mut titan in [second, first] {
+            titan.signal(signal);
+            titan.wait();
+        }
+        wait_for_no_jobs(&slurm);
+        wait_until(PATIENCE, "no agent is left", || desk.agents().is_empty());
+    }
+    let refused = Running::start(&mut slurm.titan(&desk, &["map", "--slurm=-p none", "echo", ":::", "1"])).wait();
+    refused.expect(3).says("Invalid partition name specified");
+}
+
+#[test]
+fn a_killed_titans_batch_goes_on_without_waiting_for_its_lease() {
+    let Some(slurm) = Slurm::start(2) else { return };
+    let desk = Desk::new();
+    let line = format!("echo {{}}; until test -e {}; do sleep 0.05; done", desk.path("go").display());
+    let words = ["map", "-v", "--slurm=-c 2 -N 2", "-s", &line, ":::", "1", "2", "3", "4"];
+    let mut running = Running::start(&mut slurm.titan(&desk, &words));
+    running.wait_for_times(4, " starts on ");
+    running.signal(Signal::KILL);
+    running.wait();
+    desk.write("go", "");
+    let resumed = Running::start(&mut slurm.titan(&desk, &["resume"])).wait().expect(0);
+    assert!(!resumed.stderr.contains("may not run twice"), "{}", resumed.stderr);
+    assert_eq!(resumed.text().lines().collect::<BTreeSet<_>>().len(), 4);
+    wait_for_no_jobs(&slurm);
+}
+
+#[test]
+fn tasks_get_what_slurm_gave_and_go_on_without_a_node_that_is_lost() {
+    let Some(slurm) = Slurm::start(2) else { return };
+    let desk = Desk::new();
+    let run = |words: &[&str]| Running::start(&mut slurm.titan(&desk, words)).wait();
+    let large = run(&["map", "--slurm=--mem=300", "--memory", "20G", "echo", ":::", "1"]).expect(1);
+    assert!(large.stderr.contains("300 MiB of memory"), "{}", large.stderr);
+    let late = run(&["map", "--slurm=-t 10", "--timeout", "1h", "echo", ":::", "1"]).expect(2);
+    assert!(late.stderr.contains("nodes last no longer: -t 10"), "{}", late.stderr);
+    let shown = run(&["map", "--dry-run", "--slurm=-c 2 -t 1h", "echo", ":::", "1"]).expect(0);
+    assert!(
+        shown.stderr.contains("srun -u -N1 -n1 '--job-name=titan-ID' '--cpus-per-task=2' '--time=60' sh"),
+        "{}",
+        shown.stderr
+    );
+
+    // Inside a job its devices count, and with options titan asks for other jobs.
+    let titan = titan_tests::program::titan().display();
+    let inside = format!(
+        "{titan} map --slurm --resource gpu=1 -s 'echo {{}} $CUDA_VISIBLE_DEVICES' ::: 1 && {titan} map --slurm='-w n1' echo ::: 2"
+    );
+    assert_eq!(slurm.ask("salloc", &["--quiet", "-w", "n2", "-c1", "--gres=gpu:2", "sh", "-c", &inside]), "1 0\n2\n");
+
+    // Somebody else has the first GPU of the second node.
+    let mut other =
+        Running::start(&mut slurm.titan(&desk, &["map", "--slurm=-w n2 --gres=gpu:1", "-v", "sleep", ":::", "1000"]));
+    other.wait_for("task 1 starts");
+    let line = "echo $CUDA_VISIBLE_DEVICES $TITAN_RESOURCE_GPU; : {}";
+    let given = run(&["map", "--slurm=-w n2 --gres=gpu:1", "--resource", "gpu=1", "-s", line, ":::", "1"]).expect(0);
+    assert_eq!(given.text(), "1 0\n", "the second device, which is the only one that this job has");
+    other.signal(Signal::TERM);
+    other.wait();
+
+    let line = format!("{}; echo {{}}", desk.blocking_script());
+    let words = ["map", "-v", "--slurm=-c 2 -N 2", "--retries", "1", "-s", &line, ":::", "1", "2", "3", "4"];
+    let mut running = Running::start(&mut slurm.titan(&desk, &words));
+    running.wait_for_times(4, " starts on ");
+    slurm.ask("scontrol", &["update", "nodename=n1", "state=down", "reason=test"]);
+    running.wait_for("lost: ");
+    desk.unblock();
+    let outcome = running.wait().expect(0);
+    assert_eq!(outcome.text().lines().collect::<BTreeSet<_>>().len(), 4);
+    wait_for_no_jobs(&slurm);
+}
