@@ -88,3 +88,22 @@ fn whoever_only_watches_leaves_without_a_fault_and_what_is_ignored_stays_ignored
     assert_eq!(running.wait().expect(0).text(), "done\n");
     desk.wait_until_tidy();
 }
+
+#[test]
+fn the_cleanup_that_a_task_runs_on_sigterm_is_not_interrupted() {
+    // The handler is in the task's first process, or in a child that outlives it.
+    let outlived = "trap \"until test -e cleaning.$$; do sleep 0.01; done; exit\" TERM; sh task.sh {} & wait";
+    for script in ["exec sh task.sh {}", outlived] {
+        let desk = Desk::new();
+        desk.write(
+            "task.sh",
+            "trap 'sleep 0.5 & touch cleaning.$PPID; wait $!; echo $? >>cleaned; exit' TERM; echo $1 >>begun; while :; do sleep 0.1; done",
+        );
+        let mut running = start(&desk, &format!("$titan map -j8 --kill-after 1h -s '{script}' ::: $(seq 8)"));
+        wait_until(PATIENCE, "all tasks run", || begun(&desk).len() == 8);
+        running.signal(Signal::INT);
+        running.wait().expect(130);
+        assert_eq!(desk.text("cleaned"), "0\n".repeat(8), "{script}");
+        desk.wait_until_tidy();
+    }
+}

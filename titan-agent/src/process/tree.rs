@@ -4,7 +4,7 @@
 use std::collections::{BTreeSet, HashSet};
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
-use std::sync::OnceLock;
+use std::sync::{Once, OnceLock};
 use std::time::{Duration, Instant};
 
 use rustix::process::{
@@ -33,17 +33,18 @@ pub(super) struct Tree {
     root: Pid,
     marks: Vec<Vec<u8>>,
     cgroup: Option<TaskCgroup>,
+    terminated: Once,
 }
 
 impl Tree {
     /// Makes the tree of a process that leads a group.
     pub(super) fn new(root: Pid, marks: Vec<Vec<u8>>, cgroup: Option<TaskCgroup>) -> Self {
-        Self { root, marks, cgroup }
+        Self { root, marks, cgroup, terminated: Once::new() }
     }
 
-    /// Asks all processes of the task to end.
+    /// Asks all processes of the task to end. Only the first call sends SIGTERM: a second one would interrupt their cleanup.
     pub(super) fn terminate(&self) {
-        self.signal(Signal::TERM);
+        self.terminated.call_once(|| self.signal(Signal::TERM));
         // Stopped processes can't end before they go on.
         self.signal(Signal::CONT);
     }
@@ -111,10 +112,13 @@ impl Tree {
         self.members().into_iter().filter_map(resident).sum::<u64>() * page
     }
 
+    /// Signals each process once.
     fn signal(&self, signal: Signal) {
+        // Listed first, so that the signal does not hit the commands that a handler of it starts.
+        let members = self.members();
         let _ = kill_process_group(self.root, signal);
-        for pid in self.members() {
-            if pid != self.root {
+        for pid in members {
+            if stat_of(pid).is_some_and(|stat| stat.group != self.root) {
                 let _ = kill_process(pid, signal);
             }
         }
