@@ -14,7 +14,13 @@ pub fn titan() -> &'static Path {
     static PATH: OnceLock<PathBuf> = OnceLock::new();
     PATH.get_or_init(|| {
         stop_passing_on_ignored_signals();
-        std::env::var_os(VARIABLE).map_or_else(|| without_symbols(built()), PathBuf::from)
+        // Tests check permissions, and distributions differ in their umask.
+        rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
+        match std::env::var_os(VARIABLE) {
+            // Tests run in other directories, so a relative path is taken from the workspace root.
+            Some(path) => Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name(path),
+            None => without_symbols(built()),
+        }
     })
 }
 

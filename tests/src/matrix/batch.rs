@@ -95,7 +95,7 @@ impl Kind {
         let mut titan = scene.titan(["map", "--local=1", "--no-output", "--results"]);
         titan.arg(&out).args(["-s", row.script, "-a"]).arg(write_numbers(scene));
         let output = titan.output().expect("titan can be started");
-        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        assert!(output.status.success(), "the reference run has failed: {output:?}");
         read_streams(&out)
     }
 }

@@ -1,7 +1,7 @@
 //! One row of the matrix while it is played.
 
 use super::{Kind, Recovery, Row};
-use crate::cli::PATIENCE;
+use crate::cli::{Outcome, PATIENCE};
 use crate::matrix::batch::{Batch, FREE, NOTES};
 use crate::rig::{Host, Process, Signal, wait_until};
 use crate::scene::{Events, Finished, Run, Scene};
@@ -220,10 +220,9 @@ impl Stage {
     }
 
     /// The JSON objects that titan prints for these arguments.
+    #[track_caller]
     pub fn ask(&self, words: &[&str]) -> Vec<Value> {
-        let output = self.scene.output(words);
-        let text = String::from_utf8_lossy(&output.stdout).into_owned();
-        text.lines().filter_map(|line| serde_json::from_str(line).ok()).collect()
+        Outcome::from(self.scene.output(words)).expect(0).json()
     }
 
     /// Waits until titan has recovered.

@@ -69,7 +69,7 @@ impl Scene {
     /// Runs titan with these arguments, and returns its output.
     pub fn output(&self, args: &[&str]) -> Output {
         let output = self.titan(args).output().expect("titan can be started");
-        crate::diagnostics::record(&format!("stderr of {args:?}"), &output.stderr);
+        crate::diagnostics::record(&format!("stderr of {args:?} ({})", output.status), &output.stderr);
         output
     }
 

@@ -208,7 +208,7 @@ fn a_cancel_ends_what_runs_here_though_the_folder_is_gone() {
     let desk = Desk::new();
     let folder = desk.path("gone");
     std::fs::create_dir(&folder).unwrap();
-    let begin = format!("$titan map -s 'echo {{}} >> {}; sleep 100' ::: 1 2", desk.path("begun").display());
+    let begin = format!("$titan map -j2 -s 'echo {{}} >> {}; sleep 100' ::: 1 2", desk.path("begun").display());
     let running = Running::start(line(&desk, &begin).current_dir(&folder));
     wait_until(PATIENCE, "both run", || begun(&desk).len() == 2);
     kill(running);

@@ -181,7 +181,7 @@ fn a_pipe_that_had_not_ended_is_told_and_the_other_values_can_follow() {
 #[test]
 fn whoever_writes_into_a_pipe_may_end_by_the_same_signal() {
     let desk = Desk::new();
-    let (mut running, mut writer) = start_with_pipe(&desk, "$titan map -s 'echo {} >> begun; sleep 100'");
+    let (mut running, mut writer) = start_with_pipe(&desk, "$titan map -j2 -s 'echo {} >> begun; sleep 100'");
     writer.write_all(b"1\n2\n3").unwrap();
     wait_until(PATIENCE, "they run", || begun(&desk).len() == 2);
     running.signal(Signal::INT);

@@ -92,12 +92,14 @@ fn whoever_only_watches_leaves_without_a_fault_and_what_is_ignored_stays_ignored
 #[test]
 fn the_cleanup_that_a_task_runs_on_sigterm_is_not_interrupted() {
     // The handler is in the task's first process, or in a child that outlives it.
-    let outlived = "trap \"until test -e cleaning.$$; do sleep 0.01; done; exit\" TERM; sh task.sh {} & wait";
+    let outlived =
+        "trap \"until test -e cleaning.$$; do sleep 0.01; done; exit\" TERM; sh task.sh {} >/dev/null 2>&1 & wait";
     for script in ["exec sh task.sh {}", outlived] {
         let desk = Desk::new();
         desk.write(
             "task.sh",
-            "trap 'sleep 0.5 & touch cleaning.$PPID; wait $!; echo $? >>cleaned; exit' TERM; echo $1 >>begun; while :; do sleep 0.1; done",
+            "trap 'trap : TERM; sleep 0.5 & touch cleaning.$PPID; wait $!; echo $? >>cleaned; exit' TERM
+             echo $1 >>begun; while :; do sleep 0.1; done",
         );
         let mut running = start(&desk, &format!("$titan map -j8 --kill-after 1h -s '{script}' ::: $(seq 8)"));
         wait_until(PATIENCE, "all tasks run", || begun(&desk).len() == 8);

@@ -253,7 +253,7 @@ fn files_that_two_make_or_nobody_makes_are_refused() {
     let two = format!("{array}outputs = ['o{{n}}']\n[[job]]\nname = 'b'\nshell = 'y'\n");
     assert_refused(&format!("{two}inputs = ['o1']"), "'o1' is made by 'a', which isn't waited for");
     assert_refused(&format!("{two}inputs = ['o3']"), "'o3' isn't there, and no job makes it");
-    assert_refused(&format!("{two}inputs = ['/etc/hosts']"), "outside of the current folder");
+    assert_refused(&format!("{two}inputs = ['/etc/passwd']"), "outside of the current folder");
     let folder = folder();
     assert!(read_text_in(folder.path(), &format!("{two}inputs = ['o1', 'stamp.sh']\nafter = ['a']")).is_ok());
 }
@@ -276,7 +276,8 @@ fn what_is_given_may_be_a_part_of_what_another_makes_or_hold_it() {
 
 #[test]
 fn a_file_from_anywhere_gets_the_name_that_it_is_given_if_that_is_one() {
-    let job = |to: &str| format!("[[job]]\nname = 'a'\nshell = 'x'\ninputs = [{{ from = '/etc/hosts', to = '{to}' }}]");
+    let job =
+        |to: &str| format!("[[job]]\nname = 'a'\nshell = 'x'\ninputs = [{{ from = '/etc/passwd', to = '{to}' }}]");
     let folder = folder();
     read_text_in(folder.path(), &job("h/osts")).unwrap();
     for to in ["../x", ".", "/x", ""] {

@@ -334,7 +334,7 @@ mod tests {
         let folder = folder();
         let root = folder.path();
         symlink("c.txt", root.join("d/link")).unwrap();
-        symlink("/etc/hosts", root.join("named")).unwrap();
+        symlink("/etc/passwd", root.join("named")).unwrap();
         let found = list(root, &[Input::new(b"d", false).unwrap()]).unwrap();
         let link = found.iter().find(|local| local.place == b"d/link").unwrap();
         assert_eq!(link.kind, LocalKind::Link { target: b"c.txt".to_vec() });
