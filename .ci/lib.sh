@@ -56,8 +56,8 @@ apt_install() (
 )
 
 install_test_programs() {
-    apt_install busybox chromium dash fish iproute2 man-db nginx-light openssh-client openssh-server parallel postgresql procps \
-        redis-server slurm-wlm tcsh util-linux zsh
+    apt_install busybox chromium dash fish gcc git iproute2 libc6-dev man-db nginx-light openssh-client openssh-server \
+        parallel postgresql procps redis-server slurm-wlm tcsh util-linux zsh
 }
 
 # Builds everything that tests run, so that nothing is compiled beside them.
