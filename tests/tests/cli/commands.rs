@@ -125,7 +125,10 @@ fn a_function_is_copied_to_other_hosts_by_its_name() {
     let desk = Desk::new();
     desk.write(
         "c.toml",
-        "[[host]]\nname = \"far\"\ncommand = [\"env\", \"-i\", \"HOME=/tmp\", \"PATH=/usr/bin:/bin\", \"sh\"]\n",
+        format!(
+            "[[host]]\nname = \"far\"\ncommand = [\"env\", \"-i\", \"HOME={}\", \"PATH=/usr/bin:/bin\", \"sh\"]\n",
+            desk.home().display()
+        ),
     );
     let line =
         |options: &str| format!("f() {{ echo \"f $1\"; }}; export -f f; $titan map --cluster c.toml {options} f ::: 1");
