@@ -107,7 +107,7 @@ fn a_person_who_is_to_type_values_is_told() {
     terminal.type_bytes(b"typed\n\x04");
     wait_until(PATIENCE, "titan ends", || child.try_wait().unwrap().is_some());
     assert_eq!(child.wait().unwrap().code(), Some(0), "{}", terminal.received());
-    assert!(terminal.received().matches("typed").count() >= 2, "its echo and the task's: {}", terminal.received());
+    wait_until(PATIENCE, "the echo and the output appear", || terminal.received().matches("typed").count() >= 2);
     desk.wait_until_tidy();
 }
 

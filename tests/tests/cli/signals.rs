@@ -64,6 +64,7 @@ fn ctrl_c_ends_titan_its_agents_and_the_script_around_it() {
     terminal.type_bytes(b"\x03");
     wait_until(PATIENCE, "the script ends", || bash.try_wait().unwrap().is_some());
     assert_eq!(titan_tests::program::code(bash.wait().unwrap()), 130);
+    wait_until(PATIENCE, "the terminal shows the last line", || terminal.seen().contains("titan resume "));
     let seen = terminal.seen();
     assert!(seen.contains("interrupted: 0 of 1 done; continue with: titan resume "), "{seen}");
     assert!(!seen.contains("the next step"), "{seen}");
