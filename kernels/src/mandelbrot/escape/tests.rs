@@ -129,6 +129,14 @@ fn limits_about_the_ages_at_which_points_are_tried_are_as_defined() {
     }
 }
 
+/// Returns the user CPU time of a thread, given its directory in /proc.
+fn cpu_seconds(thread: &std::path::Path) -> u64 {
+    const TICKS_PER_SECOND: u64 = 100;
+    let stat = std::fs::read_to_string(thread.join("stat")).unwrap();
+    let (_, after_name) = stat.rsplit_once(") ").unwrap();
+    after_name.split(' ').nth(11).unwrap().parse::<u64>().unwrap() / TICKS_PER_SECOND
+}
+
 #[test]
 fn what_has_another_period_than_its_neighbour_ends_long_before_a_great_limit() {
     // Satellites of the bulb of period 3. To follow a group of pixels to the limit takes seconds at best, and there are
@@ -138,11 +146,16 @@ fn what_has_another_period_than_its_neighbour_ends_long_before_a_great_limit() {
     for simd in Simd::available() {
         let mut paint = Painted { points: vec![None; (side * side / 2) as usize], limit };
         let (cancel, (done, waits)) = (Cancel::default(), mpsc::channel::<()>());
+        // CPU time, unlike wall time, does not depend on the machine's load.
+        let this_thread = std::fs::canonicalize("/proc/thread-self").unwrap();
+        let deadline_seconds = cpu_seconds(&this_thread) + 60;
         thread::scope(|scope| {
             let cancel = &cancel;
             scope.spawn(move || {
-                if waits.recv_timeout(Duration::from_secs(60)) == Err(Timeout) {
-                    cancel.set();
+                while waits.recv_timeout(Duration::from_secs(1)) == Err(Timeout) {
+                    if cpu_seconds(&this_thread) > deadline_seconds {
+                        cancel.set();
+                    }
                 }
             });
             let rect = Rect { left: 0, top: side / 2, width: side, height: side / 2 };
