@@ -165,7 +165,9 @@ fn what_hosts_have_done_can_be_read_before_it_is_home() {
         lines.sort_unstable();
         assert_eq!(lines, ["out 1", "out 2", "out 3", "out 4"]);
     }
-    assert!(followed.wait().expect(0).text().contains("batch over: 4 completed"));
+    let log = followed.wait().expect(0).text();
+    assert!(log.contains("batch over: 4 completed"), "{log}");
+    assert_eq!(log.matches("  COMPLETED in ").count(), 4, "{log}");
     desk.wait_until_tidy();
 }
 

@@ -2,8 +2,9 @@
 
 mod services;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::fs::File;
+use std::hash::{BuildHasher, RandomState};
 use std::io::{self, Read, Write};
 use std::path::Path;
 use std::time::Duration;
@@ -107,23 +108,31 @@ impl Source {
 /// Prints the events so far; with `-f` also new ones, until the batch ends.
 async fn events(args: &LogsArgs, mut source: Source) -> Result<u8, Failure> {
     let mut signals = Signals::listen()?;
-    let mut told = 0;
+    // Events are recognised by content, not by position: `titan attach` replaces the hosts' journal with a local one that has other entries.
+    let (hasher, mut printed) = (RandomState::new(), HashSet::<u64>::new());
+    let mut was_running = true;
     loop {
         let (is_running, batch) = (source.is_running(), source.seen());
-        let (mut names, mut lines, mut number) = (Names::default(), String::new(), 0);
+        let (mut names, mut lines, mut new) = (Names::default(), String::new(), Vec::new());
+        let mut has_end = false;
         view::read(&batch.path, |entry| {
             names.take(&entry);
             if let Some(event) = names.event(&entry) {
-                number += 1;
-                if number > told {
+                has_end = matches!(entry, Entry::Ended { .. });
+                let key = hasher.hash_one((event.at_ms, event.kind, &event.label, &event.host, &event.what));
+                if !printed.contains(&key) {
+                    new.push(key);
                     lines.push_str(&if args.json { line("event", event.json()) } else { event.text() });
                     lines.push('\n');
                 }
             }
         })?;
-        told = number;
+        printed.extend(new);
         crate::tell::print(lines)?;
-        if !args.follow || !is_running {
+        // Status and journal are fetched separately, so the last entry may need one more request.
+        let awaits_end = source.glance.is_some() && was_running && !has_end;
+        was_running = is_running;
+        if !args.follow || !(is_running || awaits_end) {
             return Ok(exit::SUCCESS);
         }
         if !source.looks_again(&mut signals).await? {
