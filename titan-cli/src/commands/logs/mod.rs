@@ -24,6 +24,7 @@ use crate::json::{self, line};
 use crate::options::StateArgs;
 use crate::signals::Signals;
 use titan::deputy::glance::Glance;
+use titan::deputy::home::Away;
 use titan::state::kept;
 use titan::state::live::Live;
 use titan::state::spool::StoredResult;
@@ -88,7 +89,8 @@ impl Source {
     fn is_running(&self) -> bool {
         match &self.glance {
             Some(glance) => Live::read(&glance.path).is_none_or(|live| live.end.is_none()),
-            None => lock::holder(&self.batch.path).is_some(),
+            // `titan attach` may have released the lock since the last look, while the batch is still on its hosts.
+            None => Away::of(&self.batch.path).is_some() || lock::holder(&self.batch.path).is_some(),
         }
     }
 
@@ -98,9 +100,9 @@ impl Source {
         if !looks_again(signals, span, &self.batch).await {
             return Ok(false);
         }
-        if self.glance.take().is_some() {
-            self.glance = glance_async(&self.batch).await?;
-        }
+        // The old copy is removed first, because the new one has the same path.
+        self.glance = None;
+        self.glance = glance_async(&self.batch).await?;
         Ok(true)
     }
 }
