@@ -12,6 +12,7 @@ mod examples;
 mod exit_codes;
 mod explore;
 mod files;
+mod follow;
 mod gnu_parallel;
 mod handover;
 mod joblog;

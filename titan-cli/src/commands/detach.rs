@@ -1,5 +1,6 @@
 //! `titan detach`: leaves a batch to its hosts, whether or not a titan process runs it here.
 
+use std::io;
 use std::time::{Duration, Instant};
 
 use clap::Args;
@@ -7,6 +8,7 @@ use titan::deputy::appoint::{Members, stays};
 use titan::deputy::home::Away;
 use titan::state::dir::{self, Opened};
 use titan::state::ended::EndMark;
+use titan::state::lock::Handover;
 use titan::state::{Store, Stored, lock};
 use titan::text::printable;
 
@@ -54,6 +56,9 @@ pub(super) fn run(args: &DetachArgs) -> Result<u8, Failure> {
     }
     refuse_if_over(&batch)?;
     check(&batch, args.managers.as_ref())?;
+    let _handover = Handover::start(&batch.path).map_err(|error| cannot_detach(&batch, &error))?.map_err(|other| {
+        Failure::plain(exit::USAGE, format!("batch {} is already being detached by {other}", batch.id))
+    })?;
     if let Some(holder) = lock::holder(&batch.path) {
         wait_for(&batch, &holder)?;
         // The last task may have ended just then.
@@ -70,6 +75,10 @@ pub(super) fn run(args: &DetachArgs) -> Result<u8, Failure> {
         ));
     }
     left
+}
+
+fn cannot_detach(batch: &Stored, error: &io::Error) -> Failure {
+    Failure::plain(exit::CANNOT_WRITE, format!("cannot detach batch {}: {error}", batch.id))
 }
 
 fn refuse_if_over(batch: &Stored) -> Result<(), Failure> {
@@ -100,8 +109,7 @@ fn check(batch: &Stored, managers: Option<&Managers>) -> Result<(), Failure> {
 
 /// Asks the titan process that runs the batch to leave it, and waits until it has. What runs on the hosts goes on.
 fn wait_for(batch: &Stored, holder: &lock::Holder) -> Result<(), Failure> {
-    let cannot = |error| Failure::plain(exit::CANNOT_WRITE, format!("cannot detach batch {}: {error}", batch.id));
-    dir::ask_to_leave(&batch.path).map_err(cannot)?;
+    dir::ask_to_leave(&batch.path).map_err(|error| cannot_detach(batch, &error))?;
     let begun = Instant::now();
     while lock::holder(&batch.path).is_some() {
         if begun.elapsed() > MAX_WAIT {

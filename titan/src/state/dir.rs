@@ -1,6 +1,6 @@
 //! The directory of one batch, with its journal and its spool. It stays when titan ends, unless nothing was begun.
 
-use std::fs::{self, DirBuilder, File};
+use std::fs::{self, DirBuilder};
 use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
@@ -18,7 +18,7 @@ use super::ended::{BatchState, EndMark};
 use super::intake::Intake;
 use super::journal::{Journal, UNSURE};
 use super::live::Live;
-use super::lock::take_lock;
+use super::lock::{Lock, take_lock};
 use super::specification::{self, Convert, Specification};
 use super::temporaries::{Temporaries, remove_left};
 use super::{make_file, make_folders};
@@ -54,7 +54,8 @@ pub struct BatchDir {
     secret: u64,
     /// True if something was begun, so that the directory stays.
     stays: AtomicBool,
-    lock: File,
+    /// The last field, so that it is released after the journal has been closed.
+    _lock: Lock,
 }
 
 /// A batch that is resumed.
@@ -93,7 +94,7 @@ impl BatchDir {
         let journal = Journal::open(&path, |_, _| ()).map_err(io::Error::other)?;
         let (temporaries, spool) = (Temporaries::begin(&path)?, spool_of(&path));
         let (secret, stays, intake) = (specification.secret, AtomicBool::new(false), OnceLock::new());
-        Ok(Self { id, path, temporaries, journal, spool, intake, secret, stays, lock })
+        Ok(Self { id, path, temporaries, journal, spool, intake, secret, stays, _lock: lock })
     }
 
     pub(super) fn open(id: &BatchId, path: &Path, convert: Convert<'_>) -> Result<Opened, Error> {
@@ -141,7 +142,7 @@ impl BatchDir {
         spool.load(past.holders()).map_err(|error| cannot(&error))?;
         let (secret, stays, intake) = (specification.secret, AtomicBool::new(true), OnceLock::new());
         let (id, path) = (id.clone(), path.to_owned());
-        let directory = Self { id, path, temporaries, journal, spool, intake, secret, stays, lock };
+        let directory = Self { id, path, temporaries, journal, spool, intake, secret, stays, _lock: lock };
         directory.check_results(&mut past).map_err(|error| cannot(&error))?;
         Ok(Opened { directory, specification, past })
     }
@@ -328,7 +329,6 @@ impl Drop for BatchDir {
         }
         // Shows others that nobody works on the batch any more.
         super::live::remove(&self.path);
-        let _ = self.lock.set_len(0);
     }
 }
 
@@ -428,10 +428,6 @@ mod tests {
         assert!(message.contains(&format!("titan with pid {} on ", std::process::id())), "{message}");
         assert_eq!(holder(&stored.path).unwrap().pid, std::process::id());
         drop(batch);
-        // A process that another test starts holds the lock too, until it runs its program.
-        while holder(&stored.path).is_some() {
-            std::thread::yield_now();
-        }
         let opened = store.open(&stored, &refuse).unwrap();
         assert_eq!((opened.past.epoch, opened.directory.id()), (Epoch(1), &id));
     }

@@ -202,7 +202,7 @@ impl Stored {
 
     /// True if a titan works on it, here or on its hosts.
     pub fn is_under_way(&self) -> bool {
-        lock::holder(&self.path).is_some() || self.deputies().is_some()
+        lock::owner(&self.path).is_some() || self.deputies().is_some()
     }
 
     /// Returns the hosts that go on with the batch without this machine. None: there are none, or they have come to its end.

@@ -13,7 +13,7 @@ use titan_proto::id::TaskId;
 use super::Stored;
 use super::ended::{BatchState, EndMark};
 use super::live::{Live, LiveFailure, LiveWorker};
-use super::lock::{Holder, holder};
+use super::lock::{Holder, owner};
 use super::traffic::Traffics;
 use crate::deputy::home::Away;
 use crate::error::Error;
@@ -48,7 +48,7 @@ pub struct Brief {
 
 impl View {
     pub fn of(batch: &Stored) -> Result<Self, Error> {
-        let holder = holder(&batch.path);
+        let holder = owner(&batch.path);
         if let (Some(holder), Some(live)) = (&holder, Live::read(&batch.path)) {
             // It may only bring home what its hosts have done.
             let away = Away::of(&batch.path).map(|away| away.names().into_iter().map(str::to_owned).collect());
@@ -98,7 +98,7 @@ impl View {
 impl Brief {
     /// Looks at a batch; None: it can't be read.
     pub fn of(batch: &Stored) -> Option<Self> {
-        let holder = holder(&batch.path);
+        let holder = owner(&batch.path);
         if let (None, Some(EndMark { state, verdict, exit_code, .. })) = (&holder, EndMark::read(&batch.path)) {
             let total = verdict.completed + verdict.failed + verdict.cancelled;
             let (completed, failed) = (verdict.completed, verdict.failed);

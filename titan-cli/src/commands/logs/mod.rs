@@ -90,7 +90,7 @@ impl Source {
         match &self.glance {
             Some(glance) => Live::read(&glance.path).is_none_or(|live| live.end.is_none()),
             // `titan attach` may have released the lock since the last look, while the batch is still on its hosts.
-            None => Away::of(&self.batch.path).is_some() || lock::holder(&self.batch.path).is_some(),
+            None => lock::owner(&self.batch.path).is_some() || Away::of(&self.batch.path).is_some(),
         }
     }
 
@@ -287,7 +287,7 @@ async fn written(args: &LogsArgs, mut source: Source, word: &str) -> Result<u8, 
     let mut sources: BTreeMap<String, Tail> = BTreeMap::new();
     loop {
         let (is_running, batch) = (source.is_running(), source.seen());
-        let open = open(&batch, task, counted_attempt(&batch, task)?);
+        let open = open(&source, task, counted_attempt(&batch, task)?);
         let is_over = open.is_over;
         if let Some((name, file)) = open.file {
             // The output of an attempt may move to another file when the task ends, and hosts tell of it in a new file each time. What was
@@ -356,10 +356,15 @@ fn counted_attempt(batch: &Stored, task: TaskId) -> Result<Option<AttemptId>, Fa
     Ok(counted)
 }
 
-fn open(batch: &Stored, task: TaskId, counted: Option<AttemptId>) -> Open {
-    let spool = batch.path.join("spool");
-    let waiting = || File::open(spool.join(task.to_string())).ok().map(StoredResult::Long);
-    if let Some(file) = kept::open(&batch.path, task, counted).or_else(waiting) {
+fn open(source: &Source, task: TaskId, counted: Option<AttemptId>) -> Open {
+    let batch = source.seen();
+    let result_in = |directory: &Path| {
+        let undelivered = || File::open(directory.join("spool").join(task.to_string())).ok().map(StoredResult::Long);
+        kept::open(directory, task, counted).or_else(undelivered)
+    };
+    // The hosts of a detached batch do not send the results that this machine already has.
+    let local = || source.glance.as_ref().and(counted).and_then(|_| result_in(&source.batch.path));
+    if let Some(file) = result_in(&batch.path).or_else(local) {
         return Open { file: Some(("kept".to_owned(), file)), is_over: true };
     }
     let live = Live::read(&batch.path).unwrap_or_default();
@@ -367,7 +372,7 @@ fn open(batch: &Stored, task: TaskId, counted: Option<AttemptId>) -> Open {
     let attempt = running.find(|running| (running.job, running.task) == (task.job.0, task.index));
     let file = attempt.and_then(|running| {
         let name = format!("{}.part", running.attempt);
-        Some((name.clone(), StoredResult::Long(File::open(spool.join(name)).ok()?)))
+        Some((name.clone(), StoredResult::Long(File::open(batch.path.join("spool").join(name)).ok()?)))
     });
     Open { file, is_over: false }
 }

@@ -1,0 +1,125 @@
+//! `titan logs -f` and `titan status -f` keep following a batch while it passes between processes and hosts.
+
+use std::fs::File;
+
+use rustix::process::Signal;
+use titan_tests::budget::Permit;
+use titan_tests::cli::batches::{id, newest};
+use titan_tests::cli::running::send_signal;
+use titan_tests::cli::{Desk, PATIENCE, Running};
+use titan_tests::rig::wait_until;
+
+const HOST: &str = "[[host]]\nname = 'a'\ncommand = ['sh']\nslots = 1\n";
+
+/// Starts a batch of one task, which prints `one`, and `two` once it is unblocked.
+fn start_batch(desk: &Desk, options: &str) -> Running {
+    desk.write("c.toml", HOST);
+    let started = desk.path("started");
+    let script = format!("echo {{}}; touch {}; {}; echo two", started.display(), desk.blocking_script());
+    let mut command = desk.titan(&format!("map {options} --cluster c.toml -s"));
+    let running = Running::start(command.args([&script, ":::", "one"]));
+    wait_until(PATIENCE, "the task runs", || started.exists());
+    running
+}
+
+struct Followers {
+    events: Running,
+    output: Running,
+    status: Running,
+}
+
+impl Followers {
+    /// Returns when the event log and the status have been printed once.
+    fn start(desk: &Desk) -> Self {
+        let id = id(desk);
+        let [output, events, status] =
+            [format!("logs -f {id} 1"), format!("logs -f --json {id}"), format!("status -f --json {id}")]
+                .map(|arguments| Running::start(&mut desk.titan(&arguments)));
+        wait_until(PATIENCE, "the followers print", || !events.stdout().is_empty() && !status.stdout().is_empty());
+        Self { events, output, status }
+    }
+
+    /// Lets the task finish, and checks that every follower has seen all of it exactly once.
+    fn finish(self, desk: &Desk) {
+        desk.unblock();
+        let events = self.events.wait().expect(0).json();
+        let count = |kind: &str| events.iter().filter(|event| event["event"] == kind).count();
+        assert_eq!((count("COMPLETED"), count("ENDED")), (1, 1), "{events:#?}");
+        let mut states: Vec<_> =
+            self.status.wait().expect(0).json().iter().map(|status| status["state"].clone()).collect();
+        states.dedup();
+        assert_eq!(states, ["RUNNING", "COMPLETED"]);
+        assert_eq!(self.output.wait().expect(0).text(), "one\ntwo\n");
+        desk.run("attach").expect(0);
+        desk.wait_until_tidy();
+    }
+}
+
+fn is_locked(desk: &Desk) -> bool {
+    File::open(newest(desk).join("lock")).unwrap().try_lock_shared().is_err()
+}
+
+fn attach(desk: &Desk) -> Running {
+    let attached = Running::start(&mut desk.titan("attach"));
+    wait_until(PATIENCE, "attach holds the batch", || is_locked(desk));
+    attached
+}
+
+fn interrupt(mut attached: Running, desk: &Desk) {
+    attached.signal(Signal::INT);
+    attached.wait().expect(130);
+    wait_until(PATIENCE, "attach has released the batch", || !is_locked(desk));
+}
+
+#[test]
+fn followers_continue_when_attach_exits() {
+    let (_permit, desk) = (Permit::acquire(2), Desk::new());
+    start_batch(&desk, "--detach").wait().expect(0);
+    let attached = attach(&desk);
+    let followers = Followers::start(&desk);
+    interrupt(attached, &desk);
+    followers.finish(&desk);
+}
+
+#[test]
+fn output_that_attach_has_downloaded_stays_readable_while_the_batch_runs() {
+    let (_permit, desk) = (Permit::acquire(2), Desk::new());
+    desk.write("c.toml", HOST);
+    let script = format!("echo {{}}; test {{}} = one || {}", desk.blocking_script());
+    desk.sh(&format!("$titan map --detach --cluster c.toml -s '{script}' ::: one two")).expect(0);
+    let attached = attach(&desk);
+    wait_until(PATIENCE, "the first result is downloaded", || attached.stdout() == b"one\n");
+    interrupt(attached, &desk);
+    assert_eq!(desk.run(&format!("logs {} 1", id(&desk))).expect(0).text(), "one\n");
+    desk.unblock();
+    assert_eq!(desk.run("attach").expect(0).text(), "one\ntwo\n");
+    desk.wait_until_tidy();
+}
+
+#[test]
+fn followers_continue_when_attach_starts() {
+    let (_permit, desk) = (Permit::acquire(2), Desk::new());
+    start_batch(&desk, "--detach").wait().expect(0);
+    let followers = Followers::start(&desk);
+    let attached = attach(&desk);
+    followers.finish(&desk);
+    attached.wait().expect(0);
+}
+
+#[test]
+fn followers_continue_while_detach_takes_the_batch_over() {
+    let (_permit, desk) = (Permit::acquire(2), Desk::new());
+    let manager = start_batch(&desk, "");
+    // Hold the batch between its two owners: the manager has exited, and `titan detach` has not opened the batch yet.
+    send_signal(manager.pid(), Signal::STOP);
+    let detach = Running::start(&mut desk.titan("detach"));
+    wait_until(PATIENCE, "the manager is asked to exit", || newest(&desk).join("leave").exists());
+    send_signal(detach.pid(), Signal::STOP);
+    send_signal(manager.pid(), Signal::CONT);
+    manager.wait().expect(1);
+
+    let followers = Followers::start(&desk);
+    send_signal(detach.pid(), Signal::CONT);
+    detach.wait().expect(0);
+    followers.finish(&desk);
+}
