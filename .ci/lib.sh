@@ -62,6 +62,7 @@ install_test_programs() {
 
 # Builds everything that tests run, so that nothing is compiled beside them.
 stage_build() {
-    cargo test --workspace --locked --no-run --tests --test cluster
+    cargo test --workspace --locked --no-run
+    cargo test --workspace --locked --no-run --test cluster
     cargo build --workspace --locked --bin titan --examples
 }
