@@ -6,8 +6,9 @@ use std::time::{Duration, Instant};
 
 use kernels::{Cancel, Request};
 use titan_tests::cli::running::send_signal;
-use titan_tests::cli::{Desk, Running};
-use titan_tests::rig::{self, Rig, Signal};
+use titan_tests::cli::{Desk, PATIENCE, Running};
+use titan_tests::rig::{self, Rig, Signal, wait_until};
+use titan_tests::scene::{ClusterText, Scene};
 
 /// Measurements of each case.
 const RUNS: usize = 5;
@@ -23,7 +24,7 @@ struct Case {
     limit_ms: u64,
 }
 
-const LOCAL: [Case; 6] = [
+const LOCAL: [Case; 7] = [
     Case { name: "cancel a Mandelbrot tile", measure: || cancel("mandelbrot", &ENDLESS_TILE, 20), limit_ms: 100 },
     Case {
         name: "cancel a weather member during set-up",
@@ -34,9 +35,13 @@ const LOCAL: [Case; 6] = [
     Case { name: "small image, before progress bars appear", measure: small_image, limit_ms: 450 },
     Case { name: "exit after SIGINT", measure: interrupt, limit_ms: 3_000 },
     Case { name: "exit after a second signal, agents frozen", measure: second_interrupt, limit_ms: 2_000 },
+    Case { name: "give up a host that sends garbage", measure: garbage_host, limit_ms: 10_000 },
 ];
 
-const RIG: [Case; 2] = [
+const RIG: [Case; 5] = [
+    Case { name: "give up a silent host, 2 s connect timeout", measure: silent_host, limit_ms: 10_000 },
+    Case { name: "exit after SIGINT during an ssh login", measure: interrupt_login, limit_ms: 4_000 },
+    Case { name: "exit after a second signal, host cut off", measure: second_interrupt_over_ssh, limit_ms: 4_000 },
     Case { name: "test rig: power off a host", measure: power_off, limit_ms: 1_000 },
     Case { name: "test rig: tear down", measure: tear_down, limit_ms: 5_000 },
 ];
@@ -115,6 +120,44 @@ fn second_interrupt() -> Duration {
     desk.agents().into_iter().for_each(|agent| send_signal(agent, Signal::STOP));
     running.signal(Signal::INT);
     running.wait_for("stopping");
+    time_to_exit(running)
+}
+
+fn garbage_host() -> Duration {
+    let desk = Desk::new();
+    desk.write("c.toml", "[[host]]\ncommand = ['yes']\n");
+    time(|| desk.run("map --cluster c.toml true ::: 1").expect(3))
+}
+
+fn silent_host() -> Duration {
+    let scene = Scene::new(1);
+    scene.rig.host("alpha").cut();
+    time(|| {
+        scene.run(&ClusterText::of(&["alpha"], "").ssh("connect_timeout = '2s'")).assert_code(3);
+    })
+}
+
+fn start_long_task_over_ssh(scene: &Scene) -> Running {
+    Running::start(&mut scene.titan(["map", "-v", "-S", "alpha", "sleep", ":::", "1000"]))
+}
+
+fn interrupt_login() -> Duration {
+    let scene = Scene::new(1);
+    scene.rig.host("alpha").cut();
+    let running = start_long_task_over_ssh(&scene);
+    wait_until(PATIENCE, "ssh is connecting", || {
+        scene.rig.laptop().processes().iter().any(|process| process.line().ends_with("-- alpha"))
+    });
+    time_to_exit(running)
+}
+
+fn second_interrupt_over_ssh() -> Duration {
+    let scene = Scene::new(1);
+    let mut running = start_long_task_over_ssh(&scene);
+    running.wait_for(" starts on ");
+    scene.rig.host("alpha").cut();
+    running.signal(Signal::INT);
+    running.wait_for("once more");
     time_to_exit(running)
 }
 
