@@ -1,6 +1,6 @@
 //! `titan logs -f` and `titan status -f` keep following a batch while it passes between processes and hosts.
 
-use std::fs::File;
+use std::fs::{self, File};
 
 use rustix::process::Signal;
 use titan_tests::budget::Permit;
@@ -122,4 +122,18 @@ fn followers_continue_while_detach_takes_the_batch_over() {
     send_signal(detach.pid(), Signal::CONT);
     detach.wait().expect(0);
     followers.finish(&desk);
+}
+
+#[test]
+fn status_does_not_warn_while_attach_removes_a_finished_batch_from_its_hosts() {
+    let (_permit, desk) = (Permit::acquire(1), Desk::new());
+    start_batch(&desk, "--detach").wait().expect(0);
+    let hosts_file = newest(&desk).join("deputies.json");
+    let hosts = fs::read(&hosts_file).unwrap();
+    desk.unblock();
+    desk.run("attach").expect(0);
+    desk.wait_until_tidy();
+    // Deleting this file is the last step of attach.
+    fs::write(&hosts_file, hosts).unwrap();
+    assert_eq!(desk.run("status").expect(0).stderr, "");
 }

@@ -77,7 +77,10 @@ async fn ask_deputies(batch: &Stored) -> Option<Live> {
     let away = batch.deputies()?;
     let answer = timeout(ANSWER_SPAN, home::tell(&away)).await;
     let live = answer.unwrap_or_else(|_| Err("none answers".to_owned())).unwrap_or_else(|problem| {
-        to_stderr(&format!("titan: the hosts that run batch {} can't be asked: {problem}", batch.id));
+        // `titan attach` records the end locally, then removes the batch from the hosts.
+        if EndMark::read(&batch.path).is_none() {
+            to_stderr(&format!("titan: the hosts that run batch {} can't be asked: {problem}", batch.id));
+        }
         None
     })?;
     // A titan that brings the batch home writes what it has by now.

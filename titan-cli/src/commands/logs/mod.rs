@@ -120,7 +120,7 @@ async fn events(args: &LogsArgs, mut source: Source) -> Result<u8, Failure> {
         view::read(&batch.path, |entry| {
             names.take(&entry);
             if let Some(event) = names.event(&entry) {
-                has_end = matches!(entry, Entry::Ended { .. });
+                has_end = matches!(entry, Entry::Ended { is_final: true, .. });
                 let key = hasher.hash_one((event.at_ms, event.kind, &event.label, &event.host, &event.what));
                 if !printed.contains(&key) {
                     new.push(key);
@@ -131,10 +131,10 @@ async fn events(args: &LogsArgs, mut source: Source) -> Result<u8, Failure> {
         })?;
         printed.extend(new);
         crate::tell::print(lines)?;
-        // Status and journal are fetched separately, so the last entry may need one more request.
-        let awaits_end = source.glance.is_some() && was_running && !has_end;
+        // The hosts' status and journal are fetched separately, so either may show the end one request before the other.
+        let expects_more = if source.glance.is_some() { !has_end && (is_running || was_running) } else { is_running };
         was_running = is_running;
-        if !args.follow || !(is_running || awaits_end) {
+        if !args.follow || !expects_more {
             return Ok(exit::SUCCESS);
         }
         if !source.looks_again(&mut signals).await? {
