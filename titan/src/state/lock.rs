@@ -14,8 +14,8 @@ const LOCK: &str = "lock";
 /// Name of the file that `titan detach` locks while it takes a batch over.
 const HANDOVER: &str = "handover";
 
-/// How long readers may keep a lock from being taken, and the interval between attempts.
-const READER_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum wait for a lock that no named process holds, and the interval between attempts.
+const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
 pub(super) fn open_lock(path: &Path) -> io::Result<File> {
@@ -44,18 +44,18 @@ impl std::fmt::Display for Holder {
 pub(super) struct Lock(File);
 
 impl Lock {
-    /// Takes the lock, or returns who holds it. Calls `wait` while only readers are in the way.
+    /// Takes the lock, or returns who holds it. Calls `wait` while readers hold it, or a new holder has not written its name yet.
     fn acquire(path: &Path, mut wait: impl FnMut()) -> io::Result<Result<Self, Holder>> {
         let mut file = open_lock(path)?;
-        let deadline = Instant::now() + READER_TIMEOUT;
+        let deadline = Instant::now() + ACQUIRE_TIMEOUT;
         loop {
             match file.try_lock() {
                 Ok(()) => break,
                 // The name in the file does not prove that there is a holder: a killed process leaves it behind.
                 Err(fs::TryLockError::WouldBlock) => match holder_of(path) {
-                    Some(holder) => return Ok(Err(holder)),
-                    None if Instant::now() >= deadline => return Ok(Err(Holder { pid: 0, host: String::new() })),
-                    None => wait(),
+                    Some(holder) if holder.pid > 0 => return Ok(Err(holder)),
+                    _ if Instant::now() >= deadline => return Ok(Err(Holder { pid: 0, host: String::new() })),
+                    _ => wait(),
                 },
                 Err(fs::TryLockError::Error(error)) => return Err(named(path, &error)),
             }
@@ -151,6 +151,16 @@ mod tests {
         reader.lock_shared().unwrap();
         let _lock = Lock::acquire(&path, || reader.unlock().unwrap()).unwrap().unwrap();
         assert_eq!(holder(batch.path()).unwrap().pid, std::process::id());
+    }
+
+    #[test]
+    fn a_holder_that_has_just_taken_the_lock_is_named() {
+        let batch = tempfile::tempdir().unwrap();
+        let path = batch.path().join(LOCK);
+        let winner = open_lock(&path).unwrap();
+        winner.lock().unwrap();
+        let refused = Lock::acquire(&path, || fs::write(&path, "4242 laptop").unwrap()).unwrap();
+        assert_eq!(refused.unwrap_err(), Holder { pid: 4242, host: "laptop".to_owned() });
     }
 
     #[test]
