@@ -87,6 +87,8 @@ fn titan_sigstopped_continued_after_the_lease() -> Row {
         ..Row::new(|stage| {
             stage.run().signal(Signal::STOP);
             wait_until_nothing_runs(stage);
+            // Both hosts are struck, so blocked tasks could otherwise fill every slot while a retry is still queued.
+            stage.open_gate();
             stage.run().signal(Signal::CONT);
             stage.restart_clock();
         })
