@@ -13,9 +13,13 @@ fn values() -> Vec<String> {
     (0..VALUES).map(|number| format!("in/{number}")).collect()
 }
 
-/// Starts a map over the three hosts, and waits until four tasks are done and all slots run blocked ones.
+/// Starts a map over the three hosts, and waits until each has completed a task and runs blocked ones in both slots.
 fn start(scene: &Scene, words: &[&str], script: &str) -> Running {
-    let script = format!("test {{#}} -le 4 || {BLOCKING_SCRIPT}; {script}");
+    for host in scene.rig.hosts() {
+        host.exec("mkdir -m 777 /run/tasks");
+    }
+    // Not by task number: a task whose input has arrived starts before an earlier one that still waits for its input.
+    let script = format!("mkdir /run/tasks/first 2>/dev/null || {BLOCKING_SCRIPT}; {script}");
     let cluster = scene.write_cluster(&ClusterText::of(&THREE, "").short_lease().scheduler("min_workers = 3"));
     let values = values();
     let words = ["map", "--cluster", cluster.to_str().unwrap(), "-j2", "-v"]
@@ -24,7 +28,10 @@ fn start(scene: &Scene, words: &[&str], script: &str) -> Running {
         .chain(["-s", &script, ":::"])
         .chain(values.iter().map(String::as_str));
     let mut running = Running::start(scene.titan(words).stdin(Stdio::null()));
-    running.wait_for_times(4 + 6, " starts on ");
+    running.wait_for_times(3 + 6, " starts on ");
+    for host in scene.rig.hosts() {
+        host.exec("chmod 0 /run/tasks && rm -r /run/tasks");
+    }
     running
 }
 
