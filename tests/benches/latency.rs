@@ -38,10 +38,15 @@ const LOCAL: [Case; 7] = [
     Case { name: "give up a host that sends garbage", measure: garbage_host, limit_ms: 10_000 },
 ];
 
-const RIG: [Case; 5] = [
+const RIG: [Case; 6] = [
     Case { name: "give up a silent host, 2 s connect timeout", measure: silent_host, limit_ms: 10_000 },
     Case { name: "exit after SIGINT during an ssh login", measure: interrupt_login, limit_ms: 4_000 },
     Case { name: "exit after a second signal, host cut off", measure: second_interrupt_over_ssh, limit_ms: 4_000 },
+    Case {
+        name: "exit after a second signal, idle host cut off",
+        measure: second_interrupt_while_disconnecting,
+        limit_ms: 2_000,
+    },
     Case { name: "test rig: power off a host", measure: power_off, limit_ms: 1_000 },
     Case { name: "test rig: tear down", measure: tear_down, limit_ms: 5_000 },
 ];
@@ -158,6 +163,24 @@ fn second_interrupt_over_ssh() -> Duration {
     scene.rig.host("alpha").cut();
     running.signal(Signal::INT);
     running.wait_for("once more");
+    time_to_exit(running)
+}
+
+fn second_interrupt_while_disconnecting() -> Duration {
+    let scene = Scene::new(2);
+    let cluster = scene
+        .write_cluster(&ClusterText::of(&["alpha", "beta"], "").short_health_timeout().scheduler("min_workers = 2"));
+    let mut command = scene.titan(["map", "-v", "--where", "name=alpha", "--cluster"]);
+    let mut running = Running::start(command.arg(cluster).args(["sleep", ":::", "1000"]));
+    let is_sleeping =
+        || scene.rig.host("alpha").processes().iter().any(|process| process.line().ends_with("sleep 1000"));
+    wait_until(PATIENCE, "the task runs", is_sleeping);
+    scene.rig.host("beta").cut();
+    running.wait_for("beta: silent for");
+    running.signal(Signal::INT);
+    wait_until(PATIENCE, "the agent on alpha has exited", || {
+        !scene.rig.host("alpha").processes().iter().any(|process| process.line().contains("agent"))
+    });
     time_to_exit(running)
 }
 

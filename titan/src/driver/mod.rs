@@ -13,6 +13,7 @@
 //! - [`keeper`]: stores what a session's attempts send in the spool.
 //! - [`staging`]: prepares a command's task, with its files.
 //! - [`chronicle`]: what reports tell beside the manager's records.
+//! - [`disconnect`]: waits for the hosts to disconnect before titan exits.
 //! - [`ended`]: how a batch has ended.
 //! - [`telling`]: tells people and the journal what happens.
 //! - [`note`]: the notes that progress and reports are made of.
@@ -22,6 +23,7 @@ pub(crate) mod changes;
 mod chronicle;
 pub(crate) mod clock;
 pub(crate) mod connection;
+mod disconnect;
 mod effects;
 mod ended;
 mod events;
@@ -71,10 +73,6 @@ use staging::Staging;
 
 /// Most news that may wait for the driver. Beyond it the connections wait.
 pub const MAX_NEWS: usize = 1_024;
-/// Time that hosts may take to disconnect after the goodbye.
-const PART_SPAN: Duration = Duration::from_secs(5);
-/// Shorter time for the same, when a person can't wait.
-const HURRIED_PART_SPAN: Duration = Duration::from_secs(1);
 /// Most news from hosts handled together.
 const NEWS_AT_ONCE: usize = 256;
 /// Most news of newly made tasks handled together.
@@ -180,6 +178,8 @@ pub struct Driver<'a> {
     logs: Logs,
     /// None: another titan runs the batch, and keeps it.
     chronicle: Option<Chronicle>,
+    /// When a signal or `titan cancel` first asked the batch to stop.
+    stop_requested_at: Option<Instant>,
     ended: Ended,
 }
 
@@ -226,6 +226,7 @@ impl<'a> Driver<'a> {
             lent: Lent::default(),
             logs: Logs::of(directory.path()),
             chronicle,
+            stop_requested_at: None,
             ended,
         }
     }
@@ -260,7 +261,7 @@ impl<'a> Driver<'a> {
         self.sources = sources;
         self.handle(Event::Submit(jobs));
         let mut tasks: JoinSet<()> = hosts.into_iter().map(HostTask::run).collect();
-        let hurried = self.decide(tick, stop_span, &mut tasks, endings).await;
+        let mut hurried = self.decide(tick, stop_span, &mut tasks, endings).await;
         self.close_chronicle();
         if self.ended.is_left {
             // Without a word to the agents: they wait for the next titan.
@@ -274,19 +275,13 @@ impl<'a> Driver<'a> {
         self.ended.is_open = self.manager.counts().is_growing;
         // From here on no host is needed any more. The sink may still have much to do.
         let _ = stop.send(true);
+        let deadline = disconnect::deadline(Instant::now(), self.stop_requested_at);
         if !hurried {
             let span = if self.ended.ending.is_some() { stop_span } else { Duration::MAX };
             // When titan was told to end, a reader of stdout that reads nothing may delay it for this long at most.
-            let _ = timeout(span, self.write_out(endings)).await;
+            hurried = timeout(span, self.write_out(endings)).await.unwrap_or(false);
         }
-        // At a goodbye agents end at once all that they run.
-        let span = if hurried { HURRIED_PART_SPAN } else { PART_SPAN };
-        let parting = async { while tasks.join_next().await.map(unwound).is_some() {} };
-        let drain = async { while self.inlets.news.recv().await.is_some() {} };
-        let _ = timeout(span, async {
-            tokio::select! { () = parting => {}, () = drain => {} }
-        })
-        .await;
+        self.wait_for_disconnect(tasks, deadline, hurried, endings).await;
         self.ended
     }
 
@@ -332,7 +327,7 @@ impl<'a> Driver<'a> {
                         self.ended.is_cancelled = true;
                         stop_by = stop_by.or(Some(Instant::now() + stop_span));
                         self.tell(&Note::Cancelling);
-                        self.handle(Event::Cancel);
+                        self.request_stop();
                     }
                 }
                 ending = endings.next() => match self.on_ending(ending) {
@@ -390,8 +385,13 @@ impl<'a> Driver<'a> {
             return Asked::ToHurry;
         }
         self.tell(&Note::Stopping(ending));
-        self.handle(Event::Cancel);
+        self.request_stop();
         Asked::ToStop
+    }
+
+    fn request_stop(&mut self) {
+        self.stop_requested_at.get_or_insert_with(Instant::now);
+        self.handle(Event::Cancel);
     }
 
     /// True if nothing is under way that another titan couldn't go on with.
@@ -430,10 +430,10 @@ impl<'a> Driver<'a> {
         }
     }
 
-    /// Waits for the sinks, so that the results of all tasks that ended well are in their places.
-    async fn write_out(&mut self, endings: &mut Endings) {
+    /// Waits for the sinks, so that the results of all tasks that ended well are in their places. Returns true after a second signal.
+    async fn write_out(&mut self, endings: &mut Endings) -> bool {
         if self.ended.write_error.is_some() {
-            return;
+            return false;
         }
         let is_done = self.ended.verdict.is_some_and(|verdict| verdict.end == titan_manager::End::Done);
         self.sink.announce(Announcement::Finish { complete: is_done });
@@ -449,15 +449,12 @@ impl<'a> Driver<'a> {
                         }
                         Err(error) => self.ended.write_error = Some(error),
                     }
-                    return;
+                    return false;
                 }
                 // News is received and dropped, so that hosts can disconnect while the sink works.
                 Some(_) = self.inlets.news.recv() => {}
                 _ = redraws.tick() => self.observer.tick(&self.manager),
-                ending = endings.next() => {
-                    self.ended.ending = Some(ending);
-                    return;
-                }
+                ending = endings.next() => return self.ended.ending.replace(ending).is_some() && ending != Ending::Hangup,
             }
         }
     }

@@ -72,6 +72,44 @@ fn a_signal_while_a_host_is_cut_off_ends_titan_in_time() {
     scene.assert_clean(CLEAN_SPAN);
 }
 
+/// Sends SIGTERM, and asserts that titan exits in time and leaves no local process.
+#[track_caller]
+fn assert_exits_in_time(scene: &Scene, mut run: Run) {
+    run.signal(Signal::TERM);
+    let signalled = Instant::now();
+    run.finish().assert_code(143);
+    assert!(signalled.elapsed() < CLEAN_SPAN, "it took {:?}", signalled.elapsed());
+    wait_until(CLEAN_SPAN, "no local process is left", || scene.rig.laptop().processes().is_empty());
+}
+
+#[test]
+fn a_signal_stops_titan_in_time_while_it_reconnects_to_a_host_with_tasks() {
+    let Some(scene) = scene_with(1) else { return };
+    let mut run = scene.start(&ClusterText::of(&["alpha"], BLOCKED).short_health_timeout());
+    run.wait_until_midway(&["alpha"]);
+    scene.rig.host("alpha").cut();
+    run.wait_for("alpha is unhealthy", |events| events.was("alpha", "unhealthy"));
+    assert_exits_in_time(&scene, run);
+}
+
+#[test]
+fn a_signal_stops_titan_in_time_while_a_host_is_lost_and_a_task_ignores_sigterm() {
+    let Some(scene) = scene_with(2) else { return };
+    let cluster = scene.write_cluster(&ClusterText::of(&TWO, "").short_lease().scheduler("min_workers = 2"));
+    let mut command = scene.titan(["map", "--cluster", cluster.to_str().unwrap(), "--where", "name=alpha"]);
+    scene.write("seconds", "1000\n");
+    command.args(["-s", "trap '' TERM; sleep {}", "-a", "seconds"]);
+    let mut run = Run::start(command, scene.work_file("unused"));
+    let is_sleeping = || scene.rig.host("alpha").processes().iter().any(|process| process.line() == "sleep 1000");
+    wait_until(PATIENCE, "the task ignores SIGTERM", is_sleeping);
+    scene.rig.host("beta").cut();
+    run.wait_for("beta is lost", |events| events.text().contains("it was silent for too long"));
+    let logging_in = || scene.rig.laptop().processes().iter().any(|process| process.line().ends_with("-- beta"));
+    wait_until(PATIENCE, "titan logs in to beta again", logging_in);
+    assert_exits_in_time(&scene, run);
+    scene.assert_clean(CLEAN_SPAN);
+}
+
 #[test]
 fn a_second_sigint_doesnt_wait_for_anybody() {
     let Some(scene) = scene_with(2) else { return };
