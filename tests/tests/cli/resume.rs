@@ -78,15 +78,22 @@ fn titan_may_be_killed_at_any_moment_and_as_often_as_somebody_likes() {
 #[test]
 fn a_command_whose_first_output_the_disk_has_lost_runs_again_and_no_other() {
     let desk = Desk::new();
-    let script = "echo {} >>ran; echo {}; while ! test -e go; do sleep 0.02; done; echo {}";
-    let running = start(&desk, &format!("$titan map -k -j2 -s '{script}' ::: 1 2"));
+    // An agent resends output that titan has not acknowledged, so deleting that would lose nothing. Task 3 fails once the output
+    // is stored: the message that starts its retry acknowledges everything that titan received before.
+    let probe = "until test -e stored; do sleep 0.02; done; mkdir failed 2>&- && exit 1; touch acknowledged; exit";
+    let blocked = "echo {} >>ran; echo {}; while ! test -e go; do sleep 0.02; done; echo {}";
+    let script = format!("if test {{}} = 3; then {probe}; fi; {blocked}");
+    let running = start(&desk, &format!("$titan map -k -j3 --retries 1 -s '{script}' ::: 1 2 3"));
     let parts = || {
         let files = fs::read_dir(newest(&desk).join("spool")).into_iter().flatten().flatten();
         files.map(|entry| entry.path()).filter(|path| fs::metadata(path).is_ok_and(|data| data.len() > 0))
     };
     wait_until(PATIENCE, "both have printed something", || desk.path("ran").exists() && parts().count() == 2);
+    let lost = parts().next().unwrap();
+    desk.write("stored", "");
+    wait_until(PATIENCE, "the output is acknowledged", || desk.path("acknowledged").exists());
     kill(running);
-    fs::remove_file(parts().next().unwrap()).unwrap();
+    fs::remove_file(lost).unwrap();
     let running = start(&desk, "$titan resume");
     wait_until(PATIENCE, "one runs again", || desk.text("ran").lines().count() == 3);
     desk.write("go", "");
