@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout_at};
 
 use titan_manager::WorkerId;
 use titan_manager::desk::{Desk, Heard};
@@ -35,6 +35,8 @@ const READ_BYTES: usize = 64 << 10;
 const LOOK_SPAN: Duration = Duration::from_millis(500);
 /// Shortest time between two reports of signs of life that carry no message.
 const HEARD_SPAN: Duration = Duration::from_millis(200);
+/// Maximum time to keep reading after a write has failed.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Most messages passed to the driver together, so that what waits for it is bounded.
 const MESSAGES_AT_ONCE: usize = 64;
@@ -61,6 +63,7 @@ pub(crate) enum End {
 /// Event that woke the loop.
 enum Step {
     Wrote(usize),
+    WriteFailed(End),
     Read(usize),
     Told(Option<Vec<Order>>),
     Stop,
@@ -134,7 +137,9 @@ impl Connection {
             let wake = self.clock.instant(self.desk.session.next_deadline());
             let has_room = self.desk.session.bulk_bytes() < MAX_BULK_BYTES;
             let step = tokio::select! {
-                wrote = writer.write(&out[written..]), if written < out.len() => Step::Wrote(checked(wrote)?),
+                wrote = writer.write(&out[written..]), if written < out.len() => {
+                    checked(wrote).map_or_else(Step::WriteFailed, Step::Wrote)
+                }
                 read = reader.read_buf(self.decoder.room(READ_BYTES)) => {
                     Step::Read(checked(read)?)
                 }
@@ -149,10 +154,13 @@ impl Connection {
                 Step::Wrote(length) => {
                     written += length;
                     self.traffic.sent_bytes += length as u64;
-                    if written == out.len() {
-                        writer.flush().await.map_err(broke)?;
+                    if written == out.len()
+                        && let Err(error) = writer.flush().await
+                    {
+                        return self.drain(reader, &mut last_heard).await.and(Err(broke(error)));
                     }
                 }
+                Step::WriteFailed(end) => return self.drain(reader, &mut last_heard).await.and(Err(end)),
                 Step::Read(length) => {
                     quiet_looks = 0;
                     self.traffic.received_bytes += length as u64;
@@ -175,6 +183,24 @@ impl Connection {
                 Step::Due => {}
             }
         }
+    }
+
+    /// Reads to the end of the stream after a write has failed. An agent that has died cannot repeat its last messages: without
+    /// them a completed task would run again, and a crash would not count against the task that caused it.
+    async fn drain(
+        &mut self,
+        reader: &mut (dyn AsyncRead + Send + Unpin),
+        last_heard: &mut Timestamp,
+    ) -> Result<(), End> {
+        let deadline = Instant::now() + DRAIN_TIMEOUT;
+        while let Ok(Ok(length @ 1..)) = timeout_at(deadline, reader.read_buf(self.decoder.room(READ_BYTES))).await {
+            self.traffic.received_bytes += length as u64;
+            self.receive(last_heard).await?;
+            if Instant::now() >= deadline {
+                break;
+            }
+        }
+        Ok(())
     }
 
     async fn on_order(&mut self, order: Order) -> Result<(), End> {
@@ -421,3 +447,6 @@ impl End {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;
