@@ -2,7 +2,7 @@
 //! is real; workers and time are simulated.
 //!
 //! `cargo bench --workspace --bench growth [-- ../docs/growth.svg]` prints a table on stdout and, if a file is named, writes the plot of
-//! docs/performance.md to it. Each batch runs in a process of its own, so that its memory can be measured apart.
+//! docs/benchmarks.md to it. Each batch runs in a process of its own, so that its memory can be measured apart.
 //!
 //! `cargo bench --workspace --bench growth -- jobs` measures what a job of a batch file costs titan itself, for several numbers of jobs.
 //! It runs the whole program, with independent jobs and with jobs that wait for each other.

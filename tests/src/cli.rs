@@ -6,7 +6,7 @@
 //! - [`running`]: a running titan, and how it ended.
 //! - [`terminal`]: a pseudo terminal, and what a person sees on it.
 //! - [`picture`]: pictures and escape counts, and the expected ones.
-//! - [`contract`]: compares JSON objects with what `docs/json.md` says.
+//! - [`contract`]: compares JSON objects with what `docs/reference/json.md` says.
 //! - [`snapshot`]: texts that are kept as files.
 //! - [`stranger`]: hosts that answer as no agent does.
 //! - [`other_user`]: a desk that belongs to another user.

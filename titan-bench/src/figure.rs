@@ -118,7 +118,7 @@ impl Figure {
         )
     }
 
-    /// Returns the JSON object that docs/json.md describes.
+    /// Returns the JSON object that docs/reference/json.md describes.
     pub(crate) fn json(&self) -> Value {
         let (least, most, aim) = match self.subject.target {
             Target::AtLeast(least, aim) => (Some(least), None, Some(aim)),

@@ -4,7 +4,7 @@ use serde_json::{Map, Value};
 
 use crate::exit::Failure;
 
-/// Version of the schema in docs/json.md. Keys are only ever added within it.
+/// Version of the schema in docs/reference/json.md. Keys are only ever added within it.
 const VERSION: u32 = 1;
 
 /// Writes one object on one line, its version and type first.

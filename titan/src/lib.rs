@@ -80,7 +80,7 @@ pub mod values;
 
 /// Runs the example of the page about programs.
 #[cfg(doctest)]
-#[doc = include_str!("../../docs/rust.md")]
+#[doc = include_str!("../../docs/guides/rust.md")]
 struct Page;
 
 pub use cluster::Cluster;

@@ -1,4 +1,4 @@
-//! Checks titan's JSON against its contract: reads `docs/json.md`, and compares objects with what it says.
+//! Checks titan's JSON against its contract: reads `docs/reference/json.md`, and compares objects with what it says.
 //!
 //! Each heading `### name` begins an object; each row `| key | type | always or when … | … |` of the table below it is
 //! one of its keys. A type is `string`, `integer`, `number`, `boolean`, `null`, `object NAME`, `list of TYPE`,
@@ -25,7 +25,7 @@ struct Key {
 impl Contract {
     /// Reads the document.
     pub fn read() -> Self {
-        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/json.md");
+        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/json.md");
         let text = std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
         Self::parse(&text)
     }

@@ -110,7 +110,7 @@ fn minimise_goes_down_to_the_smallest_result() {
 #[test]
 fn the_files_about_services_are_right() {
     let desk = desk();
-    let page = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/services.md")).unwrap();
+    let page = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/guides/services.md")).unwrap();
     desk.write("page.toml", page.split("```toml\n").nth(1).unwrap().split("```").next().unwrap());
     ["README.md", "LICENSE-MIT"].iter().for_each(|name| drop(desk.write(name, "a page\n")));
     // Tests over sshd run the examples, where their servers are installed.
@@ -121,7 +121,7 @@ fn the_files_about_services_are_right() {
 
 #[test]
 fn the_files_of_the_reference_are_right_and_run() {
-    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/batch-file.md");
+    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/batch-file.md");
     let page = std::fs::read_to_string(page).unwrap();
     let blocks: Vec<&str> = page.split("```toml\n").skip(1).map(|rest| rest.split("```").next().unwrap()).collect();
     assert_eq!(blocks.len(), 3);

@@ -1,4 +1,4 @@
-//! The one-liners of docs/from-gnu-parallel.md, each run as it stands there, with GNU parallel beside titan where both must
+//! The one-liners of docs/guides/gnu-parallel.md, each run as it stands there, with GNU parallel beside titan where both must
 //! print the same.
 
 use std::collections::BTreeMap;
@@ -15,7 +15,7 @@ struct Block {
 }
 
 fn blocks() -> Vec<Block> {
-    let text = include_str!("../../../docs/from-gnu-parallel.md");
+    let text = include_str!("../../../docs/guides/gnu-parallel.md");
     let parts = text.split("```sh ").skip(1);
     let block = |part: &str| {
         let body = part.split("```").next().unwrap();

@@ -1,4 +1,4 @@
-//! `docs/json.md` is the contract: every object that titan prints is as its tables say, and every table has been seen.
+//! `docs/reference/json.md` is the contract: every object that titan prints is as its tables say, and every table has been seen.
 
 use std::collections::BTreeSet;
 
@@ -210,7 +210,7 @@ fn the_document_describes_what_there_is_and_nothing_else() {
 
 #[test]
 fn the_examples_of_the_document_are_as_its_tables_say() {
-    let (contract, text) = (Contract::read(), include_str!("../../../docs/json.md"));
+    let (contract, text) = (Contract::read(), include_str!("../../../docs/reference/json.md"));
     let examples = text.split("```json\n").skip(1).map(|rest| rest.split("```").next().unwrap());
     let mut count = 0;
     for example in examples {

@@ -1,4 +1,4 @@
-//! Protection from other users of a machine: `docs/security.md` says what they can't see and do, and names the tests
+//! Protection from other users of a machine: `docs/reference/security.md` says what they can't see and do, and names the tests
 //! here.
 
 use std::fs;

@@ -56,7 +56,7 @@ pub(super) fn run(args: &BenchArgs) -> Result<u8, Failure> {
     match figures.count() {
         (all, missed) if args.check && missed > 0 => {
             let message = format!("{missed} of {all} figures are worse than half of what is promised");
-            Err(Failure::hinted(exit::TASKS_FAILED, message, "those are marked '!!'; see docs/performance.md"))
+            Err(Failure::hinted(exit::TASKS_FAILED, message, "those are marked '!!'; see docs/benchmarks.md"))
         }
         _ => Ok(exit::SUCCESS),
     }

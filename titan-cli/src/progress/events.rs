@@ -1,4 +1,4 @@
-//! Progress as JSON: an object on stderr for each thing that happens, with the names that docs/json.md gives.
+//! Progress as JSON: an object on stderr for each thing that happens, with the names that docs/reference/json.md gives.
 
 use serde_json::json;
 use titan::driver::note::Note;

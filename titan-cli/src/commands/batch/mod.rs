@@ -67,7 +67,7 @@ Examples:
   titan batch --reuse film.toml                 only what has changed since the last time
   titan batch --detach web.toml                 services stay up; once more: replaces changed ones
 
-A file, whose keys are all in docs/batch-file.md:
+A file, whose keys are all in docs/reference/batch-file.md:
   [[job]]
   name = \"pack\"
   array = { file = { glob = \"logs/*.log\" } }
