@@ -127,10 +127,13 @@ impl Figure {
         };
         let (lowest, highest) = self.span();
         json!({
-            "section": self.section,
+            // The JSON schema has the section's original name.
+            "section": if self.section == "image" { "picture" } else { &self.section },
             "name": self.subject.name,
             "measured": self.measured,
             "unit": self.subject.unit,
+            "baseline": self.subject.bound,
+            "baseline_value": self.bound_value,
             "bound": self.subject.bound,
             "bound_value": self.bound_value,
             "ratio": self.ratio(),
@@ -139,6 +142,7 @@ impl Figure {
             "runs": self.ratios.len(),
             "at_least": least,
             "at_most": most,
+            "target": aim,
             "aim": aim,
             "met": self.is_met(),
         })
@@ -147,7 +151,7 @@ impl Figure {
 
 /// Formats all figures for people: a line each, in Markdown.
 pub(crate) fn table(figures: &[Figure]) -> String {
-    let head = ["", "figure", "measured", "bound", "ratio", "lowest to highest", "promised (aim)"].map(str::to_owned);
+    let head = ["", "benchmark", "measured", "baseline", "ratio", "range", "limit (target)"].map(str::to_owned);
     let mut rows = vec![head];
     rows.extend(figures.iter().map(|figure| {
         let (lowest, highest) = figure.span();
@@ -197,7 +201,7 @@ mod tests {
     use super::*;
 
     fn figure(ratio: f64, target: Target) -> Figure {
-        let subject = Subject::new("view A", "Giter/s", "one core's limit", target);
+        let subject = Subject::new("view A", "Giter/s", "single-core peak", target);
         let ratios = vec![ratio - 0.1, ratio, ratio + 0.1];
         Figure { section: "kernel".to_owned(), subject, measured: 4.4321, bound_value: 7.5, ratios }
     }
@@ -222,6 +226,12 @@ mod tests {
         let Figure { measured, bound_value, ratios, .. } = figure;
         assert_eq!((measured, bound_value, ratios), (2.0, 1.0, vec![1.0, 1.5, 2.0]));
         assert!(Figure::take("kernel".to_owned(), subject, 3, || Err(io::Error::other("no"))).is_err());
+    }
+
+    #[test]
+    fn json_keeps_the_released_name_of_the_image_section() {
+        let figure = Figure { section: "image".to_owned(), ..figure(1.0, Target::Told) };
+        assert_eq!(figure.json()["section"], "picture");
     }
 
     #[test]

@@ -61,7 +61,7 @@ pub(crate) fn measure(bench: &mut Bench, place: &Place) -> io::Result<()> {
 
 /// Measures the time from the start of the command to the first byte of its first task, when the host already has the agent.
 fn start(bench: &mut Bench, site: &Site<'_>) -> io::Result<()> {
-    let (name, bound) = ("start to first task running, agent cached", site.named("ssh HOST true"));
+    let (name, bound) = ("time to first task, agent cached", site.named("ssh HOST true"));
     let target = Target::AtMost(1.3, 1.1);
     bench.add(Subject::new(name, "ms", bound, target), |runner| {
         let theirs = runner.drain(&mut site.ssh(site.first(), "true"))?.seconds;
@@ -73,9 +73,9 @@ fn start(bench: &mut Bench, site: &Site<'_>) -> io::Result<()> {
 fn copies(bench: &mut Bench, site: &Site<'_>) -> io::Result<()> {
     let agent = bench.runner.titan_file().to_owned();
     let bytes = fs::metadata(&agent)?.len() as f64;
-    let hash = binaries::own_hash().ok_or_else(|| io::Error::other("titan can't read itself"))?;
+    let hash = binaries::own_hash().ok_or_else(|| io::Error::other("cannot read the titan executable"))?;
     let forget = format!("exec /bin/sh -c {}", script::quote(&script::forget(&hash)));
-    let (name, bound) = ("copy of the agent", site.named("ssh HOST 'cat > f'"));
+    let (name, bound) = ("agent upload", site.named("ssh HOST 'cat > f'"));
     let target = Target::AtLeast(0.8, 1.0);
     bench.add(Subject::new(name, "MB/s", bound, target), |runner| {
         let warm = site.first_byte(runner)?;
@@ -95,7 +95,7 @@ fn streams(bench: &mut Bench, site: &Site<'_>) -> io::Result<()> {
     let bytes = site.bytes_for(STREAM_SPAN);
     let source = format!("head -c {bytes} /dev/zero");
     for (how, options) in [("", &[][..]), (", --line-buffer", &["--line-buffer"])] {
-        let (name, bound) = (format!("a task's output to stdout{how}"), site.named("ssh HOST cat"));
+        let (name, bound) = (format!("task output download{how}"), site.named("ssh HOST cat"));
         let target = Target::AtLeast(0.8, 0.95);
         bench.add(Subject::new(name, "MB/s", bound, target), |runner| {
             let theirs = runner.drain(&mut site.ssh(site.first(), &source))?.seconds;
@@ -110,8 +110,8 @@ fn streams(bench: &mut Bench, site: &Site<'_>) -> io::Result<()> {
 /// Measures the peak memory of an agent while a task writes as fast as its output is taken.
 fn agents_memory(bench: &mut Bench, site: &Site<'_>) -> io::Result<()> {
     let bytes = site.bytes_for(STREAM_SPAN);
-    let name = "most memory of the agent while output flows";
-    let bound = "of an agent that does nothing";
+    let name = "peak agent memory during download";
+    let bound = "idle agent";
     bench.add(Subject::new(name, "MB", bound, Target::Told), |runner| {
         Ok((site.agent_bytes(runner, bytes)? as f64 / 1e6, site.agent_bytes(runner, 0)? as f64 / 1e6))
     })
@@ -121,8 +121,8 @@ fn agents_memory(bench: &mut Bench, site: &Site<'_>) -> io::Result<()> {
 fn blobs(bench: &mut Bench, site: &Site<'_>) -> io::Result<()> {
     let bytes = site.bytes_for(STREAM_SPAN);
     let all = site.hosts.len() as f64;
-    let name = format!("a file to {} hosts", site.hosts.len());
-    let (bound, target) = ("ssh HOST 'cat > f' to all of them at once", Target::AtLeast(0.8, 0.95));
+    let name = format!("file upload to {} host(s)", site.hosts.len());
+    let (bound, target) = ("ssh HOST 'cat > f' to all hosts concurrently", Target::AtLeast(0.8, 0.95));
     let mut peaks = Vec::new();
     bench.add(Subject::new(name, "MB/s", bound, target), |runner| {
         let file = new_file(runner.folder(), bytes)?;
@@ -141,7 +141,7 @@ fn blobs(bench: &mut Bench, site: &Site<'_>) -> io::Result<()> {
         peaks.push(ours.peak_bytes as f64 / 1e6);
         Ok((all * bytes as f64 / ours.seconds / 1e6, all * bytes as f64 / theirs / 1e6))
     })?;
-    let (name, bound) = ("most memory of titan while it flows", "of titan --version".to_owned());
+    let (name, bound) = ("peak titan memory during upload", "titan --version".to_owned());
     let mut peaks = peaks.into_iter();
     bench.add(Subject::new(name, "MB", bound, Target::Told), |runner| {
         let idle = runner.drain(Command::new(runner.titan_file()).arg("--version"))?.peak_bytes as f64 / 1e6;
@@ -152,8 +152,8 @@ fn blobs(bench: &mut Bench, site: &Site<'_>) -> io::Result<()> {
 /// Measures how soon a task ends after another one's failure has halted the batch, while the link is full.
 fn cancels(bench: &mut Bench, site: &Site<'_>) -> io::Result<()> {
     let round_trip = site.round_trip_ms(&bench.runner)?;
-    for (what, flow) in [("a file flows there", Flow::FileThere), ("output flows here", Flow::OutputHere)] {
-        let (name, bound) = (format!("a cancel while {what}"), "a round trip and 100 ms");
+    for (what, flow) in [("upload", Flow::FileThere), ("download", Flow::OutputHere)] {
+        let (name, bound) = (format!("cancel latency during {what}"), "round trip + 100 ms");
         let target = Target::AtMost(1.0, 0.5);
         bench.add(Subject::new(name, "ms", bound, target), |runner| {
             Ok((site.cancel(runner, flow)? * 1e3, round_trip + CANCEL_MS))
@@ -168,7 +168,7 @@ impl<'a> Site<'a> {
         let by_ssh = cluster.hosts.iter().filter(|host| matches!(host.reach, Reach::Ssh { .. }));
         let hosts: Vec<&Host> = by_ssh.take(BLOB_HOSTS).collect();
         if hosts.is_empty() {
-            return Err(io::Error::other("none of these hosts is reached by ssh"));
+            return Err(io::Error::other("none of the selected hosts uses SSH"));
         }
         let mut place = Vec::new();
         if let Some(file) = file {
@@ -224,10 +224,10 @@ impl<'a> Site<'a> {
         let script = format!("head -c {bytes} /dev/zero >&2; cat /proc/$PPID/status");
         let output = self.map_first(runner, &["--", "sh", "-c", &script, ":::", "1"]).stderr(Stdio::null()).output()?;
         if !output.status.success() {
-            return Err(io::Error::other(format!("titan map ended with {}", output.status)));
+            return Err(io::Error::other(format!("titan map failed: {}", output.status)));
         }
         memory::peak_in(&String::from_utf8_lossy(&output.stdout))
-            .ok_or_else(|| io::Error::other("an agent's memory can't be read there"))
+            .ok_or_else(|| io::Error::other("cannot read the memory usage of the remote agent"))
     }
 
     fn copy(&self, host: &Host, file: &Path, runner: &Runner) -> io::Result<()> {
@@ -270,7 +270,7 @@ impl<'a> Site<'a> {
             }
         }
         child.wait()?;
-        let span = span.ok_or_else(|| io::Error::other("no task was cancelled while the link was full"))?;
+        let span = span.ok_or_else(|| io::Error::other("no task was cancelled during the transfer"))?;
         Ok(span.as_secs_f64())
     }
 }

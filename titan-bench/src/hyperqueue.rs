@@ -38,9 +38,9 @@ impl<'r> HyperQueue<'r> {
         let journal = folder.join("journal").to_string_lossy().into_owned();
         let server = [HQ, "--server-dir", &meets, "server", "start", "--host", "localhost", "--journal", &journal];
         let mut this = Self { runner, folder, server: runner.spawn(&server)?, worker: None };
-        this.wait_for("its server", &["server", "info"], "Server")?;
+        this.wait_for("server", &["server", "info"], "Server")?;
         this.worker = Some(runner.spawn(&[HQ, "--server-dir", &meets, "worker", "start"])?);
-        this.wait_for("its worker", &["worker", "list"], "RUNNING")?;
+        this.wait_for("worker", &["worker", "list"], "RUNNING")?;
         Ok(this)
     }
 
@@ -57,7 +57,7 @@ impl<'r> HyperQueue<'r> {
     /// Returns the peak memory of the server so far, in bytes.
     pub(crate) fn server_bytes(&self) -> io::Result<u64> {
         let status = fs::read_to_string(format!("/proc/{}/status", self.server.id()))?;
-        memory::peak_in(&status).ok_or_else(|| io::Error::other("HyperQueue's server has ended"))
+        memory::peak_in(&status).ok_or_else(|| io::Error::other("the HyperQueue server has exited"))
     }
 
     fn ask(&self, words: &[&str]) -> io::Result<Ran> {
@@ -73,7 +73,7 @@ impl<'r> HyperQueue<'r> {
             match answer {
                 Ok(answer) if answer.contains(word) => return Ok(()),
                 _ if Instant::now() < until => thread::sleep(LOOK_SPAN),
-                _ => return Err(io::Error::other(format!("HyperQueue: {what} doesn't come"))),
+                _ => return Err(io::Error::other(format!("the HyperQueue {what} did not start"))),
             }
         }
     }

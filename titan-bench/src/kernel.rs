@@ -21,7 +21,7 @@ pub(crate) fn measure(bench: &mut Bench) -> io::Result<()> {
     for simd in Simd::available().filter(|simd| *simd != Simd::Portable) {
         for view in &VIEWS {
             let name = format!("{} ({}), {}", view.name, view.about, simd.name());
-            bench.add(Subject::new(name, "Giter/s", "one core's limit", target(view)), |_| {
+            bench.add(Subject::new(name, "Giter/s", "single-core peak", target(view)), |_| {
                 let bound = limit(simd, 1, LIMIT_SPAN);
                 Ok((rate(view, simd, VIEW_SPAN) / 1e9, bound / 1e9))
             })?;

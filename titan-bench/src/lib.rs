@@ -34,17 +34,18 @@ use runner::Runner;
 /// A part of what is measured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Section {
-    /// Shares of what a core's floating-point units can do
+    /// Mandelbrot iteration rate, against the floating-point peak of one core
     Kernel,
-    /// A whole picture by one command, and PNG encoding
+    /// End-to-end image rendering and PNG encoding
+    #[value(name = "image", alias = "picture")]
     Picture,
-    /// Start-up, and a batch of one task
+    /// Startup latency
     Start,
-    /// Tasks a second
+    /// Task throughput
     Tasks,
-    /// An array of a million tasks
+    /// Time, memory and journal size for a million tasks
     Array,
-    /// Over ssh: start-up, copies, output, files; wants --hosts or --cluster
+    /// Startup latency and transfer rates over SSH; requires --hosts or --cluster
     Hosts,
 }
 

@@ -28,8 +28,8 @@ const DEEP: &[&str] = &[
 ];
 
 pub(crate) fn measure(bench: &mut Bench) -> io::Result<()> {
-    command(bench, "--view titan, 4096 × 4096, one PNG", TITAN, Target::AtMost(2.0, 1.5))?;
-    command(bench, "view C, 2048 × 2048, one PNG", DEEP, Target::AtMost(1.35, 1.2))?;
+    command(bench, "render --view titan, 4096 × 4096", TITAN, Target::AtMost(2.0, 1.5))?;
+    command(bench, "render view C, 2048 × 2048", DEEP, Target::AtMost(1.35, 1.2))?;
     encoding(bench, "titan")?;
     encoding(bench, "full")
 }
@@ -37,7 +37,7 @@ pub(crate) fn measure(bench: &mut Bench) -> io::Result<()> {
 fn command(bench: &mut Bench, name: &str, words: &[&str], target: Target) -> io::Result<()> {
     let mut all = vec!["run", "mandelbrot", "-o", "picture.png"];
     all.extend(words);
-    bench.add(Subject::new(name, "s", "its iterations at all cores' limit", target), |runner| {
+    bench.add(Subject::new(name, "s", "same iterations at all-core peak", target), |runner| {
         let limit = measure::limit(Simd::chosen(), Bench::cores(), LIMIT_SPAN);
         let (ran, summary) = runner.summary(&all)?;
         let iterations = summary["totals"]["iterations"].as_u64().unwrap_or(0);
@@ -46,13 +46,13 @@ fn command(bench: &mut Bench, name: &str, words: &[&str], target: Target) -> io:
 }
 
 fn encoding(bench: &mut Bench, view: &str) -> io::Result<()> {
-    let picture = Picture::of(view, SIDE).ok_or_else(|| io::Error::other(format!("there is no view '{view}'")))?;
-    let bound = "the image crate's default";
+    let picture = Picture::of(view, SIDE).ok_or_else(|| io::Error::other(format!("unknown view '{view}'")))?;
+    let bound = "image crate";
     let mut bytes = (0.0, 0.0);
-    bench.add(Subject::new(format!("PNG of view {view}, one core"), "MB/s", bound, Target::Told), |_| {
+    bench.add(Subject::new(format!("PNG encoding, view {view}, one core"), "MB/s", bound, Target::Told), |_| {
         let (ours, theirs) = (picture.encode()?, picture.encode_by_image()?);
         bytes = (ours.bytes as f64 / 1e6, theirs.bytes as f64 / 1e6);
         Ok((ours.rate / 1e6, theirs.rate / 1e6))
     })?;
-    bench.add(Subject::new(format!("size of that PNG ({view})"), "MB", bound, Target::AtMost(1.15, 1.0)), |_| Ok(bytes))
+    bench.add(Subject::new(format!("PNG size, view {view}"), "MB", bound, Target::AtMost(1.15, 1.0)), |_| Ok(bytes))
 }

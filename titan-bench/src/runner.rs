@@ -151,7 +151,7 @@ impl Runner {
         lines.for_each(drop);
         child.wait()?;
         said.then_some(seconds)
-            .ok_or_else(|| io::Error::other(format!("titan {} never began: {last}", words.join(" "))))
+            .ok_or_else(|| io::Error::other(format!("titan {} started no task: {last}", words.join(" "))))
     }
 
     /// Runs titan until `holds` returns true, and stops it then, or until its batch is over.
@@ -267,7 +267,7 @@ fn check(program: &OsStr, status: ExitStatus, said: &[u8]) -> io::Result<()> {
         return Ok(());
     }
     let said = String::from_utf8_lossy(said);
-    let last = said.lines().last().unwrap_or("it said nothing");
+    let last = said.lines().last().unwrap_or("no error output");
     Err(named(program, &io::Error::other(format!("{status}: {last}"))))
 }
 

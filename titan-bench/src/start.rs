@@ -20,7 +20,7 @@ const SYNCS: f64 = 6.0;
 const SPAWNS: f64 = 10.0;
 
 pub(crate) fn measure(bench: &mut Bench) -> io::Result<()> {
-    let first = Subject::new("start to first task running, local", "ms", "titan --version", Target::AtMost(5.0, 3.0));
+    let first = Subject::new("time to first task, local", "ms", "titan --version", Target::AtMost(5.0, 3.0));
     bench.add(first, |runner| {
         let version = runner.titan(&["--version"], "")?.seconds;
         let begun = wall_clock();
@@ -28,7 +28,7 @@ pub(crate) fn measure(bench: &mut Bench) -> io::Result<()> {
         let said: f64 = String::from_utf8_lossy(&ran.stdout).trim().parse().map_err(io::Error::other)?;
         Ok(((said - begun) * 1e3, version * 1e3))
     })?;
-    let whole = Subject::new(ONE, "ms", "titan --version, 6 syncs, 10 processes", Target::AtMost(1.0, 0.8));
+    let whole = Subject::new(ONE, "ms", "titan --version + 6 fsyncs + 10 spawns", Target::AtMost(1.0, 0.8));
     bench.add(whole, |runner| {
         let version = runner.titan(&["--version"], "")?.seconds;
         let bound = version + SYNCS * sync_seconds(runner.folder())? + SPAWNS * spawn_seconds(runner)?;
@@ -42,7 +42,7 @@ pub(crate) fn measure(bench: &mut Bench) -> io::Result<()> {
     }
     if bench.options.peers && hyperqueue::is_installed() {
         bench.add(
-            Subject::new(ONE, "ms", "hq submit --wait true, its server up", Target::AtMost(1.0, 0.5)),
+            Subject::new(ONE, "ms", "hq submit --wait true (server running)", Target::AtMost(1.0, 0.5)),
             |runner| {
                 let hyperqueue = HyperQueue::start(runner)?;
                 // The worker's first task may take longer, so it isn't measured.

@@ -26,25 +26,11 @@ const PEERS: &[(&str, &[&str], u32, f64)] = &[
     ("GNU parallel", &["parallel", "-j", SLOTS, "true"], FEW_TASKS, 5.0),
 ];
 
-/// Tasks of a Slurm array, which takes half a second for each.
+/// Tasks of Slurm job array, which takes half a second for each.
 const SLURM_TASKS: u32 = 20;
 
 /// Tasks of a run whose kernel does nothing.
 const NOOPS: u32 = 200_000;
-/// Empty tasks per second of Ray, as measured elsewhere on two cores.
-const RAY_NOOPS: f64 = 1_300.0;
-
-/// Python program that prints how many empty tasks Ray runs per second.
-const RAY: &str = "
-import ray, time
-ray.init(logging_level='ERROR', log_to_driver=False)
-@ray.remote
-def noop(): pass
-ray.get([noop.remote() for _ in range(100)])
-start = time.time()
-ray.get([noop.remote() for _ in range(5000)])
-print(5000 / (time.time() - start))
-";
 
 /// Python program that prints how many empty tasks Dask runs per second.
 const DASK: &str = "
@@ -59,13 +45,13 @@ if __name__ == '__main__':
     print(5000 / (time.time() - start))
 ";
 
-/// Python programs that run many empty tasks: name, imported module, text, and how many times as fast titan has to be at least.
-const NOOP_PEERS: &[(&str, &str, &str, f64)] = &[("Ray", "ray", RAY, 100.0), ("Dask", "distributed", DASK, 100.0)];
-
 const SLOTS: &str = "{slots}";
 
+/// Name of the baseline that [`bare`] measures.
+const SPAWN_LOOP: &str = "bare spawn loop";
+
 pub(crate) fn measure(bench: &mut Bench) -> io::Result<()> {
-    against(bench, "a loop of spawns with two pipes", Target::AtLeast(0.85, 0.92), |_| bare(TASKS))?;
+    against(bench, SPAWN_LOOP, Target::AtLeast(0.85, 0.92), |_| bare(TASKS))?;
     for &(name, words, tasks, multiple) in PEERS {
         if bench.options.peers && is_program(words[0]) {
             let slots = Bench::cores().to_string();
@@ -83,25 +69,22 @@ pub(crate) fn measure(bench: &mut Bench) -> io::Result<()> {
     }
     // `sinfo` fails where no controller answers.
     if bench.options.peers && is_program("sbatch") && bench.runner.program(&["sinfo"], "").is_ok() {
-        against(bench, "a Slurm array", Target::Told, |runner| {
+        against(bench, "Slurm job array", Target::Told, |runner| {
             let array = format!("1-{SLURM_TASKS}");
             let script = "true $SLURM_ARRAY_TASK_ID";
             let words = ["sbatch", "--wait", "--array", &array, "--output", "slurm-%a.out", "--wrap", script];
             Ok(f64::from(SLURM_TASKS) / runner.program(&words, "")?.seconds)
         })?;
     }
-    noops(bench, "Ray's, measured elsewhere", 100.0, |_| Ok(RAY_NOOPS))?;
-    for &(name, module, program, multiple) in NOOP_PEERS {
-        let imports = format!("import {module}");
-        if bench.options.peers && bench.runner.program(&["python3", "-c", &imports], "").is_ok() {
-            let script = bench.runner.folder().join("noops.py");
-            fs::write(&script, program)?;
-            noops(bench, name, multiple, |runner| {
-                let said = runner.program(&["python3", &script.to_string_lossy()], "")?.stdout;
-                let rate = String::from_utf8_lossy(&said).lines().last().and_then(|line| line.trim().parse().ok());
-                rate.ok_or_else(|| io::Error::other(format!("{name} told no rate")))
-            })?;
-        }
+    noops(bench, SPAWN_LOOP, Target::Told, |_| bare(TASKS))?;
+    if bench.options.peers && bench.runner.program(&["python3", "-c", "import distributed"], "").is_ok() {
+        let script = bench.runner.folder().join("noops.py");
+        fs::write(&script, DASK)?;
+        noops(bench, "Dask", Target::AtLeast(100.0, 150.0), |runner| {
+            let stdout = runner.program(&["python3", &script.to_string_lossy()], "")?.stdout;
+            let rate = String::from_utf8_lossy(&stdout).lines().last().and_then(|line| line.trim().parse().ok());
+            rate.ok_or_else(|| io::Error::other("the Dask benchmark did not print a rate"))
+        })?;
     }
     Ok(())
 }
@@ -110,11 +93,10 @@ pub(crate) fn measure(bench: &mut Bench) -> io::Result<()> {
 fn noops(
     bench: &mut Bench,
     bound: &str,
-    multiple: f64,
+    target: Target,
     their_rate: impl Fn(&Runner) -> io::Result<f64>,
 ) -> io::Result<()> {
-    let target = Target::AtLeast(multiple, 150.0);
-    bench.add(Subject::new("kernel tasks without work, journal on", "/s", bound, target), |runner| {
+    bench.add(Subject::new("no-op kernel tasks, journaled", "/s", bound, target), |runner| {
         let theirs = their_rate(runner)?;
         let (ran, _) = runner.summary(&["run", "noop", "--tasks", &NOOPS.to_string()])?;
         Ok((f64::from(NOOPS) / ran.seconds, theirs))
@@ -128,7 +110,7 @@ fn against(
     target: Target,
     their_rate: impl Fn(&Runner) -> io::Result<f64>,
 ) -> io::Result<()> {
-    bench.add(Subject::new("processes, output captured, journal on", "/s", bound, target), |runner| {
+    bench.add(Subject::new("commands, journaled, output captured", "/s", bound, target), |runner| {
         let theirs = their_rate(runner)?;
         Ok((f64::from(TASKS) / runner.map(&["true"], &numbers(TASKS))?.seconds, theirs))
     })

@@ -12,28 +12,36 @@ use crate::place::{self, PlaceOptions};
 use crate::signals::{Signals, exit_code};
 use crate::tell::{print, to_stderr};
 
-/// Measure titan on this machine, each figure beside what bounds it
+const AFTER_HELP: &str = "\
+Examples:
+  titan bench                      run all local benchmarks (a few minutes)
+  titan bench kernel --runs 3      compare the Mandelbrot kernel with the CPU's peak
+  titan bench tasks start --peers  compare with other installed tools
+  titan bench hosts -S render1     compare startup and transfers with plain ssh
+
+A ratio that misses its limit is marked '!', or '!!' if it misses by more than a factor of two.
+The exit code is 1 if a benchmark cannot run, or if --check finds a ratio marked '!!'.";
+
+/// Benchmark Titan against baselines measured in the same run
 #[derive(Debug, Args)]
-#[command(
-    after_help = "Examples:\n  titan bench                      everything, about three minutes\n  titan bench kernel --runs 3      how near the kernel is to what the CPU can do\n  titan bench tasks start --peers  beside the other programs of the kind that are installed\n  titan bench hosts -S render1     start-up, output and files over ssh, against plain ssh\n\nFigures that miss what is promised are marked '!', those by more than a factor of two '!!'.\nExit codes: 0 measured, 1 something couldn't be, or with --check a figure is marked '!!'."
-)]
+#[command(after_help = AFTER_HELP)]
 pub(crate) struct BenchArgs {
-    /// What to measure [default: all of it]
+    /// Benchmarks to run [default: all]
     #[arg(value_name = "SECTION")]
     sections: Vec<Section>,
-    /// How often each figure is measured, after once to warm up; the median counts
+    /// Number of runs per benchmark, after one warm-up run; the median is reported
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1000))]
     runs: u32,
-    /// Measure other programs as well: xargs, GNU parallel, as far as they are installed
+    /// Also benchmark xargs, GNU parallel, HyperQueue, Slurm and Dask, if installed
     #[arg(long)]
     peers: bool,
-    /// Measure these hosts as well, against plain ssh; separated by commas, as for the other commands
+    /// Comma-separated hosts for the 'hosts' section
     #[arg(short = 'S', long, value_name = "LIST")]
     hosts: Vec<String>,
-    /// Measure the hosts of this file as well; with --hosts those of them
+    /// Cluster file for the 'hosts' section; --hosts selects from it
     #[arg(long, value_name = "FILE")]
     cluster: Option<PathBuf>,
-    /// End with exit code 1 if a figure is worse than half of what is promised
+    /// Exit with code 1 if a ratio misses its limit by more than a factor of two
     #[arg(long)]
     check: bool,
     /// Print one JSON object instead of the table
@@ -55,8 +63,8 @@ pub(super) fn run(args: &BenchArgs) -> Result<u8, Failure> {
     };
     match figures.count() {
         (all, missed) if args.check && missed > 0 => {
-            let message = format!("{missed} of {all} figures are worse than half of what is promised");
-            Err(Failure::hinted(exit::TASKS_FAILED, message, "those are marked '!!'; see docs/benchmarks.md"))
+            let message = format!("{missed} of {all} benchmarks missed their limit by more than a factor of two");
+            Err(Failure::hinted(exit::TASKS_FAILED, message, "see the rows marked '!!' in the table"))
         }
         _ => Ok(exit::SUCCESS),
     }
@@ -88,8 +96,8 @@ fn place(args: &BenchArgs) -> Result<Option<Place>, Failure> {
         }));
     }
     if args.sections.contains(&Section::Hosts) {
-        let hint = "say which: --hosts render1, or --cluster FILE";
-        return Err(Failure::hinted(exit::USAGE, "the section `hosts` measures hosts, and none are named", hint));
+        let hint = "select hosts with --hosts render1 or --cluster FILE";
+        return Err(Failure::hinted(exit::USAGE, "the 'hosts' section requires at least one host", hint));
     }
     Ok(None)
 }
