@@ -24,16 +24,16 @@ pub(crate) const FRONT_BYTES: usize = 20;
 #[expect(missing_docs, reason = "a field is what it is called; offsets are in bytes")]
 pub enum Damage {
     /// The file begins with something else.
-    #[error("it doesn't begin as a council's record does")]
+    #[error("not a replicated log file: invalid header")]
     NoCouncil,
     /// A titan with another version of the format has written it.
-    #[error("it is of version {version}, and this titan reads version {VERSION}")]
+    #[error("unsupported log format version {version} (expected {VERSION})")]
     Version { version: u32 },
     /// A part that was on the disk once is damaged.
-    #[error("it is damaged at byte {offset}, and what follows is whole")]
+    #[error("the log is corrupt at byte {offset}, although later entries are intact")]
     Middle { offset: u64 },
     /// A frame is whole, but its content makes no sense.
-    #[error("what is at byte {offset} makes no sense")]
+    #[error("invalid log entry at byte {offset}")]
     Nonsense { offset: u64 },
 }
 

@@ -44,7 +44,7 @@ pub struct Member(pub u8);
 
 impl fmt::Display for Member {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "member {}", self.0)
+        write!(f, "replica {}", self.0)
     }
 }
 
@@ -88,7 +88,7 @@ pub struct Acts {
 
 /// The member doesn't lead, so it can't append.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("this member doesn't lead")]
+#[error("this replica is not the leader")]
 pub struct NotLeading;
 
 /// Reason why a member can't go on.
@@ -101,7 +101,7 @@ pub enum CouncilError {
     #[error("{0}")]
     Damaged(#[from] Damage),
     /// The file belongs to another member or another council.
-    #[error("the file is that of {found}, and not of {wanted}")]
+    #[error("the log file belongs to {found}, not to {wanted}")]
     Stranger {
         /// Member that wrote the file, and all members of its council.
         found: String,
@@ -109,6 +109,6 @@ pub enum CouncilError {
         wanted: String,
     },
     /// The disk has failed before.
-    #[error("the disk has failed before")]
+    #[error("the log is unavailable after an earlier disk error")]
     Failed,
 }

@@ -143,7 +143,7 @@ impl<'de> Visitor<'de> for TextVisitor {
         let (key, text): (String, String) = object.next_entry()?.ok_or_else(|| A::Error::missing_field(BASE64))?;
         match STANDARD.decode(text) {
             Ok(bytes) if key == BASE64 => Ok(Text(bytes)),
-            _ => Err(A::Error::custom("this isn't base64")),
+            _ => Err(A::Error::custom("invalid base64")),
         }
     }
 }

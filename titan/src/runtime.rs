@@ -33,7 +33,7 @@ pub fn block_on<T, E: From<Error>>(future: impl Future<Output = Result<T, E>>) -
 /// Does the same for every type of future, so that the runtime is compiled once.
 fn run(future: Pin<Box<dyn Future<Output = ()> + '_>>) -> Result<(), Error> {
     let runtime = start().map_err(|error| {
-        let hint = "this user has too many processes, or may have too few: ulimit -u";
+        let hint = "stop some of your processes, or raise the process limit (ulimit -u)";
         Error::here(format!("cannot start threads: {error}")).with_remedy(hint)
     })?;
     let outcome = panic::catch_unwind(AssertUnwindSafe(|| runtime.block_on(future)));

@@ -69,7 +69,7 @@ fn the_file_of_another_member_is_refused() {
     let disk = SimDisk::default();
     open(1, &ALL, &disk).act().unwrap();
     let error = Council::open(Member(2), &ALL, disk.clone()).err().expect("it isn't its own");
-    assert_eq!(error.to_string(), "the file is that of member 1 of 1, 2, 3, and not of member 2 of 1, 2, 3");
+    assert_eq!(error.to_string(), "the log file belongs to replica 1 of 1, 2, 3, not to replica 2 of 1, 2, 3");
     assert!(Council::open(Member(1), &ALL[..2], disk).is_err());
 }
 

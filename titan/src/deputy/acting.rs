@@ -54,7 +54,8 @@ const LIVE_SPAN: Duration = Duration::from_secs(1);
 /// Runs the batch. Fails if another titan is to try again.
 pub(super) fn run(name: &str) -> io::Result<()> {
     let place = Place::named(name);
-    let appointment = place.appointment()?.ok_or_else(|| io::Error::other("it has no appointment"))?;
+    let appointment =
+        place.appointment()?.ok_or_else(|| io::Error::other("the host daemon has not been assigned a batch"))?;
     let post = Arc::new(Post::new(appointment)?);
     let folder = place.acting().join(&post.appointment.batch);
     let writer = rebuild(&place.given(), &folder)?;

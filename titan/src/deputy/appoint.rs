@@ -161,8 +161,8 @@ async fn open(
     }
     match openings.is_empty() {
         false => Ok(openings),
-        true => Err(Error::of_hosts("no usable worker: none of the hosts can take the batch over")
-            .with_remedy("titan hosts tells more")),
+        true => Err(Error::of_hosts("no usable worker: no host can run the detached batch")
+            .with_remedy("for details, run: titan hosts")),
     }
 }
 
@@ -293,15 +293,20 @@ fn choose(reached: &[BTreeSet<u16>], wanted: &Members, names: &[&str]) -> Result
             let group = together(*count);
             match group.len() == *count {
                 true => Ok(group),
-                false => Err(Error::asked(format!("only {} reach each other, and {count} are to keep the record", counted(group.len() as u64, "host")))
-                    .with_remedy("fewer --managers, or a port that their firewalls let through: [scheduler] ports in the cluster file")),
+                false => Err(Error::asked(format!(
+                    "cannot start {count} manager replicas: found only {} with mutual connectivity",
+                    counted(group.len() as u64, "host")
+                ))
+                .with_remedy(
+                    "lower --managers, or set [scheduler] ports in the cluster file to ports that the firewalls allow",
+                )),
             }
         }
         Members::Named(wanted) => {
             let seat = |name: &String| match names.iter().position(|host| host == name) {
                 Some(place) => Ok(place as u16 + 1),
                 None => Err(Error::asked(format!(
-                    "'{}' can't keep the record: it is no host of the batch, or isn't up",
+                    "cannot run a manager replica on '{}': the host is down or not part of the batch",
                     printable(name)
                 ))),
             };
@@ -314,8 +319,8 @@ fn choose(reached: &[BTreeSet<u16>], wanted: &Members, names: &[&str]) -> Result
                 None => Ok(group),
                 Some((one, other)) => {
                     let name = |seat: u16| printable(names[usize::from(seat) - 1]);
-                    Err(Error::asked(format!("{} and {} don't reach each other", name(one), name(other)))
-                        .with_remedy("a port that their firewalls let through: [scheduler] ports in the cluster file"))
+                    Err(Error::asked(format!("{} and {} cannot connect to each other", name(one), name(other)))
+                        .with_remedy("set [scheduler] ports in the cluster file to ports that the firewalls allow"))
                 }
             }
         }
@@ -329,15 +334,17 @@ fn tell_reach(openings: &[Opening], members: &[u16], reached: &[BTreeSet<u16>], 
         let lacks = members.iter().filter(|member| !reached[usize::from(**member) - 1].contains(&seat)).count();
         if lacks > 0 {
             tell(&format!(
-                "{} can't be reached from the hosts that keep the record, and does nothing until it can (a firewall? name a port that it lets \
-                 through: [scheduler] ports)",
+                "{} runs no tasks until the manager replicas can connect to it (if a firewall blocks them, set \
+                 [scheduler] ports to an open port)",
                 printable(&opening.host.name)
             ));
         }
     }
     if members.len() == 1 && openings.len() > 1 {
         let name = printable(&openings[usize::from(members[0]) - 1].host.name);
-        tell(&format!("{name} alone keeps the record: while it is off, the batch waits"));
+        tell(&format!(
+            "{name} is the only manager replica: there is no failover, so the batch pauses while it is down"
+        ));
     }
 }
 
@@ -361,7 +368,7 @@ async fn bring(opening: &mut Opening, directory: &BatchDir, handed: Handed, tell
         own.collect::<io::Result<Vec<_>>>()?.into_iter().chain(given.into_iter().flatten()).collect();
     let bytes: u64 = sources.iter().map(Source::bytes).sum();
     if bytes > TOLD_BYTES {
-        tell(&format!("{} of files are copied to {}", human_size(bytes), printable(&opening.host.name)));
+        tell(&format!("uploading {} of files to {}", human_size(bytes), printable(&opening.host.name)));
     }
     let link = &mut opening.link;
     send(&mut *link.writer, &Call::Give).await?;
@@ -400,7 +407,7 @@ pub fn parse_ports(text: &str) -> Result<Ports, String> {
     let number = |text: &str| text.trim().parse::<u16>().ok().filter(|port| *port > 0);
     match (number(first), number(last)) {
         (Some(first), Some(last)) if first <= last => Ok(Ports { first, last }),
-        _ => Err("isn't a port or a range of ports: write 7000-7010".to_owned()),
+        _ => Err("is not a valid port or port range, such as 7000-7010".to_owned()),
     }
 }
 
@@ -425,10 +432,10 @@ mod tests {
     #[test]
     fn those_who_cannot_reach_each_other_are_refused_with_the_reason() {
         let one_way = [&[1, 2][..], &[2]];
-        assert!(chosen(&one_way, &Members::Count(2)).unwrap_err().starts_with("only 1 host reach"));
+        assert!(chosen(&one_way, &Members::Count(2)).unwrap_err().contains("found only 1 host with"));
         let named = |names: &[&str]| Members::Named(names.iter().map(|name| (*name).to_owned()).collect());
-        assert_eq!(chosen(&one_way, &named(&["a", "b"])).unwrap_err(), "a and b don't reach each other");
-        assert!(chosen(&one_way, &named(&["x"])).unwrap_err().contains("'x' can't keep the record"));
+        assert_eq!(chosen(&one_way, &named(&["a", "b"])).unwrap_err(), "a and b cannot connect to each other");
+        assert!(chosen(&one_way, &named(&["x"])).unwrap_err().contains("cannot run a manager replica on 'x'"));
         assert_eq!(chosen(&one_way, &named(&["b"])).unwrap(), [2]);
     }
 

@@ -101,7 +101,13 @@ pub(super) async fn answer(
             }
             Call::Hear if is_member => return hear(deputy, caller, &mut stream).await,
             Call::Knock => reply(&mut stream, Ok(())).await?,
-            _ => return reply(&mut stream, Err::<(), _>(io::Error::other("that isn't for you to ask"))).await,
+            _ => {
+                return reply(
+                    &mut stream,
+                    Err::<(), _>(io::Error::other("the caller is not authorized to make this request")),
+                )
+                .await;
+            }
         }
     }
 }

@@ -27,7 +27,7 @@ pub async fn ask(away: &Away, changes: Vec<u8>, files: &BTreeSet<PathBuf>) -> Re
     let launching = Arc::new(away.launching().map_err(|error| error.to_string())?);
     let mut link = match meet(away, &launching).await {
         Met::Found(link, _) => link,
-        Met::Nothing => return Err("their hosts have nothing of them any more".to_owned()),
+        Met::Nothing => return Err("the services no longer exist on their hosts".to_owned()),
         Met::Nobody(problem) => return Err(problem),
     };
     let asked = async {
@@ -75,7 +75,7 @@ async fn tell_members(deputy: &Deputy, changes: &[u8], new: &Path) -> io::Result
         if let (Err(problem), false) = (told.await, sources.is_empty()) {
             let host = post.appointment.seat(seat).map_or("a host", |seat| &seat.host);
             return Err(io::Error::other(format!(
-                "{host} has to have their files too, and can't be reached: {problem}"
+                "cannot copy the services' files to the manager replica on {host}: {problem}"
             )));
         }
     }

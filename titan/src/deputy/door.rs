@@ -35,14 +35,16 @@ pub struct Post {
 
 impl Post {
     pub(crate) fn new(appointment: Appointment) -> io::Result<Self> {
-        let own = appointment.seat(appointment.seat).ok_or_else(|| io::Error::other("a deputy without a seat"))?;
+        let own = appointment
+            .seat(appointment.seat)
+            .ok_or_else(|| io::Error::other("the host daemon is not in the batch's host list"))?;
         let tls = Tls::new(&appointment.authority, &own.certificate, &appointment.key)?;
         Ok(Self { appointment, tls })
     }
 
     /// Connects to another deputy, at the first of its addresses that answers.
     pub(crate) async fn connect(&self, seat: u16) -> io::Result<TlsStream<TcpStream>> {
-        let other = self.appointment.seat(seat).ok_or_else(|| io::Error::other("there is no such deputy"))?;
+        let other = self.appointment.seat(seat).ok_or_else(|| io::Error::other("unknown host daemon"))?;
         let mut tries = JoinSet::new();
         for &address in &other.addresses {
             let tls = self.tls.clone();
@@ -171,7 +173,11 @@ mod tests {
         let start = AgentStart { meeting: "x".to_owned(), env: BTreeMap::new(), workdir: None };
         for call in [Call::Agent(start), Call::Files, Call::Hear, Call::Stop, Call::Leave, Call::Cancel, Call::Origin] {
             let said = format!("{call:?}");
-            assert_eq!(asked(&other, call).await, Err("that isn't for you to ask".to_owned()), "{said}");
+            assert_eq!(
+                asked(&other, call).await,
+                Err("the caller is not authorized to make this request".to_owned()),
+                "{said}"
+            );
         }
     }
 }

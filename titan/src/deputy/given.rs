@@ -104,7 +104,7 @@ pub(crate) async fn give(
         if let Kind::File { bytes } = source.given.kind {
             let file = tokio::fs::File::open(&source.path).await.map_err(|error| named(&source.path, &error))?;
             if tokio::io::copy(&mut file.take(bytes), to).await? < bytes {
-                let cut = io::Error::other("it became shorter while it was sent");
+                let cut = io::Error::other("the file was truncated during upload");
                 return Err(named(&source.path, &cut));
             }
             sent(bytes);
@@ -121,7 +121,7 @@ pub(crate) async fn take(from: &mut (impl AsyncRead + Unpin + ?Sized), folder: &
         // A link out of the folder would take the next file along.
         let leads_out = matches!(&kind, Kind::Link { target } if !stays_inside(&place, target));
         if !is_inside(&place) || leads_out {
-            return Err(io::Error::other("a file that isn't below the folder for it"));
+            return Err(io::Error::other("received a file path outside the destination directory"));
         }
         let path = folder.join(std::ffi::OsStr::from_bytes(&place));
         make_folders(folder_of(&path))?;

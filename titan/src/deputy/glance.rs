@@ -38,7 +38,7 @@ impl Glance {
         fs::copy(batch.join(FILE), glance.path.join(FILE))?;
         let mut past = Past::default();
         let journal = Journal::open(&glance.path, |entry, is_sure| past.add(entry, is_sure)).map_err(Error::here)?;
-        let cannot = |problem: String| Error::of_hosts(format!("the hosts that run it can't be asked: {problem}"));
+        let cannot = |problem: String| Error::of_hosts(format!("cannot query the batch's manager replicas: {problem}"));
         if let Some(live) = tell(&away).await.map_err(cannot)? {
             live.write(&glance.path)?;
         }
@@ -58,8 +58,10 @@ impl Glance {
                 Ok(Some(Fetched::Note(_))) => {}
                 Ok(Some(Fetched::UpToDate)) => break,
                 Ok(Some(Fetched::Unreached(problem))) => return Err(cannot(problem)),
-                Ok(Some(Fetched::Lost) | None) => return Err(cannot("they have nothing of it any more".to_owned())),
-                Err(_) => return Err(cannot("nobody leads".to_owned())),
+                Ok(Some(Fetched::Lost) | None) => {
+                    return Err(cannot("the batch no longer exists on its hosts".to_owned()));
+                }
+                Err(_) => return Err(cannot("no leader has been elected".to_owned())),
             }
         }
         journal.sync()?;

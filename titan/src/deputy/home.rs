@@ -182,13 +182,14 @@ pub(super) async fn ask<T: serde::de::DeserializeOwned>(link: &mut Link, call: &
     match timeout(ANSWER_SPAN, answered).await {
         Ok(Ok(answer)) => answer,
         Ok(Err(error)) if error.kind() == io::ErrorKind::InvalidData => {
-            Err("no deputy can run there: its processor needs an agent of its own".to_owned())
+            Err("cannot run the host daemon: set the host's 'agent' key to a titan binary for its architecture"
+                .to_owned())
         }
         Ok(Err(error)) => {
             let said = link.stderr.last_words().await;
             Err(said.lines().next_back().map_or_else(|| error.to_string(), str::to_owned))
         }
-        Err(_) => Err("its deputy doesn't answer".to_owned()),
+        Err(_) => Err("the host daemon is not responding".to_owned()),
     }
 }
 
@@ -394,7 +395,8 @@ pub struct Found {
 /// Finds a batch that another machine has begun, at one of these hosts. Returns what it was, and who has it.
 pub async fn find(cluster: &Cluster, id: &str) -> Result<Found, Error> {
     let launching = look_around(cluster)?;
-    let mut problem = Error::asked("no host is named").with_remedy("--hosts HOST");
+    let mut problem =
+        Error::asked("no host specified").with_remedy("specify one of the batch's hosts with --hosts HOST");
     for host in &cluster.hosts {
         let launcher = launcher_for(&Host { workdir: None, ..host.clone() }, &launching.ssh);
         let found = async {
@@ -404,8 +406,8 @@ pub async fn find(cluster: &Cluster, id: &str) -> Result<Found, Error> {
         };
         match found.await {
             Ok(Origin { batch, specification, journal }) => {
-                let specification =
-                    Specification::of_bytes(&specification).ok_or_else(|| Error::here("it is another titan's"))?;
+                let specification = Specification::of_bytes(&specification)
+                    .ok_or_else(|| Error::here("the batch was started by an incompatible version of Titan"))?;
                 let away = Away {
                     members: vec![host.clone()],
                     others: Vec::new(),
@@ -413,7 +415,7 @@ pub async fn find(cluster: &Cluster, id: &str) -> Result<Found, Error> {
                     secret: specification.secret,
                     adopted: Some(batch.clone()),
                 };
-                let id = BatchId::parse(&batch).ok_or_else(|| Error::here("it has no id"))?;
+                let id = BatchId::parse(&batch).ok_or_else(|| Error::here("the host returned an invalid batch ID"))?;
                 return Ok(Found { id, specification, journal, away });
             }
             Err(error) => problem = Error::asked(format!("{}: {error}", host.name)),
@@ -430,7 +432,7 @@ pub async fn tell(away: &Away) -> Result<Option<Live>, String> {
             let live = told.live.map(|live| serde_json::from_slice(&live)).transpose();
             live.map_err(|error| error.to_string())
         }
-        Met::Nothing => Err("they have nothing of it any more".to_owned()),
+        Met::Nothing => Err("the batch no longer exists on its hosts".to_owned()),
         Met::Nobody(problem) => Err(problem),
     }
 }
@@ -440,7 +442,7 @@ pub async fn cancel(away: &Away) -> Result<(), String> {
     let launching = Arc::new(away.launching().map_err(|error| error.to_string())?);
     match meet(away, &launching).await {
         Met::Found(mut link, _) => ask::<()>(&mut link, &Call::Cancel).await,
-        Met::Nothing => Err("they have nothing of it any more".to_owned()),
+        Met::Nothing => Err("the batch no longer exists on its hosts".to_owned()),
         Met::Nobody(problem) => Err(problem),
     }
 }

@@ -120,7 +120,7 @@ fn keep(
             }
             Err(error) => {
                 // Nobody knows what is on the disk. The others go on without this member.
-                eprintln!("titan: the record can't be kept: {error}");
+                eprintln!("titan: cannot write the replicated log: {error}");
                 return;
             }
         }

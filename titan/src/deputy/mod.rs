@@ -67,7 +67,7 @@ pub fn main(words: &[String]) -> ExitCode {
     let name = &name[..];
     let _ = rustix::process::setsid();
     let Some(meeting) = Meeting::named(name) else {
-        eprintln!("titan: no folder of this user's own can be made in /tmp, /var/tmp or /dev/shm");
+        eprintln!("titan: cannot create a private directory in /tmp, /var/tmp or /dev/shm");
         return ExitCode::FAILURE;
     };
     let done = match words.get(1).map(String::as_str) {

@@ -46,7 +46,7 @@ pub(super) async fn oversee(deputy: Arc<Deputy>, minutes: Minutes, me: Member) {
         match ended {
             Ok(true) => return,
             Ok(false) => {}
-            Err(error) => eprintln!("titan: the batch can't be run here: {error}"),
+            Err(error) => eprintln!("titan: cannot run the batch on this host: {error}"),
         }
         *lock(&deputy.told) = Told::default();
         sleep(RESTART_SPAN).await;

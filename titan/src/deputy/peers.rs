@@ -61,7 +61,7 @@ async fn speak(
                     send(&mut writer, &message).await?;
                     if messages.len() > MAX_WAITING {
                         // The member asks for the records anew, as fast as they come.
-                        return Err(io::Error::other("it is too slow"));
+                        return Err(io::Error::other("the manager replica is too slow"));
                     }
                 }
                 None => return Ok(()),

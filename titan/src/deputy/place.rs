@@ -17,7 +17,7 @@ use crate::paths::named;
 use crate::state::disk::sync;
 use crate::state::make_file;
 
-/// Beginning of what a host says that has nothing of a batch.
+/// Beginning of what a host says that has nothing of a batch. Matched across versions: do not reword.
 pub(super) const NO_BATCH: &str = "this host has no batch";
 /// Files and folders in a deputy's folder.
 const APPOINTMENT: &str = "appointment";
@@ -110,11 +110,11 @@ impl Place {
             if all.is_empty() {
                 remove_empty(&Self::parent());
             }
-            let others = if list.is_empty() { String::new() } else { format!("; there are {list}") };
+            let others = if list.is_empty() { String::new() } else { format!("; available batches: {list}") };
             return Err(format!("{NO_BATCH} {id}{others}"));
         };
         if ids(&meant).len() > 1 {
-            return Err(format!("which batch? there are {list}"));
+            return Err(format!("ambiguous batch ID; available batches: {list}"));
         }
         // Hosts that share a home have a folder each there. One of them is this host's.
         let is_here = |name: &str| Meeting::named(name).is_some_and(|meeting| meeting.connect().is_ok());

@@ -58,7 +58,7 @@ impl Record {
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> io::Result<Self> {
-        let damaged = || io::Error::new(io::ErrorKind::InvalidData, "the record of the batch is damaged");
+        let damaged = || io::Error::new(io::ErrorKind::InvalidData, "the batch's replicated log is corrupt");
         match bytes.split_first().ok_or_else(damaged)? {
             (&NOTHING, _) => Ok(Self::Nothing),
             (&CANCELLED, _) => Ok(Self::Cancelled),

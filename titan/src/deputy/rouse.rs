@@ -67,7 +67,8 @@ pub(super) async fn rouse(deputy: Arc<Deputy>, minutes: Minutes, me: Member) {
 /// Returns the batch's hosts that are reached by ssh, with the settings that are good here too.
 fn others(deputy: &Deputy) -> io::Result<Away> {
     let specification = Specification::of_bytes(&deputy.place.origin()?.specification);
-    let specification = specification.ok_or_else(|| io::Error::other("it is another titan's"))?;
+    let specification =
+        specification.ok_or_else(|| io::Error::other("the batch was started by an incompatible version of Titan"))?;
     let mut cluster = specification.batch.cluster;
     cluster.hosts.retain(|host| matches!(host.reach, Reach::Ssh { .. }));
     // Keys, configuration and jump hosts are those of the machine that has begun the batch.

@@ -106,7 +106,7 @@ fn reach(name: &str, meeting: &Meeting) -> io::Result<UnixStream> {
         }
         start(name, meeting)?;
         if Instant::now() > deadline {
-            return Err(io::Error::other("the deputy that was there doesn't end"));
+            return Err(io::Error::other("the previous host daemon did not exit"));
         }
         thread::sleep(LOOK_SPAN);
     }
@@ -276,7 +276,7 @@ impl Deputy {
 
     /// Begins to keep the record. Files that the batch needs are fetched from the first member, if they aren't here.
     pub(super) async fn begin(self: &Arc<Self>) -> io::Result<()> {
-        let post = self.post().ok_or_else(|| io::Error::other("it has no appointment"))?;
+        let post = self.post().ok_or_else(|| io::Error::other("the host daemon has not been assigned a batch"))?;
         let first = post.appointment.members.first().copied().unwrap_or_default();
         if !self.place.has_begun() {
             if first != post.appointment.seat {
@@ -290,9 +290,10 @@ impl Deputy {
     }
 
     fn keep_minutes(self: &Arc<Self>) -> io::Result<()> {
-        let post = self.post().ok_or_else(|| io::Error::other("it has no appointment"))?;
+        let post = self.post().ok_or_else(|| io::Error::other("the host daemon has not been assigned a batch"))?;
         let members = &post.appointment.members;
-        let me = member_of(members, post.appointment.seat).ok_or_else(|| io::Error::other("it is no member"))?;
+        let me = member_of(members, post.appointment.seat)
+            .ok_or_else(|| io::Error::other("this host is not a manager replica"))?;
         let all: Vec<_> = members.iter().filter_map(|seat| member_of(members, *seat)).collect();
         let (sender, outgoing) = mpsc::unbounded_channel();
         let minutes = Minutes::open(me, &all, &self.place.record(), sender)?;

@@ -143,7 +143,7 @@ pub(crate) enum FromActing {
 pub(crate) fn encode(message: &impl Serialize) -> io::Result<Vec<u8>> {
     let body = codec::encode_long(message).map_err(io::Error::other)?;
     let length = u32::try_from(body.len()).ok().filter(|length| *length <= MAX_FRAME_BYTES);
-    let length = length.ok_or_else(|| io::Error::other("a message is too long"))?;
+    let length = length.ok_or_else(|| io::Error::other("the message exceeds the maximum size"))?;
     Ok([&length.to_le_bytes()[..], &body].concat())
 }
 
@@ -176,7 +176,7 @@ pub(crate) fn receive_blocking<T: DeserializeOwned>(from: &mut impl io::Read) ->
 fn checked(length: u32) -> io::Result<usize> {
     match length <= MAX_FRAME_BYTES {
         true => Ok(length as usize),
-        false => Err(io::Error::new(io::ErrorKind::InvalidData, "that is no deputy's message")),
+        false => Err(io::Error::new(io::ErrorKind::InvalidData, "invalid host daemon message")),
     }
 }
 

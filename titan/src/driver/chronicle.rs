@@ -149,10 +149,10 @@ impl Chronicle {
         let Counts { total, scheduled, running, completed, failed, cancelled, is_growing } = *counts;
         let pending = total.saturating_sub(scheduled + running + completed + failed + cancelled);
         if is_growing && pending + scheduled == 0 {
-            waits.push("hosts wait for more values".to_owned());
+            waits.push("hosts are waiting for more input values".to_owned());
         }
         if running == 0 && scheduled > 0 {
-            waits.push("tasks wait on their hosts, most often for files".to_owned());
+            waits.push("tasks are queued on their hosts, usually waiting for input files".to_owned());
         }
         if self.changes_left == 0 {
             waits.clear();

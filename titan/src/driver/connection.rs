@@ -169,7 +169,7 @@ impl Connection {
                 Step::Look => {
                     quiet_looks += 1;
                     if LOOK_SPAN * quiet_looks > self.silence {
-                        return Err(End::Lost(format!("nothing was heard for {}", human_duration(self.silence))));
+                        return Err(End::Lost(format!("no heartbeat for {}", human_duration(self.silence))));
                     }
                 }
                 // Orders that came together are sent together.
@@ -207,7 +207,7 @@ impl Connection {
         match order {
             // The agent makes titan send messages, and doesn't read them.
             Order::Send(_) | Order::Start(_) if self.desk.session.queued() > MAX_QUEUED => {
-                return Err(broken(format!("{MAX_QUEUED} messages to it wait, and it reads none")));
+                return Err(broken(format!("the agent is not reading messages ({MAX_QUEUED} queued)")));
             }
             Order::Send(message) => self.send(message),
             Order::Start(start) => self.start(*start).await,
@@ -228,7 +228,7 @@ impl Connection {
             Ok(()) => self.send(ToAgent::Adopt { attempt, task, have }),
             Err(error) => {
                 self.send(ToAgent::Forget { attempt });
-                self.tell_failed(attempt, format!("what it had sent can't be read here: {error}")).await;
+                self.tell_failed(attempt, format!("cannot read the task's downloaded output: {error}")).await;
             }
         }
     }
@@ -245,18 +245,18 @@ impl Connection {
                     let heard = self.desk.on_frame(self.clock.now(), frame, &mut self.results).map_err(broken)?;
                     match heard {
                         Heard::Message(ToManager::Holds { held }) => break held,
-                        Heard::Message(other) => return Err(broken(format!("{other:?} comes first"))),
+                        Heard::Message(other) => return Err(broken(format!("unexpected first message {other:?}"))),
                         Heard::Nothing => {}
                     }
                 }
-                Some(Received::Goodbye) => return Err(End::Broken("the agent said goodbye".to_owned())),
+                Some(Received::Goodbye) => return Err(End::Broken("the agent closed the session".to_owned())),
                 None => {
                     checked(reader.read_buf(self.decoder.room(READ_BYTES)).await)?;
                 }
             }
         };
         if held.len() > MAX_HELD {
-            return Err(broken(format!("{} attempts at once", held.len())));
+            return Err(broken(format!("the agent reported too many attempts ({})", held.len())));
         }
         for Held { attempt, state, from, .. } in &mut held {
             let have = Some(spool.part_bytes(*attempt)).filter(|have| have >= from);
@@ -300,7 +300,7 @@ impl Connection {
         let ToAgent::Start { attempt, .. } = message else { return };
         if let Err(error) = codec::encode(&message) {
             // The agent hasn't heard of this attempt, so it is ended here.
-            return self.tell_failed(attempt, format!("its words can't be sent: {error}")).await;
+            return self.tell_failed(attempt, format!("cannot send the task's arguments: {error}")).await;
         }
         for (set, listing) in sets {
             for files in self.offers.offer(attempt, set, listing) {
@@ -351,7 +351,7 @@ impl Connection {
         while let Some(received) = self.decoder.next_frame().map_err(damaged)? {
             *frames += 1;
             let Received::Frame(frame) = received else {
-                return Err(End::Broken("the agent said goodbye".to_owned()));
+                return Err(End::Broken("the agent closed the session".to_owned()));
             };
             let heard = self.desk.on_frame(self.clock.now(), frame, &mut self.results).map_err(broken)?;
             if let Some(error) = self.results.take_unkept() {
@@ -418,23 +418,23 @@ pub(crate) fn can_be_told(work: &Work, setup: Option<&str>) -> bool {
 
 fn checked(transferred: io::Result<usize>) -> Result<usize, End> {
     match transferred {
-        Ok(0) => Err(End::Lost("the connection closed".to_owned())),
+        Ok(0) => Err(End::Lost("connection closed".to_owned())),
         Ok(length) => Ok(length),
         Err(error) => Err(broke(error)),
     }
 }
 
 fn broke(error: impl std::fmt::Display) -> End {
-    End::Lost(format!("the connection broke: {error}"))
+    End::Lost(format!("connection lost: {error}"))
 }
 
 fn broken(error: impl std::fmt::Display) -> End {
-    End::Broken(format!("it broke the protocol: {error}"))
+    End::Broken(format!("protocol violation: {error}"))
 }
 
 /// Ends a connection whose bytes arrived damaged. What they carried is sent again over another connection.
 fn damaged(error: impl std::fmt::Display) -> End {
-    End::Lost(format!("the connection is damaged: {error}"))
+    End::Lost(format!("received corrupt data: {error}"))
 }
 
 impl End {
@@ -442,7 +442,7 @@ impl End {
     pub(crate) fn reason(&self) -> String {
         match self {
             Self::Lost(reason) | Self::Broken(reason) => reason.clone(),
-            Self::GivenUp => "it was silent for too long".to_owned(),
+            Self::GivenUp => "heartbeat timed out".to_owned(),
             Self::Stopped => String::new(),
         }
     }

@@ -63,14 +63,17 @@ pub async fn hear_hello(link: &mut Link) -> Result<(Hello, Decoder), LaunchError
 /// Lists what people should know about the place where an agent runs.
 pub fn remarks(surroundings: &Surroundings, lease: Duration, is_local: bool) -> Vec<String> {
     let locale = surroundings.locale.as_ref().and_then(|locale| locale.split_once(' ')).map(|(has, lacks)| {
-        format!("it lacks the locale {lacks}: its tasks have {has} (one that all hosts have: --env LC_ALL=C.UTF-8)")
+        format!(
+            "locale {lacks} is not installed, so tasks use {has} (for the same locale on all hosts, pass \
+             --env LC_ALL=C.UTF-8)"
+        )
     });
     // On this machine titan itself ends with the same logout, so there is nothing to warn of.
     let end = surroundings.end_after_logout.filter(|end| !is_local && *end < lease).map(|end| {
-        let when = if end.is_zero() { "at once".to_owned() } else { format!("{} s later", end.as_secs_f32()) };
+        let when = if end.is_zero() { "immediately".to_owned() } else { format!("{} s", end.as_secs_f32()) };
         format!(
-            "when your last login there ends, its systemd ends your tasks {when}: they don't go on for the length of the lease \
-             (to keep them, on that host: loginctl enable-linger)"
+            "systemd kills your tasks {when} after your last session on this host closes, before the lease expires \
+             (to prevent this, run on the host: loginctl enable-linger)"
         )
     });
     locale.into_iter().chain(end).collect()
@@ -90,7 +93,7 @@ pub async fn farewell(mut link: Link, agent: Hello, epoch: Epoch) {
 pub async fn last_words(link: &mut Link) -> String {
     match link.stderr.last_words().await.trim() {
         "" => String::new(),
-        words => format!("; its last words: {}", words.lines().next_back().unwrap_or_default()),
+        words => format!("; stderr: {}", words.lines().next_back().unwrap_or_default()),
     }
 }
 
@@ -143,8 +146,8 @@ mod tests {
             remarks(&Surroundings { end_after_logout, locale: None }, Duration::from_secs(lease), is_local).concat()
         };
         let usual = said(10_000, 600, false);
-        assert!(usual.contains("ends your tasks 10 s later: "), "{usual}");
-        assert!(said(0, 600, false).contains("ends your tasks at once"));
+        assert!(usual.contains("kills your tasks 10 s after "), "{usual}");
+        assert!(said(0, 600, false).contains("kills your tasks immediately after"));
         assert_eq!([said(10_000, 5, false), said(0, 0, false), said(0, 600, true)], ["", "", ""]);
     }
 }

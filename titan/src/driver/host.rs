@@ -320,7 +320,7 @@ impl HostTask {
             let end = connection.run(&mut *link.reader, &mut *link.writer).await;
             let is_over = |terms: &Terms| terms.loan.left.is_some_and(|left| begun.elapsed() + Loan::NEAR_END >= left);
             let reason = match (&end, self.launcher.terms().filter(is_over)) {
-                (End::Lost(_), Some(terms)) => format!("its time is over ({})", terms.loan.asked),
+                (End::Lost(_), Some(terms)) => format!("the allocation reached its time limit ({})", terms.loan.asked),
                 (End::Lost(_), None) => format!("{}{}", end.reason(), last_words(&mut link).await),
                 _ => end.reason(),
             };
@@ -370,7 +370,7 @@ impl HostTask {
             let launched = tokio::select! {
                 launched = launched => launched,
                 () = connection.given_up() => {
-                    return Err(self.lost(worker, "it was silent for too long", false).await);
+                    return Err(self.lost(worker, "heartbeat timed out", false).await);
                 }
                 () = network.changed(), if !is_fresh => {
                     (wait, is_fresh) = (FIRST_WAIT, true);
@@ -397,7 +397,8 @@ impl HostTask {
                 }
                 Ok(agent) => {
                     let owner = agent.hello.epoch;
-                    let problem = format!("{reason}; its agent serves another titan now (epoch {})", owner.0);
+                    let problem =
+                        format!("{reason}; another titan process has taken over the agent (epoch {})", owner.0);
                     return Err(self.lost(worker, &problem, false).await);
                 }
                 Err(error) if error.lasting == Lasting::Permanent => {

@@ -52,7 +52,7 @@ impl Keeper {
             SpoolError::Sender { reason } => Unkept::Sender(reason),
             SpoolError::Here { path, cause } => {
                 self.unkept = Some(named(&path, &cause));
-                Unkept::Here(format!("what it sends can't be kept here: {cause}"))
+                Unkept::Here(format!("cannot store the task's output locally: {cause}"))
             }
         }
     }
@@ -79,7 +79,7 @@ impl Results for Keeper {
             Err(Unkept::Sender(reason) | Unkept::Here(reason)) => return Outcome::failed(reason),
         };
         match (outcome, check) {
-            _ if !is_whole => Outcome::failed("its result arrived damaged"),
+            _ if !is_whole => Outcome::failed("the downloaded result is corrupt"),
             // The result stays with the failure, so that what the task has printed is still shown.
             (Outcome::Completed(_), Some(Err(Refused::OfTask(reason)))) => {
                 Outcome::Failed { reason, fault: Fault::Task, result: Some(summary) }

@@ -74,7 +74,7 @@ impl Offers {
     /// Queues the agent's request for a piece of a file. Refuses to read more than an agent ever asks for.
     pub(crate) fn ask(&mut self, stream: u64, blob: BlobId, offset: u64, bytes: u64) -> Result<(), String> {
         if self.wants.len() >= MAX_WANTS || bytes > MAX_PIECE_BYTES {
-            return Err("it asks for more of files at once than an agent does".to_owned());
+            return Err("the agent's file requests exceed the limit".to_owned());
         }
         self.wants.push_back(Want { stream, blob, offset, bytes });
         Ok(())
@@ -88,7 +88,7 @@ impl Offers {
             && let Some(Want { stream, blob, offset, bytes }) = self.wants.pop_front()
         {
             let source = self.sources.get(&blob).map(|(source, _)| source.clone());
-            let read = move || source.ok_or("it isn't needed any more")?.read(offset, bytes);
+            let read = move || source.ok_or("the file is no longer needed")?.read(offset, bytes);
             self.reading = Some((stream, spawn_blocking(read)));
         }
         let Some((stream, reading)) = &mut self.reading else { return std::future::pending().await };

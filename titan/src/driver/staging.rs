@@ -198,6 +198,6 @@ impl Shared {
                 }
             }
         };
-        spawn_blocking(read).await.unwrap_or_else(|error| Err(format!("its inputs can't be read: {error}")))
+        spawn_blocking(read).await.unwrap_or_else(|error| Err(format!("cannot read the task's inputs: {error}")))
     }
 }

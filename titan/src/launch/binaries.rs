@@ -112,15 +112,15 @@ fn read_binary(path: &Path) -> Result<Binary, LaunchError> {
     let failed = |reason: String| LaunchError::agent_file(path, &reason);
     let data = fs::metadata(path).map_err(|error| failed(error.to_string()))?;
     if !data.is_file() {
-        return Err(failed("it is no file".to_owned()));
+        return Err(failed("not a regular file".to_owned()));
     }
     let length = data.len();
     if length > MAX_BINARY_BYTES {
-        return Err(failed(format!("{length} bytes are no agent")));
+        return Err(failed(format!("the file is too large ({length} bytes)")));
     }
     let bytes = fs::read(path).map_err(|error| failed(error.to_string()))?;
     let Some(target) = target_of(&bytes) else {
-        return Err(failed("it is no Linux executable for x86-64 or aarch64".to_owned()));
+        return Err(failed("not a Linux executable for x86-64 or aarch64".to_owned()));
     };
     let hash = Sha256::digest(&bytes).iter().map(|byte| format!("{byte:02x}")).collect();
     Ok(Binary { parcel: Parcel::new(bytes), hash, uname: target.uname })

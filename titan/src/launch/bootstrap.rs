@@ -151,7 +151,7 @@ pub async fn probe(
 pub async fn clean(shell: &mut Shell, removes: bool) -> Result<Vec<(String, u64)>, LaunchError> {
     let facts = ask(shell, |marker| script::clean(marker, removes)).await?;
     if facts.contains_key("busy") {
-        return Err(LaunchError::lost("a batch runs there and may need its files: they stay"));
+        return Err(LaunchError::lost("cache not removed: a batch is running on this host"));
     }
     let folder = |value: String| {
         let (kib, path) = value.split_once(' ')?;

@@ -25,32 +25,33 @@ const fn complaint(says: &'static str, means: &'static str, hint: &'static str, 
 const COMPLAINTS: &[Complaint] = &[
     complaint(
         "IDENTIFICATION HAS CHANGED",
-        "its host key has changed",
-        "if that is as it should be: {forget}, then ssh {} true",
+        "the host key has changed",
+        "if the change is expected, remove the old key: {forget}, then ssh {} true",
         Lasting::Stranger,
     ),
     complaint(
         "host key is known for",
-        "its host key isn't known yet",
-        "look at it and accept it once: ssh {} true",
+        "unknown host key",
+        "verify and accept the host key: ssh {} true",
         Lasting::Stranger,
     ),
     complaint(
         "Host key verification failed",
-        "its host key isn't known yet",
-        "look at it and accept it once: ssh {} true",
+        "unknown host key",
+        "verify and accept the host key: ssh {} true",
         Lasting::Stranger,
     ),
     complaint(
         "Too many authentication failures",
-        "too many keys were offered",
-        "name the right one in ~/.ssh/config (IdentityFile, IdentitiesOnly yes)",
+        "ssh offered too many keys",
+        "specify the correct key in ~/.ssh/config (IdentityFile, IdentitiesOnly yes)",
         Lasting::Stranger,
     ),
     complaint(
         "Permission denied",
-        "the login was refused: it takes no key of yours, or wants a password",
-        "ssh-copy-id {}, or open a connection yourself and set control = \"user\" in [ssh]",
+        "authentication failed (no key was accepted, or a password is required)",
+        "install your key with ssh-copy-id {}, or open an ssh ControlMaster connection and set \
+         control = \"user\" in [ssh]",
         Lasting::Stranger,
     ),
     complaint("Temporary failure in name resolution", NAMELESS, NAMELESS_HINT, Lasting::Passing),
@@ -58,54 +59,59 @@ const COMPLAINTS: &[Complaint] = &[
     complaint("Could not resolve hostname %: Try again", NAMELESS, NAMELESS_HINT, Lasting::Passing),
     complaint(
         "Could not resolve hostname",
-        "no such host name",
-        "check the name, and whether a VPN has to be on; ssh {} true must work",
+        "unknown hostname",
+        "check the hostname and whether a VPN is required: ssh {} true",
         Lasting::Stranger,
     ),
     complaint(
         "Bad configuration option",
-        "ssh doesn't like its configuration",
-        "ssh {} true shows where",
+        "invalid ssh configuration",
+        "find the invalid option: ssh {} true",
         Lasting::Permanent,
     ),
     complaint(
         "Connection refused",
-        "no ssh server answers there",
-        "is sshd running, and is it the right port? ssh {} true",
+        "connection refused",
+        "check that sshd is running and the port is correct: ssh {} true",
         Lasting::Away,
     ),
-    complaint("timed out", "it doesn't answer", "is it on, and reachable from here? ssh {} true", Lasting::Away),
+    complaint(
+        "timed out",
+        "connection timed out",
+        "check that the host is up and reachable: ssh {} true",
+        Lasting::Away,
+    ),
     complaint(
         "No route to host",
-        "there is no way to it",
-        "is it on, and reachable from here? ssh {} true",
+        "the host is unreachable",
+        "check that the host is up and reachable: ssh {} true",
         Lasting::Away,
     ),
     complaint(
         "Network is unreachable",
-        "there is no way to it",
-        "is this machine's network up, and a VPN if it needs one? ssh {} true",
+        "the host is unreachable",
+        "check the local network connection and any required VPN: ssh {} true",
         Lasting::Passing,
     ),
     // Messages of pam_nologin, before the host is up and when it goes down.
-    complaint("System is booting up", "it is still booting", "", Lasting::Passing),
-    complaint("System is going down", "it is shutting down", "", Lasting::Passing),
+    complaint("System is booting up", "the host is still booting", "", Lasting::Passing),
+    complaint("System is going down", "the host is shutting down", "", Lasting::Passing),
     // Messages about a connection that ended early, as when sshd has too many logins. They come last, since all others
     // say more about the reason.
     complaint(
         "kex_exchange_identification",
-        "sshd turned the login away",
-        "too many logins at once? lower max_logins in [ssh]",
+        "sshd rejected the connection",
+        "if sshd limits concurrent logins, lower max_logins in [ssh]",
         Lasting::Busy,
     ),
     complaint("Connection closed by", ENDED, ENDED_HINT, Lasting::Busy),
     complaint("Connection reset by", ENDED, ENDED_HINT, Lasting::Busy),
 ];
 
-const NAMELESS: &str = "its name can't be resolved at the moment";
-const NAMELESS_HINT: &str = "is this machine's network up, and a VPN if it needs one? ssh {} true";
-const ENDED: &str = "sshd ended the login";
-const ENDED_HINT: &str = "ssh {} true may say more";
+const NAMELESS: &str = "temporary DNS failure";
+const NAMELESS_HINT: &str = "check the local network connection and any required VPN: ssh {} true";
+const ENDED: &str = "sshd closed the connection";
+const ENDED_HINT: &str = "for details, run: ssh {} true";
 
 impl Complaint {
     /// Finds the first known message in a text, and its line.
@@ -149,8 +155,8 @@ pub(super) fn explain(typed: &str, log: &str, beside: &str) -> LaunchError {
         _ => own.or(theirs),
     };
     let Some((complaint, line)) = found else {
-        let last = last_line(log).or(last_line(beside)).unwrap_or("ssh ended without a word");
-        return LaunchError::new(words(last), Some(format!("ssh {typed} true shows more")), Lasting::Away);
+        let last = last_line(log).or(last_line(beside)).unwrap_or("ssh exited without an error message");
+        return LaunchError::new(words(last), Some(format!("for details, run: ssh {typed} true")), Lasting::Away);
     };
     let line = match complaint.says {
         // This is only a headline. The line that is looked for here names the host.
@@ -211,16 +217,16 @@ mod tests {
     #[test]
     fn each_complaint_has_a_remedy_and_its_own_words() {
         let error = said("me@render2: Permission denied (publickey,password).\r\n");
-        assert!(error.reason.starts_with("the login was refused: it takes no key of yours"), "{}", error.reason);
+        assert!(error.reason.starts_with("authentication failed (no key was accepted"), "{}", error.reason);
         assert!(error.reason.ends_with(": me@render2: Permission denied (publickey,password)."), "{}", error.reason);
-        assert!(error.hint.is_some_and(|hint| hint.starts_with("ssh-copy-id -p 2222 me@a")));
+        assert!(error.hint.is_some_and(|hint| hint.starts_with("install your key with ssh-copy-id -p 2222 me@a")));
         let unknown = "No ED25519 host key is known for b and you have requested strict checking.\r\nHost key verification failed.\r\n";
         let error = said(unknown);
         assert!(error.reason.ends_with("No ED25519 host key is known for b and you have requested strict checking."));
-        assert_eq!(error.hint.as_deref(), Some("look at it and accept it once: ssh -p 2222 me@a true"));
+        assert_eq!(error.hint.as_deref(), Some("verify and accept the host key: ssh -p 2222 me@a true"));
         assert_eq!(said("kex_exchange_identification: read: Connection reset by peer").lasting, Lasting::Busy);
         let error = said("ssh: connect to host 10.1.2.3 port 22: No route to host\r\n");
-        assert_eq!(error.reason, "there is no way to it: connect to host 10.1.2.3 port 22: No route to host");
+        assert_eq!(error.reason, "the host is unreachable: connect to host 10.1.2.3 port 22: No route to host");
     }
 
     #[test]
@@ -242,11 +248,12 @@ mod tests {
              Host key verification failed.\r\n";
         let debian = "  remove with:\r\n  ssh-keygen -f \"/home/me/my keys/known_hosts2\" -R \"[10.0.0.1]:2222\"\r\n";
         let error = said(&[begin, debian, end].concat());
-        assert!(error.reason.starts_with("its host key has changed: Host key for [10.0.0.1]:2222 has changed"));
+        assert!(error.reason.starts_with("the host key has changed: Host key for [10.0.0.1]:2222 has changed"));
         assert_eq!(
             error.hint.as_deref(),
             Some(
-                "if that is as it should be: ssh-keygen -f \"/home/me/my keys/known_hosts2\" -R \"[10.0.0.1]:2222\", \
+                "if the change is expected, remove the old key: \
+                 ssh-keygen -f \"/home/me/my keys/known_hosts2\" -R \"[10.0.0.1]:2222\", \
                  then ssh -p 2222 me@a true"
             )
         );
@@ -260,12 +267,12 @@ mod tests {
         let booting =
             "\"System is booting up. Unprivileged users are not permitted to log in yet. See pam_nologin(8).\"\r\n";
         let error = explain("a", cut, booting);
-        assert!(error.reason.starts_with("it is still booting: "), "{}", error.reason);
+        assert!(error.reason.starts_with("the host is still booting: "), "{}", error.reason);
         assert_eq!(error.lasting, Lasting::Passing);
         let error = explain("a", cut, "Closed for maintenance until noon.\n");
-        assert_eq!(error.reason, "sshd ended the login: Closed for maintenance until noon.");
+        assert_eq!(error.reason, "sshd closed the connection: Closed for maintenance until noon.");
         let error = explain("a", "me@a: Permission denied (publickey).", "Connection refused for strangers!\n");
-        assert!(error.reason.starts_with("the login was refused"), "a banner isn't ssh: {}", error.reason);
+        assert!(error.reason.starts_with("authentication failed"), "a banner isn't ssh: {}", error.reason);
         let behind = "channel 0: open failed: connect failed: Connection refused\nstdio forwarding failed\n";
         let error = explain("a", "kex_exchange_identification: Connection closed by remote host", behind);
         assert_eq!(error.lasting, Lasting::Away, "the jump host says why");

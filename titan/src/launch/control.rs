@@ -56,7 +56,7 @@ impl ControlDirectory {
         for parent in candidates {
             let folder = parent.join(format!("titan-{name}"));
             if !is_short_enough(&folder) {
-                problem = format!("{} is too long for a socket", folder.display());
+                problem = format!("{} is too long for a socket path", folder.display());
                 continue;
             }
             let make = || Self::create(folder.clone());
@@ -65,8 +65,8 @@ impl ControlDirectory {
                 Err(error) => problem = format!("{}: {error}", folder.display()),
             }
         }
-        let hint = "set control_directory in [ssh] to a short path that you can write";
-        Err(Error::here(format!("no folder for ssh's sockets: {problem}")).with_remedy(hint))
+        let hint = "set control_directory in [ssh] to a short, writable path";
+        Err(Error::here(format!("cannot create a directory for ssh control sockets: {problem}")).with_remedy(hint))
     }
 
     /// Makes the folder, which isn't there yet, for this user alone, and starts its guard.

@@ -29,7 +29,7 @@ impl ByDeputy {
 
     async fn connect(&self, launching: &Launching, meeting: &str) -> Result<Link, LaunchError> {
         let (post, mandate) =
-            launching.deputies.as_ref().ok_or_else(|| LaunchError::lost("this titan has no deputies"))?;
+            launching.deputies.as_ref().ok_or_else(|| LaunchError::lost("this batch has no host daemons"))?;
         let Requirements { env, workdir, .. } = &self.requirements;
         let locale = launching.locale.as_ref().map(|locale| (surroundings::LOCALE.to_owned(), locale.lines_for(env)));
         let start = AgentStart {
@@ -104,6 +104,6 @@ impl Launcher for ByDeputy {
     }
 
     fn shell<'a>(&'a self, _launching: &'a Launching) -> BoxFuture<'a, Result<Shell, LaunchError>> {
-        Box::pin(async { Err(LaunchError::lost("a deputy gives no shell")) })
+        Box::pin(async { Err(LaunchError::lost("cannot open a shell through a host daemon")) })
     }
 }

@@ -64,7 +64,7 @@ impl Login {
             let config = hop.user_config(&options).await.ok()?;
             if let Some((log, beside)) = self.ask("ControlMaster=no", hop, &config, &options).await {
                 let error = complaints::explain(&hop.typed(), &log, &beside);
-                let reason = format!("its jump host {hop}: {}", error.reason);
+                let reason = format!("jump host {hop}: {}", error.reason);
                 return Some(LaunchError { reason, ..error });
             }
         }

@@ -95,7 +95,7 @@ impl Launching {
 
     /// Returns the folder for ssh's control sockets.
     fn control(&self) -> Result<&ControlDirectory, LaunchError> {
-        self.control.as_ref().ok_or_else(|| LaunchError::lost("there is no folder for ssh's sockets"))
+        self.control.as_ref().ok_or_else(|| LaunchError::lost("no directory for ssh control sockets"))
     }
 }
 

@@ -38,20 +38,32 @@ pub enum Lasting {
 
 /// Messages of a host's loader or shell when an agent can't run there, each with the reason and the remedy.
 const AGENT_SAYS: &[(&str, &str, &str)] = &[
-    ("GLIBC_", "its C library is too old for this agent", STATIC),
+    ("GLIBC_", "the host's C library (glibc) is too old for this agent", STATIC),
     // Said by another C library that imitates glibc.
-    ("Error relocating", "its C library isn't the one of this agent", STATIC),
-    ("NixOS cannot run dynamically linked", "it has no loader for this agent, as NixOS hasn't", STATIC),
-    ("Exec format error", "the agent is for another kind of processor", "name the right one in the host's agent key"),
+    ("Error relocating", "the host's C library is incompatible with this agent", STATIC),
+    ("NixOS cannot run dynamically linked", "the host (NixOS) has no dynamic loader for this agent", STATIC),
+    (
+        "Exec format error",
+        "the agent was built for a different CPU architecture",
+        "set the host's 'agent' key to a matching binary",
+    ),
     // The path of the agent is required, since an rc file or the agent itself may say the same of other files.
-    ("/agent-%Permission denied", "the agent may not be executed there", "is its cache directory mounted noexec?"),
-    ("account is currently not available", "the account has no shell", "give it one (chsh), or use another user"),
-    ("nologin", "the account has no shell", "give it one (chsh), or use another user"),
+    (
+        "/agent-%Permission denied",
+        "cannot execute the agent: permission denied",
+        "check that the host's cache directory is not mounted noexec",
+    ),
+    (
+        "account is currently not available",
+        "the account has no login shell",
+        "set a login shell with chsh, or log in as another user",
+    ),
+    ("nologin", "the account has no login shell", "set a login shell with chsh, or log in as another user"),
 ];
 
 /// Remedy if the host's C library lacks something that the agent needs.
 const STATIC: &str = "build a static agent: RUSTFLAGS='-C target-feature=+crt-static' cargo build --release -p titan-agent \
-    --target x86_64-unknown-linux-gnu, and name it in the host's agent key";
+    --target x86_64-unknown-linux-gnu, then set the host's 'agent' key to its path";
 
 impl LaunchError {
     pub(super) fn new(reason: impl AsRef<str>, hint: Option<String>, lasting: Lasting) -> Self {
@@ -60,7 +72,7 @@ impl LaunchError {
 
     /// A deputy doesn't answer.
     pub(crate) fn no_deputy(error: &io::Error) -> Self {
-        Self::new(format!("its deputy can't be reached: {error}"), None, Lasting::Away)
+        Self::new(format!("cannot connect to the host daemon: {error}"), None, Lasting::Away)
     }
 
     /// A program on this machine can't be started.
@@ -71,14 +83,14 @@ impl LaunchError {
 
     /// The host's workdir on this machine isn't there, or isn't for this user.
     pub fn no_workdir(folder: &Path, error: &io::Error) -> Self {
-        let hint = "make it, or change the host's workdir".to_owned();
-        Self::new(format!("its workdir {} can't be entered: {error}", folder.display()), Some(hint), Lasting::Permanent)
+        let hint = "create the directory, or change the host's workdir".to_owned();
+        Self::new(format!("cannot enter workdir {}: {error}", folder.display()), Some(hint), Lasting::Permanent)
     }
 
     /// An agent's file on this machine can't be sent.
     pub fn agent_file(path: &Path, reason: &str) -> Self {
-        let hint = "build one: cargo build --release -p titan-agent".to_owned();
-        Self::new(format!("cannot send the agent {}: {reason}", path.display()), Some(hint), Lasting::Permanent)
+        let hint = "build the agent: cargo build --release -p titan-agent".to_owned();
+        Self::new(format!("cannot upload the agent {}: {reason}", path.display()), Some(hint), Lasting::Permanent)
     }
 
     /// The streams ended before a shell had taken the script.
@@ -88,18 +100,19 @@ impl LaunchError {
             return error;
         }
         let reason = match last_line(&said) {
-            Some(line) => format!("there is no agent on it: {line}"),
-            None => "its shell ended without a word".to_owned(),
+            Some(line) => format!("cannot start the agent: {line}"),
+            None => "the shell exited without output".to_owned(),
         };
-        let hint = "does its login shell start a plain command? an exec in an rc file swallows it".to_owned();
+        let hint =
+            "check that the login shell can run commands; an 'exec' in a shell startup file prevents this".to_owned();
         Self::new(reason, Some(hint), Lasting::Away)
     }
 
     /// The shell became an agent, which ended before it had said hello.
     pub fn agent_ended(stderr: &str) -> Self {
-        let said = last_line(stderr).unwrap_or_else(|| "without a word".to_owned());
+        let said = last_line(stderr).unwrap_or_else(|| "no error output".to_owned());
         Self::unfit(stderr)
-            .unwrap_or_else(|| Self::new(format!("its agent ended at once: {said}"), None, Lasting::Away))
+            .unwrap_or_else(|| Self::new(format!("the agent exited during startup: {said}"), None, Lasting::Away))
     }
 
     /// Returns an error if the host's words say that this agent can't run there.
@@ -107,7 +120,7 @@ impl LaunchError {
         if let Some((_, loader)) = said.split_once(NO_LOADER) {
             let loader = loader.lines().next().unwrap_or_default().trim();
             let hint = if loader.contains("aarch64") { STATIC.replace("x86_64", "aarch64") } else { STATIC.to_owned() };
-            let reason = format!("it has no {loader}, the loader that this agent needs");
+            let reason = format!("the agent's dynamic loader {loader} is missing on the host");
             return Some(Self::new(reason, Some(hint), Lasting::Permanent));
         }
         let (_, reason, hint) = AGENT_SAYS.iter().find(|(says, ..)| complaints::line_with(says, said).is_some())?;
@@ -117,47 +130,49 @@ impl LaunchError {
     /// There is no agent for the host's system.
     pub fn no_agent_for(uname: &str) -> Self {
         let Some(target) = target_name(uname) else {
-            let reason = format!("it is '{uname}', and agents run on Linux x86_64 and aarch64");
+            let reason = format!("unsupported platform '{uname}': agents require Linux on x86_64 or aarch64");
             return Self::new(reason, None, Lasting::Permanent);
         };
         let place = places(target).first().map(|path| path.display().to_string()).unwrap_or_default();
         let triple = target.replace("-linux", "-unknown-linux-gnu");
         let build = "RUSTFLAGS='-C target-feature=+crt-static' cargo build --release -p titan-agent --target";
-        let hint = format!("{build} {triple}, and copy it to {place}");
-        Self::new(format!("there is no agent here for {target}"), Some(hint), Lasting::Permanent)
+        let hint = format!("build the agent: {build} {triple}, then copy it to {place}");
+        Self::new(format!("no agent binary for {target} found on the local machine"), Some(hint), Lasting::Permanent)
     }
 
     /// No directory on the host takes an agent.
     pub fn nowhere(why: &str) -> Self {
-        let reason = format!("no directory there takes an agent: {}", why.trim().trim_end_matches(';'));
-        let hint = "set XDG_CACHE_HOME in its shell's rc file to a directory of yours with space and without noexec";
+        let reason = format!("cannot install the agent in any directory: {}", why.trim().trim_end_matches(';'));
+        let hint = "in the host's shell startup file, set XDG_CACHE_HOME to a directory that you own, has free space \
+                    and is not mounted noexec";
         Self::new(reason, Some(hint.to_owned()), Lasting::Permanent)
     }
 
     /// The agent didn't arrive whole.
     pub fn not_placed(why: &str) -> Self {
         // A reason about the workdir needs no hint.
-        let hint = (!why.contains("workdir")).then(|| "is its disk full, or the connection bad?".to_owned());
+        let hint =
+            (!why.contains("workdir")).then(|| "check the host's disk space and the network connection".to_owned());
         Self::new(why, hint, Lasting::Away)
     }
 
     /// The host prints more than any rc file has to say.
     pub fn endless(bytes: usize) -> Self {
-        let reason = format!("it printed {} KiB before titan's own words, and goes on", bytes >> 10);
-        let hint = "what does its login shell start? look at what its rc files print";
+        let reason = format!("the login shell printed more than {} KiB before the agent started", bytes >> 10);
+        let hint = "check what the host's shell startup files run and print";
         Self::new(reason, Some(hint.to_owned()), Lasting::Permanent)
     }
 
     /// The host said something else where a line of the script was expected.
     pub fn strange(host: &str, line: &str) -> Self {
         let line: String = line.chars().take(100).collect();
-        Self::new(format!("{host} said '{line}' where titan's own words were expected"), None, Lasting::Permanent)
+        Self::new(format!("unexpected output from {host} while starting the agent: '{line}'"), None, Lasting::Permanent)
     }
 
     /// The whole start took too long.
     pub fn too_slow(span: std::time::Duration) -> Self {
-        let hint = "raise start_timeout in [ssh] if it is just slow".to_owned();
-        Self::new(format!("no agent after {} s", span.as_secs_f32()), Some(hint), Lasting::Away)
+        let hint = "if the host is slow, increase start_timeout in [ssh]".to_owned();
+        Self::new(format!("the agent did not start within {} s", span.as_secs_f32()), Some(hint), Lasting::Away)
     }
 
     /// The session is over, and the host may come back.
@@ -190,7 +205,7 @@ mod tests {
     fn an_old_c_library_is_told_from_a_missing_shell() {
         let old = "./agent: /lib/libc.so.6: version `GLIBC_2.34' not found (required by ./agent)";
         assert!(LaunchError::ended(old, "").reason.contains("C library"));
-        assert!(LaunchError::ended("", "This account is currently not available.\n").reason.contains("no shell"));
+        assert!(LaunchError::ended("", "This account is currently not available.\n").reason.contains("no login shell"));
         let booting = "System is booting up. For technical details, see pam_nologin(8).";
         assert_eq!(LaunchError::ended(booting, "").lasting, Lasting::Passing);
     }
@@ -200,14 +215,14 @@ mod tests {
         let rc = "bash: /etc/profile.d/site.sh: Permission denied\n";
         assert_eq!(LaunchError::agent_ended(rc).lasting, Lasting::Away, "the connection was lost");
         let noexec = format!("{rc}sh: 66: exec: /home/me/.cache/titan/agent-1f: Permission denied\n");
-        assert!(LaunchError::agent_ended(&noexec).reason.contains("may not be executed"));
+        assert!(LaunchError::agent_ended(&noexec).reason.contains("cannot execute the agent"));
     }
 
     #[test]
     fn a_missing_loader_is_named_with_the_build_command_for_a_static_agent() {
         let said = format!("sh: exec: line 66: /root/agent-1: not found\n{NO_LOADER}/lib/ld-linux-aarch64.so.1\n");
         let error = LaunchError::agent_ended(&said);
-        assert_eq!(error.reason, "it has no /lib/ld-linux-aarch64.so.1, the loader that this agent needs");
+        assert_eq!(error.reason, "the agent's dynamic loader /lib/ld-linux-aarch64.so.1 is missing on the host");
         let hint = error.hint.unwrap();
         assert!(hint.contains("+crt-static") && hint.contains("--target aarch64-unknown-linux-gnu"), "{hint}");
     }

@@ -46,9 +46,7 @@ pub fn start(
             Ok(below) => format!(r#""$HOME"/{}"#, quote(&below.to_string_lossy())),
             Err(_) => quote(&folder.to_string_lossy()),
         };
-        format!(
-            "cd {folder} 2>/dev/null || {{ say failed \"the host's workdir can't be entered:\" {folder}; exit 0; }}\n"
-        )
+        format!("cd {folder} 2>/dev/null || {{ say failed \"cannot enter workdir\" {folder}; exit 0; }}\n")
     });
     format!(
         r#"{{ titan_start() {{
@@ -65,9 +63,9 @@ say want "$z" "$t"
 find_place
 if [ -z "$d" ]; then say nowhere "$why"; exit 0; fi
 {{ s=$(take); }} 3>&1
-if [ -z "$s" ]; then say failed "the agent didn't arrive whole in $d"; exit 0; fi
-if ! whole; then say failed "the agent arrived damaged"; exit 0; fi
-mv -f "$x" "$d/agent-$h" || {{ say failed "the agent can't be put into $d"; exit 0; }}
+if [ -z "$s" ]; then say failed "the agent upload to $d is incomplete"; exit 0; fi
+if ! whole; then say failed "the uploaded agent is corrupt"; exit 0; fi
+mv -f "$x" "$d/agent-$h" || {{ say failed "cannot install the agent in $d"; exit 0; }}
 trap - 0 1 2 13 15
 say placed
 become "$d/agent-$h"
@@ -235,13 +233,13 @@ done
 d=
 }
 usable() {
-if [ ! -d "$1" ]; then why="$why$1 can't be made; "; return 1; fi
-if ! ours "$1"; then why="$why$1 isn't ours with mode 700; "; return 1; fi
+if [ ! -d "$1" ]; then why="$why$1 cannot be created; "; return 1; fi
+if ! ours "$1"; then why="$why$1 must be owned by you and have mode 700; "; return 1; fi
 k=$(df -Pk "$1" 2>/dev/null | { read a; read a b c k e; echo "$k"; })
 case "$k" in ''|*[!0-9]*) k=;; esac
 if [ -n "$k" ] && [ "$k" -lt $((n / 1024 + SPARE)) ]; then why="$why$1 has no space left; "; return 1; fi
 x="$1/.agent-$w"
-if ! { printf '#!/bin/sh\nexit 0\n' >"$x"; } 2>/dev/null; then rm -f "$x"; why="$why$1 can't be written; "; return 1; fi
+if ! { printf '#!/bin/sh\nexit 0\n' >"$x"; } 2>/dev/null; then rm -f "$x"; why="$why$1 is not writable; "; return 1; fi
 chmod 700 "$x" 2>/dev/null
 if "$x" 2>/dev/null && printf '' 2>/dev/null >"$x"; then return 0; fi
 rm -f "$x"

@@ -221,7 +221,7 @@ impl Slurm {
                 return Ok(());
             }
             if said.state == "PENDING" && said.reason != told && said.reason != "None" {
-                tell(format!("waits in Slurm's queue ({}){}", said.reason, advice(&said.reason)));
+                tell(format!("pending in the Slurm queue ({}){}", said.reason, advice(&said.reason)));
                 told = said.reason;
             }
             span = (span * 2).min(LONGEST_LOOK);
@@ -234,22 +234,22 @@ impl Slurm {
             return Ok(shell);
         }
         // Nobody has waited for a node: somebody only wants to look around.
-        let told = Mutex::new("Slurm has given no node yet".to_owned());
+        let told = Mutex::new("Slurm has not allocated a node yet".to_owned());
         let standing = async { self.stand_in_line(launching, &|reason| *lock(&told) = reason).await };
         match timeout(LOOK_AROUND_SPAN, standing).await {
             Ok(stood) => stood?,
             Err(_) => return Err(LaunchError::new(lock(&told).clone(), None, Lasting::Passing)),
         }
-        granted().ok_or_else(|| LaunchError::lost("its job is gone"))
+        granted().ok_or_else(|| LaunchError::lost("the Slurm job no longer exists"))
     }
 }
 
 /// Says what to do about a reason that may not go away by itself.
 fn advice(reason: &str) -> &'static str {
     match reason {
-        "PartitionTimeLimit" => ": the partition allows less than -t says, so this may never start",
+        "PartitionTimeLimit" => ": -t exceeds the partition's time limit, so the job may never start",
         "PartitionNodeLimit" | "PartitionConfig" | "BadConstraints" | "ReqNodeNotAvail" => {
-            ": the partition may have no such node, so this may never start"
+            ": the partition may have no matching node, so the job may never start"
         }
         _ => "",
     }
@@ -260,11 +260,15 @@ fn refused(said: &str) -> LaunchError {
     let mut lines = said.lines().map(|line| line.trim_start_matches("srun: ").trim_start_matches("error: "));
     let why = lines
         .rfind(|line| !line.is_empty() && !["job ", "Try \"srun"].iter().any(|noise| line.starts_with(noise)))
-        .unwrap_or("srun has ended");
+        .unwrap_or("srun exited");
     let is_passing =
         ["Socket timed out", "Unable to contact", "Connection refused"].iter().any(|text| said.contains(text));
     let lasting = if is_passing { Lasting::Passing } else { Lasting::Permanent };
-    LaunchError::new(format!("Slurm gives no node: {why}"), Some("try the same words with srun".to_owned()), lasting)
+    LaunchError::new(
+        format!("Slurm allocation failed: {why}"),
+        Some("check that srun accepts the same options".to_owned()),
+        lasting,
+    )
 }
 
 impl Launcher for Slurm {
@@ -323,6 +327,9 @@ mod tests {
         let why = refused(
             "srun: job 5 queued\nsrun: error: Unable to allocate resources: Invalid partition name specified\n",
         );
-        assert_eq!(why.reason, "Slurm gives no node: Unable to allocate resources: Invalid partition name specified");
+        assert_eq!(
+            why.reason,
+            "Slurm allocation failed: Unable to allocate resources: Invalid partition name specified"
+        );
     }
 }

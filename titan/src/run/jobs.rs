@@ -24,8 +24,8 @@ pub(super) fn check_jobs(batch: &Batch, jobs: &[ReadyJob]) -> Result<(), Error> 
         check_time(batch, spec)?;
     }
     let Some(spec) = jobs.iter().map(|job| &job.spec).find(is_too_long) else { return Ok(()) };
-    let problem = format!("job '{}': its environment and its setup are longer than the 1 MiB of a message", spec.name);
-    Err(Error::asked(problem).with_remedy("give what is long as a file: --base, or inputs"))
+    let problem = format!("job '{}': the environment and setup command exceed the 1 MiB message size limit", spec.name);
+    Err(Error::asked(problem).with_remedy("pass large data in a file, with --base or 'inputs'"))
 }
 
 /// Refuses tasks that may take longer than any host is lent.
@@ -38,9 +38,12 @@ fn check_time(batch: &Batch, spec: &JobSpec) -> Result<(), Error> {
     });
     match limits.into_iter().max() {
         Some((longest, asked)) if timeout >= longest => {
-            let problem =
-                format!("job '{}' may take {}, and nodes last no longer: {asked}", spec.name, human_duration(timeout));
-            Err(Error::asked(problem).with_remedy("ask for more time, or give tasks a shorter --timeout"))
+            let problem = format!(
+                "job '{}': the task timeout ({}) must be shorter than the allocation's time limit ({asked})",
+                spec.name,
+                human_duration(timeout)
+            );
+            Err(Error::asked(problem).with_remedy("request a longer time limit, or lower --timeout"))
         }
         _ => Ok(()),
     }

@@ -265,8 +265,8 @@ impl<'a> Ready<'a> {
     fn begin(&mut self) -> Result<(), Error> {
         let plan = plan_of(self.jobs.iter().map(|job| &job.spec));
         if self.past.plan().is_some_and(|before| before != plan) {
-            let problem = format!("batch {} can't be gone on with: its tasks would be others now", self.directory.id());
-            let remedy = "this titan, or a file that the batch reads, has changed: run it anew";
+            let problem = format!("cannot resume batch {}: the task list has changed", self.directory.id());
+            let remedy = "start a new batch; the titan binary or a file that the batch reads has changed";
             return Err(Error::asked(problem).with_remedy(remedy));
         }
         let began = Entry::Began {

@@ -50,7 +50,7 @@ impl Ready<'_> {
                     spool: self.directory.spool(),
                 }),
                 ReadyTasks::Kernel(plan) => {
-                    let outputs = outputs.cloned().ok_or_else(|| io::Error::other("a kernel without outputs"))?;
+                    let outputs = outputs.cloned().ok_or_else(|| io::Error::other("the kernel has no outputs"))?;
                     let results = self.directory.spool().reader(JobId(number as u32));
                     Box::new(KernelSink { sink: Some(plan.sink(Box::new(outputs))?), results })
                 }

@@ -55,11 +55,11 @@ async fn run_after_failed_write(agent_closes_output: bool) -> (String, Vec<ToMan
 #[tokio::test]
 async fn the_last_messages_of_a_dead_agent_are_delivered_after_a_write_has_failed() {
     let (reason, messages) = run_after_failed_write(true).await;
-    assert_eq!((reason.as_str(), messages), ("the connection broke: broken pipe", vec![STARTED]));
+    assert_eq!((reason.as_str(), messages), ("connection lost: broken pipe", vec![STARTED]));
 }
 
 #[tokio::test]
 async fn a_connection_that_cannot_be_written_ends_even_if_its_output_stays_open() {
     let (reason, messages) = run_after_failed_write(false).await;
-    assert_eq!((reason.as_str(), messages), ("the connection broke: broken pipe", vec![STARTED]));
+    assert_eq!((reason.as_str(), messages), ("connection lost: broken pipe", vec![STARTED]));
 }

@@ -111,9 +111,10 @@ fn an_agent_that_arrives_damaged_is_told_and_goes() {
         assert_eq!(std::fs::read_dir(home.path().join(".cache/titan")).unwrap().count(), 0, "{text}");
         text
     };
-    assert!(said(Duration::MAX).contains("mark failed the agent arrived damaged"));
+    assert!(said(Duration::MAX).contains("mark failed the uploaded agent is corrupt"));
     // If the piece is compressed, gzip finds the damage.
-    assert!(said(Duration::ZERO).contains("mark failed the agent didn't arrive whole"));
+    let text = said(Duration::ZERO);
+    assert!(text.contains("mark failed the agent upload to ") && text.contains(" is incomplete"), "{text}");
 }
 
 /// The `head` of BusyBox reads ahead like this.
@@ -133,7 +134,7 @@ fn an_agent_that_does_not_arrive_whole_is_told_and_goes() {
     let home = tempfile::tempdir().unwrap();
     let output = run("sh", &start("mark", "meet", &[binary(b"x")], &BTreeMap::new(), None, SPAN), home.path());
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
-    assert!(text.contains("mark failed the agent didn't arrive whole"), "{output:?}");
+    assert!(text.contains("mark failed the agent upload to ") && text.contains(" is incomplete"), "{output:?}");
     assert_eq!(std::fs::read_dir(home.path().join(".cache/titan")).unwrap().count(), 0, "it left something behind");
 }
 
