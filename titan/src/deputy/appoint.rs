@@ -161,7 +161,7 @@ async fn open(
     }
     match openings.is_empty() {
         false => Ok(openings),
-        true => Err(Error::of_hosts("no usable worker: no host can run the detached batch")
+        true => Err(Error::of_hosts("no usable workers: no host can run the detached batch")
             .with_remedy("for details, run: titan hosts")),
     }
 }
@@ -407,7 +407,7 @@ pub fn parse_ports(text: &str) -> Result<Ports, String> {
     let number = |text: &str| text.trim().parse::<u16>().ok().filter(|port| *port > 0);
     match (number(first), number(last)) {
         (Some(first), Some(last)) if first <= last => Ok(Ports { first, last }),
-        _ => Err("is not a valid port or port range, such as 7000-7010".to_owned()),
+        _ => Err("is not a valid port or port range: use a value such as \"7000-7010\"".to_owned()),
     }
 }
 
