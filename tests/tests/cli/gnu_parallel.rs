@@ -8,7 +8,7 @@ use titan_tests::cli::{Desk, Outcome, Running};
 /// Fewest blocks that are expected. Fewer would mean that the document isn't read.
 const LEAST_BLOCKS: usize = 40;
 
-/// A fenced block: its word after `sh`, and its lines.
+/// One example: the word after `sh` in its fence, and its lines. Blank lines separate the examples within a fence.
 struct Block {
     kind: String,
     lines: Vec<String>,
@@ -16,13 +16,14 @@ struct Block {
 
 fn blocks() -> Vec<Block> {
     let text = include_str!("../../../docs/guides/gnu-parallel.md");
-    let parts = text.split("```sh ").skip(1);
-    let block = |part: &str| {
-        let body = part.split("```").next().unwrap();
-        let mut lines = body.lines().map(str::to_owned);
-        Block { kind: lines.next().unwrap(), lines: lines.collect() }
-    };
-    parts.map(block).collect()
+    let mut blocks = Vec::new();
+    for part in text.split("```sh ").skip(1) {
+        let (kind, body) = part.split("```").next().unwrap().split_once('\n').unwrap();
+        for example in body.split("\n\n") {
+            blocks.push(Block { kind: kind.to_owned(), lines: example.lines().map(str::to_owned).collect() });
+        }
+    }
+    blocks
 }
 
 fn desk() -> Desk {
