@@ -144,11 +144,10 @@ pub(crate) fn start(is_quiet: bool) -> Result<u8, Failure> {
 fn ways_to(batch: &Stored) -> String {
     let (attach, status, cancel) = (batch.command("attach"), batch.command("status"), batch.command("cancel"));
     match titan::state::lock::holder(&batch.path) {
-        None => format!("titan: batch {} is over already; its output and exit code: {attach}", batch.id),
+        None => format!("titan: batch {} has already finished; get its output and exit code with: {attach}", batch.id),
         Some(_) => format!(
-            "titan: batch {} goes on without this terminal, as long as this machine is on\n  \
-             show it as if it ran here:  {attach}\n  how far it is:              {status}\n  \
-             end it for good:            {cancel}",
+            "titan: batch {} is running in the background; the local machine must stay on\n  \
+             show output:    {attach}\n  show progress:  {status}\n  cancel:         {cancel}",
             batch.id,
         ),
     }
@@ -174,12 +173,13 @@ fn spawn() -> io::Result<(Child, ChildStdout)> {
     let (mut command, end_after_logout) = titan_agent::serve::lasting(&name)?;
     if let Some(span) = end_after_logout {
         tell::to_stderr(&format!(
-            "titan: this machine ends what you leave running {} s after your last logout; to keep it: loginctl enable-linger",
+            "titan: this machine kills background processes {} s after you log out; \
+             to prevent that, run: loginctl enable-linger",
             span.as_secs_f32()
         ));
     }
     let mut titan = command.arg(WORD).args(words).stdout(Stdio::piped()).spawn()?;
-    let stdout = titan.stdout.take().ok_or_else(|| io::Error::other("it has no stdout"))?;
+    let stdout = titan.stdout.take().ok_or_else(|| io::Error::other("the background process has no stdout"))?;
     Ok((titan, stdout))
 }
 
@@ -224,7 +224,9 @@ impl Front {
                 return Ok(Begun::GoesOn(batch));
             }
             if works && since.elapsed() > PATIENCE && !std::mem::replace(&mut is_told, true) {
-                tell::to_stderr("titan: it runs, and goes on without this terminal when all values are read");
+                tell::to_stderr(
+                    "titan: the batch is running, and will move to the background once all values have been read",
+                );
             }
             tokio::select! {
                 () = tokio::time::sleep(LOOK_SPAN) => {}

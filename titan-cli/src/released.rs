@@ -74,7 +74,9 @@ pub(crate) fn convert_hosts(earlier: &Earlier<'_>) -> Result<Specification, Erro
     });
     let batch = found.unwrap_or_else(|failure| {
         crate::tell::to_stderr(&failure.message.unwrap_or_default());
-        crate::tell::to_stderr("titan: its hosts aren't known: what may still run there ends with its lease");
+        crate::tell::to_stderr(
+            "titan: cannot determine the batch's hosts; any tasks still running will stop when the lease expires",
+        );
         Batch::default()
     });
     Ok(Specification { heading: recorded.heading, secret: recorded.secret, batch })
@@ -190,7 +192,7 @@ impl Recorded {
 }
 
 fn none() -> Failure {
-    Failure::plain(exit::CANNOT_WRITE, "it was begun by no command of this titan")
+    Failure::plain(exit::CANNOT_WRITE, "the batch was started by a command that this version of Titan does not support")
 }
 
 /// Turns what a command would say into an error.

@@ -28,7 +28,7 @@ pub(super) async fn hand_over(
     let cluster = &running.batch.cluster;
     if let Some(host) = cluster.hosts.iter().find(|host| !stays(host)) {
         progress.say(&format!(
-            "titan: {} doesn't take part: the batch goes on when this machine is off",
+            "titan: not using {}: a detached batch must be able to run without the local machine",
             printable(&host.name)
         ));
     }
@@ -39,7 +39,8 @@ pub(super) async fn hand_over(
             let hosts = cluster.hosts.iter().filter(|host| stays(host)).cloned();
             let secret = running.directory.secret();
             home::part(&Away { members: hosts.collect(), others: Vec::new(), ssh: cluster.ssh.clone(), secret, adopted: None }).await;
-            progress.say(&format!("interrupted before anything ran; begin with: {}", to_batch(running, "resume")));
+            let resume = to_batch(running, "resume");
+            progress.say(&format!("interrupted before any task started; start the batch with: {resume}"));
             return Ok(signals::exit_code(ending));
         }
     };
@@ -47,8 +48,8 @@ pub(super) async fn hand_over(
     tell::print(format!("{}\n", running.directory.id()))?;
     if !running.batch.printing.is_quiet {
         tell::to_stderr(&format!(
-            "titan: batch {} goes on without this machine; {} its record\n  bring home what it has done:  {}\n  how far it is:                {}\n  \
-             end it for good:              {}",
+            "titan: batch {} is detached, managed by {}\n  download results:  {}\n  show progress:     {}\n  \
+             cancel:            {}",
             running.directory.id(),
             keepers(&handed),
             to_batch(running, "attach"),
@@ -62,9 +63,9 @@ pub(super) async fn hand_over(
 fn keepers(away: &Away) -> String {
     let names: Vec<String> = away.names().into_iter().map(printable).collect();
     match &names[..] {
-        [one] => format!("{one} keeps"),
-        [first @ .., last] => format!("{} and {last} keep", first.join(", ")),
-        [] => "nobody keeps".to_owned(),
+        [one] => one.clone(),
+        [first @ .., last] => format!("{} and {last}", first.join(", ")),
+        [] => "no host".to_owned(),
     }
 }
 
@@ -76,7 +77,7 @@ pub(super) fn leave_to_hosts(running: &Running<'_>) -> u8 {
     }
     if !running.batch.printing.is_quiet {
         let attach = to_batch(running, "attach");
-        tell::to_stderr(&format!("titan: batch {} was left to its hosts: {attach}", running.directory.id()));
+        tell::to_stderr(&format!("titan: batch {} was detached; attach with: {attach}", running.directory.id()));
     }
     exit::TASKS_FAILED
 }
@@ -85,16 +86,21 @@ pub(super) fn leave_to_hosts(running: &Running<'_>) -> u8 {
 pub(super) fn leave(running: &Running<'_>, away: &Away, ended: &Ended) -> Result<u8, Failure> {
     if ended.is_lost {
         away.forget(running.directory.path(), &[]);
-        let problem = "the hosts that ran the batch have nothing of it any more";
+        let problem = "the batch no longer exists on its hosts";
         let hint = match away.adopted {
-            Some(_) => "the machine that has begun it may have brought it home".to_owned(),
-            None => format!("go on from what is here: {}", to_batch(running, "resume")),
+            Some(_) => {
+                "check the machine that started the batch; it may have downloaded the results already".to_owned()
+            }
+            None => format!("resume from the local state: {}", to_batch(running, "resume")),
         };
         return Err(Failure::hinted(exit::NO_WORKERS, problem, hint));
     }
     match &ended.write_error {
         Some(error) => {
-            let hint = format!("nothing is lost; when that is mended: {}", to_batch(running, "attach"));
+            let hint = format!(
+                "the results are still on the hosts; fix the problem, then run: {}",
+                to_batch(running, "attach")
+            );
             Err(Failure::hinted(exit::CANNOT_WRITE, format!("cannot write: {error}"), hint))
         }
         None => Ok(exit::SUCCESS),
@@ -111,7 +117,7 @@ pub(crate) async fn send_home(away: &Away, batch: &Path) {
     if !left.is_empty() {
         let hosts: Vec<String> = left.iter().map(|host| printable(host)).collect();
         tell::to_stderr(&format!(
-            "titan: {} can't be reached, and may still have its copy of the batch; titan clean removes it when that host is up",
+            "titan: cannot reach {}, which may still have a copy of the batch; run 'titan clean' later to remove it",
             hosts.join(", ")
         ));
     }

@@ -88,7 +88,7 @@ impl Judged {
         let text = match self.code {
             exit::SUCCESS if is_empty => Some("titan: nothing to do".to_owned()),
             exit::SUCCESS if is_command => None,
-            _ => Some(summary.text()),
+            _ => Some(summary.text() + &next_steps(running, self.code, progress)),
         };
         let is_interrupted = ended.ending.is_some();
         if !is_interrupted && self.code != exit::NO_WORKERS && self.failure.is_none() {
@@ -98,13 +98,13 @@ impl Judged {
             let Missing { problem, remedy } = missing(running).unwrap_or_else(|| {
                 // Nobody can mend what a pipe has given.
                 let mend = match running.directory.intake() {
-                    Some(_) => "give what comes after it to another titan map".to_owned(),
-                    None => format!("mend that, and then: {}", to_batch(running, "resume")),
+                    Some(_) => "pass the remaining values to a new 'titan map'".to_owned(),
+                    None => format!("fix the problem, then run: {}", to_batch(running, "resume")),
                 };
-                let remedy = format!("{mend}; to drop the others: {}", to_batch(running, "cancel"));
+                let remedy = format!("{mend}; to discard the remaining tasks: {}", to_batch(running, "cancel"));
                 Missing { problem: printable(reason), remedy }
             });
-            progress.tell(&format!("error: not all was run: {problem}\n  hint: {remedy}"));
+            progress.tell(&format!("error: some tasks were not run: {problem}\n  hint: {remedy}"));
         }
         progress.clear();
         if running.batch.printing.json && self.code != exit::BROKEN_PIPE {
@@ -133,10 +133,14 @@ fn judge(
         if let Some(Missing { problem, remedy }) = missing(running).filter(|_| !ended.is_cancelled) {
             progress.say(&format!("titan: {problem}; {remedy}"));
         }
-        let hint = if ended.is_cancelled { "cancelled for good".to_owned() } else { continue_with(running, ended) };
+        let hint = if ended.is_cancelled {
+            "the batch was cancelled and cannot be resumed".to_owned()
+        } else {
+            continue_with(running, ended)
+        };
         let has_only_services = running.batch.jobs.iter().all(|job| job.service.is_some());
         progress.say(&match has_only_services && !ended.is_cancelled {
-            true => format!("all services have ended; start them again with: {}", to_batch(running, "resume")),
+            true => format!("all services have stopped; restart them with: {}", to_batch(running, "resume")),
             false => format!("interrupted: {done} of {total} done; {hint}"),
         });
         return Ok((crate::signals::exit_code(ending), Vec::new()));
@@ -147,7 +151,7 @@ fn judge(
             explain_no_workers(running, smaller_tasks, progress);
             if !never_began {
                 progress.tell(&format!(
-                    "{}; to drop it: {}",
+                    "{}; or cancel with: {}",
                     continue_with(running, ended),
                     to_batch(running, "cancel")
                 ));
@@ -157,8 +161,8 @@ fn judge(
         // The reason of the failed task already says what couldn't be written.
         Some(verdict) if ended.unwritten.is_some() && (verdict.failed > 0 || verdict.end == End::Halted(false)) => {
             let mended = match ended.unwritten.as_ref().map(io::Error::kind) {
-                Some(io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) => "when there is room",
-                _ => "when that is mended",
+                Some(io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) => "after freeing disk space",
+                _ => "after fixing the write error",
             };
             progress.tell(&format!("{mended}, {}", continue_with(running, ended)));
             exit::CANNOT_WRITE
@@ -171,6 +175,18 @@ fn judge(
     Ok((code, files.iter().map(|path| path.display().to_string()).collect()))
 }
 
+/// Returns the lines after a summary that show how to inspect and retry failed tasks. Empty if no task has failed.
+fn next_steps(running: &Running<'_>, code: u8, progress: &Progress) -> String {
+    let failed =
+        progress.tally.failures.iter().find(|kind| !kind.is_cancelled).and_then(|kind| kind.tasks.iter().min());
+    let Some(task) = failed.filter(|_| code == exit::TASKS_FAILED) else { return String::new() };
+    let retry = format!("\n  retry failed tasks with: {}", to_batch(running, "resume --retry-failed"));
+    let Some(task) = progress.names.logs_argument(*task) else { return retry };
+    let task = shell::for_paste(&[task.into_bytes()]);
+    let task = printable(&String::from_utf8_lossy(&task));
+    format!("\n  show a task's output with: {} {task}{retry}", to_batch(running, "logs"))
+}
+
 /// Returns what a pipe may not have delivered yet.
 fn missing(running: &Running<'_>) -> Option<Missing> {
     running.directory.intake()?.missing(&to_batch(running, "resume"))
@@ -180,7 +196,7 @@ fn missing(running: &Running<'_>) -> Option<Missing> {
 fn continue_with(running: &Running<'_>, ended: &Ended) -> String {
     let detach = if background::is_here() { " --detach" } else { "" };
     let retry = if ended.unwritten.is_some() { " --retry-failed" } else { "" };
-    format!("continue with: {}", to_batch(running, &format!("resume{detach}{retry}")))
+    format!("resume with: {}", to_batch(running, &format!("resume{detach}{retry}")))
 }
 
 /// Returns a titan command about this batch that can be pasted into sh.
@@ -192,23 +208,25 @@ pub(super) fn to_batch(running: &Running<'_>, command: &str) -> String {
 
 fn explain_no_workers(running: &Running<'_>, smaller_tasks: Option<&str>, progress: &Progress) {
     let what = match running.batch.cluster.scheduler.min_workers {
-        0 | 1 => "no usable worker".to_owned(),
+        0 | 1 => "no usable workers".to_owned(),
         min if min as usize > running.batch.cluster.hosts.len() => {
             format!(
-                "min_workers = {min}, and the batch has only {}",
+                "min_workers = {min}, but the batch has only {}",
                 counted(running.batch.cluster.hosts.len() as u64, "host")
             )
         }
-        min => format!("no usable worker, or fewer than min_workers = {min}"),
+        min => format!("not enough usable workers (min_workers = {min})"),
     };
     let mut lines = vec![format!("error: {what}:")];
     for host in progress.tally.present() {
-        let (reason, hint) = host.trouble.clone().unwrap_or_else(|| (host.word().to_owned(), None));
+        let (reason, hint) = host.trouble.clone().unwrap_or_else(|| (host.display_word().to_owned(), None));
         let hint = hint.map(|hint| format!(" ({hint})")).unwrap_or_default();
         lines.push(format!("  {}: {reason}{hint}", printable(&host.name)));
     }
     if progress.tally.present().any(HostTally::was_lost) {
-        lines.push("  what still runs on lost hosts goes on for titan resume, or ends with its lease".to_owned());
+        lines.push(
+            "  tasks on lost hosts keep running until the lease expires; 'titan resume' reconnects to them".to_owned(),
+        );
     }
     if let Some(hint) = smaller_tasks
         && progress.tally.hosts.iter().any(|host| host.is_too_small)
@@ -223,9 +241,11 @@ fn write_failure(error: &io::Error) -> Failure {
     match error.kind() {
         io::ErrorKind::BrokenPipe => Failure::silent(exit::BROKEN_PIPE),
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
-            Failure::hinted(exit::CANNOT_WRITE, problem, "free space there, or write elsewhere")
+            Failure::hinted(exit::CANNOT_WRITE, problem, "free up disk space, or write to another location")
         }
-        io::ErrorKind::NotFound => Failure::hinted(exit::CANNOT_WRITE, problem, "was its folder moved or removed?"),
+        io::ErrorKind::NotFound => {
+            Failure::hinted(exit::CANNOT_WRITE, problem, "check whether the directory was moved or deleted")
+        }
         _ => Failure::plain(exit::CANNOT_WRITE, problem),
     }
 }

@@ -177,7 +177,7 @@ fn place(batch: &Batch) -> Option<String> {
 fn going_on(id: &BatchId, past: &Past) -> String {
     let PastCounts { total, completed, is_growing, .. } = past.counts();
     let total = if is_growing { "?".to_owned() } else { total.to_string() };
-    format!("titan: going on with batch {id}: {completed} of {total} done")
+    format!("titan: resuming batch {id}: {completed} of {total} done")
 }
 
 /// Returns advice for when every slot has too little memory.

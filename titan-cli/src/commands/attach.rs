@@ -29,17 +29,17 @@ use crate::released;
 use crate::signals::{self, Signals};
 use crate::tell;
 
-/// Show a batch that was begun with --detach: its output, progress and exit code
+/// Attach to a detached batch: show its output and progress, and download its results
 #[derive(Debug, Args)]
 #[command(after_help = ATTACH_EXAMPLES)]
 pub(crate) struct AttachArgs {
-    /// The batch's id, a beginning of it, or its name [default: the newest that was begun with --detach]
+    /// Batch ID, ID prefix or name [default: the most recent detached batch]
     #[arg(value_name = "BATCH")]
     batch: Option<String>,
-    /// Only what the batch prints: no progress, no messages
+    /// Print only task output, without progress or messages
     #[arg(short, long, help_heading = "Output")]
     quiet: bool,
-    /// Hosts that run a batch which another machine has begun, such as ann@render1:2222
+    /// Hosts to search for a batch that was started from another machine, such as ann@render1:2222
     #[arg(short = 'S', long, value_name = "LIST", help_heading = "Where to run")]
     hosts: Vec<String>,
     #[command(flatten)]
@@ -49,12 +49,12 @@ pub(crate) struct AttachArgs {
 const ATTACH_EXAMPLES: &str = "\
 Examples:
   id=$(titan map --detach ./simulate {} ::: *.conf)
-  titan attach $id            all that it has printed, and what comes, until it ends
-  titan attach > results      the newest; also when it is over, and as often as you like
-  titan attach --hosts render1 k3f9
-                              from another machine than the one that has begun it
+  titan attach $id                    Show all output so far, then follow until the batch finishes
+  titan attach > results              Save the output of the most recent detached batch
+  titan attach --hosts render1 k3f9   Attach to a batch that was started from another machine
 
-Ctrl-C leaves, and the batch goes on. The exit code is that of the batch.";
+You can attach any number of times, even after the batch has finished. Ctrl-C detaches
+without stopping the batch. titan attach exits with the exit code of the batch.";
 
 /// Time between two looks for more.
 const LOOK_SPAN: Duration = Duration::from_millis(100);
@@ -72,21 +72,25 @@ pub(super) fn run(args: &AttachArgs) -> Result<u8, Failure> {
         Some(word) => store.named(word)?,
         // The one that a titan has begun or gone on with last.
         None => store.list().into_iter().filter(background::is_detached).max_by_key(last_taken).ok_or_else(|| {
-            let hint = "titan map --detach … begins one; titan batches lists all";
-            Failure::hinted(exit::USAGE, "there is no batch that was begun with --detach", hint)
+            let hint = "start one with 'titan map --detach', or list all batches with 'titan batches'";
+            Failure::hinted(exit::USAGE, "no detached batch found", hint)
         })?,
     };
     if background::is_here() {
         return bring_home(&store, &batch, batch_dir);
     }
     if !background::is_detached(&batch) {
-        let problem = format!("batch {} prints on the terminal where it was begun", batch.id);
-        let hint = format!("how far it is: {}; what its tasks have written: titan logs", batch.command("status -f"));
+        let problem = format!("cannot attach to batch {}: it was not started with --detach", batch.id);
+        let hint = format!(
+            "follow its progress with '{}', or show task output with '{} TASK'",
+            batch.command("status -f"),
+            batch.command("logs")
+        );
         return Err(Failure::hinted(exit::USAGE, problem, hint));
     }
     if batch.path.join(ELSEWHERE).exists() {
         tell::to_stderr(&format!(
-            "titan: batch {0} has also run without --detach: what it printed then isn't shown here; titan logs {0} TASK has it",
+            "titan: part of batch {0} ran without --detach, and that output is not shown; see: titan logs {0} TASK",
             batch.id
         ));
     }
@@ -198,7 +202,7 @@ impl Watch {
                 let code = view.end.map_or(exit::TASKS_FAILED, |end| end.exit_code);
                 if view.state == BatchState::Interrupted && view.end.is_none() {
                     let way = batch.way_on(" --detach");
-                    tell::to_stderr(&format!("titan: batch {} was interrupted; continue with: {way}", batch.id));
+                    tell::to_stderr(&format!("titan: batch {} was interrupted; resume with: {way}", batch.id));
                 }
                 let is_whole = view.state != BatchState::Interrupted && !batch.path.join(ELSEWHERE).exists();
                 return Ok(if is_whole { code } else { code.max(exit::TASKS_FAILED) });

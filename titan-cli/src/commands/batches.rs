@@ -15,7 +15,7 @@ use titan::state::{Store, Stored, now_ms};
 use titan::text::{cut, printable};
 use titan::units::human_duration;
 
-/// List your batches: those that run, that can be gone on with, and that are over
+/// List running, interrupted and finished batches
 #[derive(Debug, Args)]
 #[command(
     after_help = "Examples:\n  titan batches\n  titan batches --json | jq '.batches[] | select(.state == \"INTERRUPTED\") | .batch'"
@@ -23,7 +23,7 @@ use titan::units::human_duration;
 pub(crate) struct BatchesArgs {
     #[command(flatten)]
     state: StateArgs,
-    /// Print one JSON object instead of the table
+    /// Print a JSON object instead of a table
     #[arg(long, help_heading = "Output")]
     json: bool,
 }
@@ -42,7 +42,7 @@ pub(super) fn run(args: &BatchesArgs) -> Result<u8, Failure> {
         return json::print("batches", json!({ "batches": objects }));
     }
     if batches.is_empty() {
-        crate::tell::to_stderr("titan: there is no batch");
+        crate::tell::to_stderr("titan: no batches found");
         return Ok(crate::exit::SUCCESS);
     }
     crate::tell::print(table(&batches))
@@ -55,6 +55,7 @@ fn object(batch: &Stored, brief: Option<&Brief>) -> serde_json::Value {
         "name": heading.name,
         "command": heading.shown,
         "state": brief.map(|brief| brief.state.word()),
+        "started": time(heading.began_ms),
         "began": time(heading.began_ms),
         "exit_code": brief.and_then(|brief| brief.exit_code),
         "tasks": brief.map(|brief| json!({

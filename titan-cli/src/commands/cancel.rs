@@ -27,16 +27,16 @@ use titan::state::lock;
 use titan::state::{Store, Stored};
 use titan::text::printable;
 
-/// End a batch for good: what runs is stopped, and it can't be gone on with
+/// Cancel a batch and stop its running tasks; a cancelled batch cannot be resumed
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  titan cancel k3f9")]
 pub(crate) struct CancelArgs {
-    /// The batch's id, a beginning of it, or its name
+    /// Batch ID, ID prefix or name
     #[arg(value_name = "BATCH")]
     batch: String,
     #[command(flatten)]
     state: StateArgs,
-    /// Print one JSON object
+    /// Print the result as a JSON object
     #[arg(long, help_heading = "Output")]
     json: bool,
 }
@@ -65,15 +65,19 @@ pub(super) fn run(args: &CancelArgs) -> Result<u8, Failure> {
     }
     let is_left = left.is_some();
     let Some(end) = left.or_else(|| EndMark::read(&batch.path)) else {
-        let problem = format!("batch {} has ended otherwise meanwhile", batch.id);
-        return Err(Failure::hinted(exit::CANNOT_WRITE, problem, format!("titan status {} tells how", batch.id)));
+        let problem = format!("batch {} stopped before it could be cancelled", batch.id);
+        return Err(Failure::hinted(
+            exit::CANNOT_WRITE,
+            problem,
+            format!("check its state: titan status {}", batch.id),
+        ));
     };
     match args.json {
         false => {
             crate::tell::to_stderr(&over_line(&batch, &end));
             if is_left {
                 let attach = batch.command("attach");
-                crate::tell::to_stderr(&format!("  what it has done is still on its hosts; bring it home: {attach}"));
+                crate::tell::to_stderr(&format!("  its results are still on the hosts; download them with: {attach}"));
             }
         }
         true => {
@@ -94,26 +98,31 @@ fn wait_for(batch: &Stored, holder: &lock::Holder) -> Result<(), Failure> {
     let mut is_told = false;
     while lock::holder(&batch.path).is_some() {
         if begun.elapsed() > MAX_WAIT {
-            let problem = format!("batch {} is still run by {holder}, which was asked to end it", batch.id);
-            let hint = format!("look at it there: titan status {}", batch.id);
+            let problem =
+                format!("timed out waiting for batch {} to be cancelled: {holder} is still running it", batch.id);
+            let hint = format!("check the batch on that machine: titan status {}", batch.id);
             return Err(Failure::hinted(exit::CANNOT_WRITE, problem, hint));
         }
         if begun.elapsed() > PATIENCE && !std::mem::replace(&mut is_told, true) {
-            crate::tell::to_stderr(&format!("titan: {holder} was asked to end it, and hasn't yet; waiting"));
+            crate::tell::to_stderr(&format!("titan: waiting for {holder} to cancel the batch"));
         }
         thread::sleep(LOOK_SPAN);
     }
     // That process may have been killed before it could end the batch.
     match EndMark::read(&batch.path) {
         Some(_) => Ok(()),
-        None => Err(Failure::plain(exit::CANNOT_WRITE, format!("{holder} ended without it: try again"))),
+        None => Err(Failure::hinted(
+            exit::CANNOT_WRITE,
+            format!("{holder} exited before cancelling the batch"),
+            format!("try again: {}", batch.command("cancel")),
+        )),
     }
 }
 
 /// Ends a batch that its hosts run. If there are results, or logs of services, they stay there until somebody attaches, and the end is returned.
 async fn end_away(store: &Store, batch: &Stored, away: &Away) -> Result<Option<EndMark>, Failure> {
     let cannot = |problem: String| {
-        let hint = format!("try again when one of {} is up", printable(&away.names().join(", ")));
+        let hint = format!("try again when one of these hosts is reachable: {}", printable(&away.names().join(", ")));
         Failure::hinted(exit::CANNOT_WRITE, format!("cannot cancel batch {}: {problem}", batch.id), hint)
     };
     home::cancel(away).await.map_err(cannot)?;
@@ -125,7 +134,7 @@ async fn end_away(store: &Store, batch: &Stored, away: &Away) -> Result<Option<E
                 break live.end;
             }
             _ if begun.elapsed() > MAX_WAIT => {
-                return Err(cannot("its hosts were asked, and haven't ended it yet".to_owned()));
+                return Err(cannot("timed out waiting for its hosts to stop it".to_owned()));
             }
             _ => tokio::time::sleep(ASK_SPAN).await,
         }
@@ -184,7 +193,7 @@ fn send_away(batch: &Stored, Opened { directory, specification, past }: &Opened)
     let unreached = unreached.collect::<Vec<_>>().join(", ");
     if !unreached.is_empty() {
         crate::tell::to_stderr(&format!(
-            "titan: {unreached} can't be reached: what may still run there ends with its lease"
+            "titan: cannot reach {unreached}; any tasks still running there will stop when the lease expires"
         ));
     }
     Ok(())

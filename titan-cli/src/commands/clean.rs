@@ -19,23 +19,27 @@ use titan::state::{Store, Stored, lock};
 use titan::text::printable;
 use titan::units::human_size;
 
-/// Remove batches that are over, and what titan keeps on hosts for later batches
+/// Remove finished batches and Titan's caches on the hosts
 #[derive(Debug, Args)]
-#[command(
-    after_help = "Examples:\n  titan clean --dry-run         what would go, and how large it is\n  titan clean                   batches that are over, and caches here\n  titan clean --hosts render1   caches on that host too"
-)]
+#[command(after_help = CLEAN_EXAMPLES)]
 pub(crate) struct CleanArgs {
     #[command(flatten)]
     place: PlaceOptions,
-    /// Tell what would go, and remove nothing
+    /// Show what would be removed, without removing anything
     #[arg(long, help_heading = "Output")]
     dry_run: bool,
     #[command(flatten)]
     state: StateArgs,
-    /// Print one JSON object
+    /// Print the result as a JSON object
     #[arg(long, help_heading = "Output")]
     json: bool,
 }
+
+const CLEAN_EXAMPLES: &str = "\
+Examples:
+  titan clean --dry-run         Show what would be removed, with sizes
+  titan clean                   Remove finished batches and the caches on the default hosts
+  titan clean --hosts render1   Remove finished batches and the caches on render1";
 
 /// A batch that is removed, or would be without `--dry-run`.
 struct Gone {
@@ -79,7 +83,7 @@ async fn remove_left(store: &Store) {
             left.forget(&batch.path, &unreached);
             for host in unreached {
                 to_stderr(&format!(
-                    "titan: {} can't be reached, and may still have its copy of batch {}",
+                    "titan: cannot reach {}, which may still have a copy of batch {}",
                     printable(&host),
                     batch.id
                 ));
@@ -118,7 +122,7 @@ fn table(batches: &[Gone], hosts: &[Caches], is_dry: bool) -> String {
     }
     let kept = hosts.iter().filter_map(|(_, kept)| kept.as_ref().ok()).flatten().map(|(_, bytes)| bytes);
     let bytes: u64 = batches.iter().map(|gone| gone.bytes).chain(kept.copied()).sum();
-    let word = if is_dry { "would go" } else { "removed" };
+    let word = if is_dry { "would remove" } else { "removed" };
     lines.push(format!("{word}: {}", human_size(bytes)));
     lines.join("\n") + "\n"
 }

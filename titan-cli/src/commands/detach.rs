@@ -18,21 +18,24 @@ use crate::exit::{self, Failure};
 use crate::options::{Managers, StateArgs, parse_managers};
 use crate::{background, released, tell};
 
-/// Leave a batch to its hosts: it goes on without this machine
+/// Detach a batch, so that it keeps running on its hosts without the local machine
 #[derive(Debug, Args)]
-#[command(
-    after_help = "Examples:\n  titan detach k3f9      then close the lid\n  titan attach k3f9      brings home what it has done"
-)]
+#[command(after_help = DETACH_EXAMPLES)]
 pub(crate) struct DetachArgs {
-    /// The batch's id, a beginning of it, or its name [default: your newest]
+    /// Batch ID, ID prefix or name [default: the most recent batch]
     #[arg(value_name = "BATCH")]
     batch: Option<String>,
-    /// Who runs it then: N of the hosts, or these hosts [default: 3 hosts, or 1]
+    /// Number of manager replicas, or the hosts to run them on [default: 3, or 1 with fewer than 3 hosts]
     #[arg(long, value_name = "N|HOSTS", value_parser = parse_managers)]
     managers: Option<Managers>,
     #[command(flatten)]
     state: StateArgs,
 }
+
+const DETACH_EXAMPLES: &str = "\
+Examples:
+  titan detach k3f9   Detach the batch; you can then turn off the local machine
+  titan attach k3f9   Attach again and download the results";
 
 /// Time between two checks whether the titan that runs the batch has left it.
 const LOOK_SPAN: Duration = Duration::from_millis(50);
@@ -44,11 +47,11 @@ pub(super) fn run(args: &DetachArgs) -> Result<u8, Failure> {
     let store = Store::existing(batch_dir)?;
     let batch = match &args.batch {
         Some(word) => store.named(word)?,
-        None => store.list().into_iter().next().ok_or_else(|| Failure::plain(exit::USAGE, "there is no batch yet"))?,
+        None => store.list().into_iter().next().ok_or_else(|| Failure::plain(exit::USAGE, "no batches found"))?,
     };
     if Away::of(&batch.path).is_some() {
         tell::to_stderr(&format!(
-            "titan: batch {} goes on without this machine already: {}",
+            "titan: batch {} is already detached; attach with: {}",
             batch.id,
             batch.command("attach")
         ));
@@ -69,7 +72,7 @@ pub(super) fn run(args: &DetachArgs) -> Result<u8, Failure> {
     let left = Running { past, is_resumed: true, ..Running::new(&specification.batch, &directory, batch_dir) }.run();
     if left.is_err() {
         tell::to_stderr(&format!(
-            "titan: nobody runs batch {} now; go on with it here: {}",
+            "titan: batch {} is not running; resume it locally with: {}",
             batch.id,
             batch.way_on("")
         ));
@@ -92,8 +95,8 @@ fn refuse_if_over(batch: &Stored) -> Result<(), Failure> {
 fn check(batch: &Stored, managers: Option<&Managers>) -> Result<(), Failure> {
     let cluster = batch.specification(&released::convert)?.batch.cluster;
     if !cluster.hosts.iter().any(stays) {
-        let problem = format!("batch {} has no host that could go on without this machine", batch.id);
-        let hint = format!("without this terminal: {}", batch.way_on(" --detach"));
+        let problem = format!("cannot detach batch {}: none of its hosts can run without the local machine", batch.id);
+        let hint = format!("to run it in the background on the local machine, use: {}", batch.way_on(" --detach"));
         return Err(Failure::hinted(exit::USAGE, problem, hint));
     }
     if let Some(Managers::Hosts(Members::Named(names))) = managers
@@ -101,8 +104,8 @@ fn check(batch: &Stored, managers: Option<&Managers>) -> Result<(), Failure> {
     {
         let hosts: Vec<String> =
             cluster.hosts.iter().filter(|host| stays(host)).map(|host| printable(&host.name)).collect();
-        let problem = format!("--managers {}: that is no host of batch {}", printable(name), batch.id);
-        return Err(Failure::hinted(exit::USAGE, problem, format!("its hosts: {}", hosts.join(", "))));
+        let problem = format!("--managers: '{}' is not a host that can manage batch {}", printable(name), batch.id);
+        return Err(Failure::hinted(exit::USAGE, problem, format!("choose from: {}", hosts.join(", "))));
     }
     Ok(())
 }
@@ -113,8 +116,12 @@ fn wait_for(batch: &Stored, holder: &lock::Holder) -> Result<(), Failure> {
     let begun = Instant::now();
     while lock::holder(&batch.path).is_some() {
         if begun.elapsed() > MAX_WAIT {
-            let problem = format!("batch {} is still run by {holder}, which was asked to leave it", batch.id);
-            return Err(Failure::hinted(exit::CANNOT_WRITE, problem, "does it still read values from a pipe?"));
+            let problem = format!("timed out waiting to detach batch {}: {holder} is still running it", batch.id);
+            return Err(Failure::hinted(
+                exit::CANNOT_WRITE,
+                problem,
+                "check whether the batch is still reading values from a pipe",
+            ));
         }
         std::thread::sleep(LOOK_SPAN);
     }

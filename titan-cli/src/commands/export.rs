@@ -18,19 +18,19 @@ use crate::output::results::table_row;
 use titan::state::Store;
 use titan::state::view::{self, label};
 
-/// Print a table of all tasks of a batch and how they ended
+/// Export the tasks of a batch and their outcomes as CSV or JSON
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  titan export k3f9 > tasks.csv\n  titan export k3f9 --json | jq .state")]
 pub(crate) struct ExportArgs {
-    /// The batch's id, a beginning of it, or its name
+    /// Batch ID, ID prefix or name
     #[arg(value_name = "BATCH")]
     batch: String,
     #[command(flatten)]
     state: StateArgs,
-    /// A table with a header, as RFC 4180 has it; the default
+    /// Print CSV (RFC 4180) with a header row; this is the default
     #[arg(long, help_heading = "Output", conflicts_with = "json")]
     csv: bool,
-    /// One JSON object for each task
+    /// Print one JSON object per task
     #[arg(long, help_heading = "Output")]
     json: bool,
 }

@@ -23,21 +23,26 @@ use titan::launch::{Lasting, LaunchError, Launching, Shell, launcher_for};
 use titan::text::{columns, printable};
 use titan::units::{human_duration, human_size};
 
-/// Look at the hosts: reachable, how fast, what they have; nothing is sent to them
+/// Check the connectivity, latency and resources of the hosts, without uploading anything
 #[derive(Debug, Args)]
-#[command(
-    after_help = "Examples:\n  titan hosts                      those of ./cluster.toml\n  titan hosts --hosts render1,me@10.0.0.7:2222\n\nExit codes: 0 all usable, 1 some, 3 none."
-)]
+#[command(after_help = HOSTS_EXAMPLES)]
 pub(crate) struct HostsArgs {
     #[command(flatten)]
     place: PlaceOptions,
-    /// Also find out which hosts reach each other, and would run a batch that is left to them
+    /// Also check which hosts can reach each other, and which would manage a detached batch
     #[arg(long, help_heading = "Output")]
     detach: bool,
-    /// Print one JSON object instead of the table
+    /// Print a JSON object instead of a table
     #[arg(long, help_heading = "Output")]
     json: bool,
 }
+
+const HOSTS_EXAMPLES: &str = "\
+Examples:
+  titan hosts                                    Check the hosts in ./cluster.toml
+  titan hosts --hosts render1,me@10.0.0.7:2222   Check the listed hosts
+
+Exit codes: 0 if all hosts are usable, 1 if only some are, 3 if none is.";
 
 /// Number of round trips that are measured; the shortest counts.
 const ROUND_TRIPS: usize = 3;
@@ -90,8 +95,10 @@ pub(super) fn look_and_print(cluster: &Cluster, json: bool, survey: Option<&Surv
     match json {
         true => {
             let detached = survey.map(|Survey { apart, members }| {
-                let hosts: Vec<Value> =
-                    apart.iter().map(|(host, lacks)| json!({"host": host, "lacks": lacks})).collect();
+                let hosts: Vec<Value> = apart
+                    .iter()
+                    .map(|(host, lacks)| json!({"host": host, "unreachable": lacks, "lacks": lacks}))
+                    .collect();
                 json!({"managers": members, "hosts": hosts})
             });
             let hosts: Vec<Value> = looks.iter().map(host_json).collect();
@@ -111,7 +118,7 @@ fn reach(Survey { apart, members }: &Survey) -> String {
     let names = |hosts: &[String]| hosts.iter().map(|host| printable(host)).collect::<Vec<_>>().join(", ");
     let mut text = format!("\nwith --detach: managed by {}\n", names(members));
     for (host, lacks) in apart.iter().filter(|(_, lacks)| !lacks.is_empty()) {
-        let _ = writeln!(text, "  {} doesn't reach {}", printable(host), names(lacks));
+        let _ = writeln!(text, "  {} cannot reach {}", printable(host), names(lacks));
     }
     text
 }
@@ -225,7 +232,7 @@ fn row(name: &str, seen: &Seen) -> Vec<String> {
     let agent = match seen.cached() {
         None => "built in",
         Some(true) => "cached",
-        Some(false) => "not there yet",
+        Some(false) => "not cached",
     };
     vec![
         printable(name),

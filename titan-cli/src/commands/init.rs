@@ -12,16 +12,19 @@ use crate::place::THIS_MACHINE;
 use titan::cluster::destination::Destination;
 use titan::cluster::{Cluster, Trust};
 
-/// Write a commented cluster.toml here, then look at its hosts
+/// Create a cluster.toml in the current directory and check its hosts
 #[derive(Debug, Args)]
-#[command(
-    after_help = "Examples:\n  titan init render1 render2   a file with two hosts\n  titan init                   the hosts of your ssh config, commented out"
-)]
+#[command(after_help = INIT_EXAMPLES)]
 pub(crate) struct InitArgs {
-    /// Hosts, as you would give them to ssh
+    /// Hosts to add, as ssh destinations such as render1 or ann@render1
     #[arg(value_name = "HOST")]
     hosts: Vec<String>,
 }
+
+const INIT_EXAMPLES: &str = "\
+Examples:
+  titan init render1 render2   Create a cluster file with two hosts
+  titan init                   Create a cluster file with the hosts from ~/.ssh/config, commented out";
 
 const FILE: &str = "cluster.toml";
 /// Every key with its default. The written file ends with this text, as comments.
@@ -39,16 +42,21 @@ pub(super) fn run(args: &InitArgs) -> Result<u8, Failure> {
     write_new(&text)?;
     crate::tell::to_stderr(&format!("titan: wrote ./{FILE}"));
     if cluster.hosts.is_empty() {
-        let remedy =
-            if known.is_empty() { "write a [[host]] there" } else { "take the # away before the hosts that you want" };
+        let remedy = if known.is_empty() {
+            "add a [[host]] section to the file"
+        } else {
+            "uncomment the hosts that you want to use"
+        };
         crate::tell::to_stderr(&format!(
-            "titan: {remedy}, then: titan hosts; until then commands in this folder need --local, or rm {FILE}"
+            "titan: {remedy}, then run 'titan hosts'; until then, pass --local in this directory or remove {FILE}"
         ));
         return Ok(exit::SUCCESS);
     }
     let code = look_and_print(&cluster, false, None)?;
     if code == exit::NO_WORKERS {
-        crate::tell::to_stderr(&format!("titan: ./{FILE} stays for whoever mends it; without it: rm {FILE}"));
+        crate::tell::to_stderr(&format!(
+            "titan: no host is usable; fix the hosts in ./{FILE}, or remove the file: rm {FILE}"
+        ));
     }
     Ok(code)
 }
@@ -61,7 +69,7 @@ fn checked(hosts: &[String]) -> Result<Vec<String>, Failure> {
 }
 
 fn document(hosts: &[String], comment: &str) -> String {
-    let mut text = String::from("# The hosts that titan runs on from this folder. `titan hosts` looks at them.\n\n");
+    let mut text = String::from("# Hosts for batches started from this directory. Check them with `titan hosts`.\n\n");
     for host in hosts {
         let reach = match host == THIS_MACHINE {
             true => "local = true".to_owned(),
@@ -69,10 +77,8 @@ fn document(hosts: &[String], comment: &str) -> String {
         };
         text.push_str(&format!("{comment}[[host]]\n{comment}{reach}\n\n"));
     }
-    text.push_str(
-        "# Everything else that can stand here, with its default. A host's keys belong to the [[host]] above them;\n",
-    );
-    text.push_str("# what is to hold for all hosts stands in [defaults].\n#\n");
+    text.push_str("# All other settings, with their defaults. Host keys apply to the preceding [[host]];\n");
+    text.push_str("# settings for all hosts go in [defaults].\n#\n");
     for line in EXAMPLE.lines() {
         // Lines that aren't comments in the example become comments here.
         let is_comment = line.starts_with('#') || line.is_empty();
@@ -86,8 +92,8 @@ fn document(hosts: &[String], comment: &str) -> String {
 fn write_new(text: &str) -> Result<(), Failure> {
     let mut file = OpenOptions::new().write(true).create_new(true).open(FILE).map_err(|error| match error.kind() {
         std::io::ErrorKind::AlreadyExists => {
-            let hint = format!("titan hosts looks at its hosts; edit it, or move it away: mv {FILE} {FILE}.old");
-            Failure::hinted(exit::USAGE, format!("./{FILE} is there already"), hint)
+            let hint = format!("check its hosts with 'titan hosts', edit it, or rename it: mv {FILE} {FILE}.old");
+            Failure::hinted(exit::USAGE, format!("./{FILE} already exists"), hint)
         }
         _ => Failure::plain(exit::CANNOT_WRITE, format!("cannot write ./{FILE}: {error}")),
     })?;

@@ -10,26 +10,31 @@ use crate::exit::{self, Failure};
 use crate::options::StateArgs;
 use crate::{report, tell};
 
-/// Make a page that shows how a batch went
+/// Generate an HTML report for a batch
 #[derive(Debug, Args)]
-#[command(after_help = "Examples:\n  titan report                     the newest batch, as titan-ID.html\n  \
-                        titan report k3f9 -o night.html  also while it runs\n  titan report k3f9 -o - | ssh web 'cat > report.html'")]
+#[command(after_help = REPORT_EXAMPLES)]
 pub(crate) struct ReportArgs {
-    /// The batch's id, a beginning of it, or its name [default: your newest]
+    /// Batch ID, ID prefix or name [default: the most recent batch]
     #[arg(value_name = "BATCH")]
     batch: Option<String>,
-    /// Where to write the page; - is stdout [default: titan-ID.html]
+    /// Output file, or - for stdout [default: titan-ID.html]
     #[arg(short, long, value_name = "FILE")]
     output: Option<PathBuf>,
     #[command(flatten)]
     state: StateArgs,
 }
 
+const REPORT_EXAMPLES: &str = "\
+Examples:
+  titan report                      Write a report for the most recent batch to titan-ID.html
+  titan report k3f9 -o night.html   Write a report for batch k3f9, even while it is running
+  titan report k3f9 -o - | ssh web 'cat > report.html'";
+
 pub(super) fn run(args: &ReportArgs) -> Result<u8, Failure> {
     let store = Store::existing(args.state.batch_dir.as_deref())?;
     let batch = match &args.batch {
         Some(word) => store.named(word)?,
-        None => store.list().into_iter().next().ok_or_else(|| Failure::plain(exit::USAGE, "there is no batch yet"))?,
+        None => store.list().into_iter().next().ok_or_else(|| Failure::plain(exit::USAGE, "no batches found"))?,
     };
     if args.output.as_ref().is_some_and(|output| output.as_os_str() == "-") {
         return tell::print(report::page(&batch)?);

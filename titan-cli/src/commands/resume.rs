@@ -27,20 +27,20 @@ use crate::options::{DetachOption, NoiseOptions, StateArgs};
 use crate::place::{Place, PlaceOptions};
 use crate::{released, report};
 
-/// Go on with a batch that was interrupted: what is COMPLETED isn't run again
+/// Resume an interrupted batch or retry its failed tasks; completed tasks are not rerun
 #[derive(Debug, Args)]
 #[command(after_help = RESUME_EXAMPLES)]
 pub(crate) struct ResumeArgs {
-    /// The batch's id, a beginning of it, or its name [default: your newest batch that isn't over]
+    /// Batch ID, ID prefix or name [default: the most recent interrupted batch]
     #[arg(value_name = "BATCH")]
     batch: Option<String>,
-    /// Try tasks again that have FAILED
+    /// Also retry failed tasks
     #[arg(long)]
     retry_failed: bool,
-    /// Take the values from FILE that a pipe hadn't given when the batch was interrupted; - is stdin
+    /// Read the remaining values from FILE (- for stdin), if the batch was interrupted while reading a pipe
     #[arg(short = 'a', long = "arg-file", value_name = "FILE")]
     more: Option<PathBuf>,
-    /// How long to wait when no host is up, instead of what held before
+    /// Maximum time to wait when no host is available [default: the batch's previous setting]
     #[arg(long, value_name = "TIME", value_parser = parse_duration, allow_hyphen_values = true)]
     wait_for_hosts: Option<Duration>,
     #[command(flatten)]
@@ -55,14 +55,19 @@ pub(crate) struct ResumeArgs {
 
 const RESUME_EXAMPLES: &str = "\
 Examples:
-  titan resume                        the newest batch that isn't over
-  titan resume k3f9 --retry-failed    what has FAILED too
-  titan resume k3f9 --hosts render3   the rest on other hosts
+  titan resume                        Resume the most recent interrupted batch
+  titan resume k3f9 --retry-failed    Resume batch k3f9 and retry its failed tasks
+  titan resume k3f9 --hosts render3   Run the remaining tasks on a different host
   tail -n +31 list | titan resume k3f9 -a -
-                                      values that a pipe hadn't given when it was interrupted
+                                      Supply the values that were not read before the interruption
 
-It runs as it was begun: in the same folder, with the same options. The cluster file is read again.
-Exit codes: those of the command that has begun the batch.";
+The batch runs in its original directory with its original options. The cluster file is reloaded.
+Use 'titan batches' to list batch IDs and 'titan status BATCH' to see why tasks failed.
+
+A batch that was cancelled with 'titan cancel' cannot be resumed, even with --retry-failed:
+titan resume runs nothing, prints the final state and exits with the batch's exit code.
+
+Exit codes are the same as for the command that started the batch.";
 
 pub(super) fn run(args: &ResumeArgs) -> Result<u8, Failure> {
     let batch_dir = args.state.batch_dir.as_deref();
@@ -75,11 +80,11 @@ pub(super) fn run(args: &ResumeArgs) -> Result<u8, Failure> {
         },
     };
     if Away::of(&stored.path).is_some() {
-        let problem = format!("batch {} goes on: its hosts run it", stored.id);
+        let problem = format!("cannot resume batch {}: it is detached and managed by its hosts", stored.id);
         return Err(Failure::hinted(
             exit::USAGE,
             problem,
-            format!("bring home what it has done: {}", stored.command("attach")),
+            format!("attach to download its results: {}", stored.command("attach")),
         ));
     }
     let PlaceOptions { cluster, hosts, local, slurm, .. } = &args.place;
@@ -94,8 +99,8 @@ pub(super) fn run(args: &ResumeArgs) -> Result<u8, Failure> {
         return over(&stored, &end);
     }
     if more.is_some() && !Intake::is_part(directory.path()) {
-        let problem = format!("batch {} takes no more values: no pipe of it was interrupted", stored.id);
-        let hint = "leave out -a, or run them as a batch of their own: titan map";
+        let problem = format!("cannot add values to batch {}: it was not interrupted while reading a pipe", stored.id);
+        let hint = "omit -a, or run the values as a new batch with 'titan map'";
         return Err(Failure::hinted(exit::USAGE, problem, hint));
     }
     let mut batch = specification.batch;
@@ -141,15 +146,19 @@ fn tell_folder(batch: &Batch, directory: &BatchDir, heading: &Heading) {
     if std::env::current_dir().is_ok_and(|here| here != batch.folder) {
         let (id, shown) = (directory.id(), printable(&heading.shown));
         let folder = printable(&batch.folder.to_string_lossy());
-        crate::tell::to_stderr(&format!("titan: batch {id} was begun in {folder}, and goes on there: {shown}"));
+        crate::tell::to_stderr(&format!("titan: batch {id} will resume in its original directory, {folder}: {shown}"));
     }
 }
 
 /// Checks that the folder in which the batch was begun is still there.
 fn check_folder(batch: &Batch, directory: &BatchDir) -> Result<(), Failure> {
     std::fs::read_dir(&batch.folder).map(drop).map_err(|error| {
-        let problem = format!("cannot enter {}, where the batch was begun: {error}", batch.folder.display());
-        Failure::hinted(exit::USAGE, problem, format!("bring it back, or: titan cancel {}", directory.id()))
+        let problem = format!("cannot access the batch's working directory {}: {error}", batch.folder.display());
+        Failure::hinted(
+            exit::USAGE,
+            problem,
+            format!("restore the directory, or cancel the batch: titan cancel {}", directory.id()),
+        )
     })
 }
 
@@ -178,11 +187,15 @@ fn go_on_with_pipe(batch: &Batch, directory: &BatchDir, past: &Past, more: Optio
 fn nothing_to_do(store: &Store) -> Result<u8, Failure> {
     let running = store.list().into_iter().find_map(|batch| Some((lock::holder(&batch.path)?, batch)));
     if let Some((holder, batch)) = running {
-        let problem = format!("there is no batch to go on with; batch {} is being run by {holder}", batch.id);
-        return Err(Failure::hinted(exit::USAGE, problem, format!("look at it: titan status -f {}", batch.id)));
+        let problem = format!("no batch to resume: batch {} is already being run by {holder}", batch.id);
+        return Err(Failure::hinted(
+            exit::USAGE,
+            problem,
+            format!("follow its progress: titan status -f {}", batch.id),
+        ));
     }
     let Some(newest) = store.list().into_iter().find(|batch| lock::holder(&batch.path).is_none()) else {
-        crate::tell::to_stderr("titan: there is no batch to go on with");
+        crate::tell::to_stderr("titan: no batch to resume");
         return Ok(exit::SUCCESS);
     };
     match EndMark::read(&newest.path) {

@@ -18,32 +18,42 @@ use titan::state::ended::{BatchState, EndMark};
 use titan::state::live::{Live, LiveFailure, LiveReplica, LiveTask, LiveWorker};
 use titan::state::view::View;
 use titan::state::{Store, Stored, lock, now_ms};
+use titan::tally::display_word;
 use titan::text::{columns, counted, printable};
 use titan::units::human_duration;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-/// Tell how far a batch is: its tasks by host, what waits for what, failures
+/// Show the progress of a batch, its tasks per host, and why tasks are waiting or failed
 #[derive(Debug, Args)]
-#[command(
-    after_help = "Examples:\n  titan status                    your newest batch\n  titan status k3f9 -f            until it ends; Ctrl-C only leaves\n  titan status --exit-code k3f9   with the exit code of the batch"
-)]
+#[command(after_help = STATUS_EXAMPLES)]
 pub(crate) struct StatusArgs {
-    /// The batch's id, a beginning of it, or its name [default: your newest]
+    /// Batch ID, ID prefix or name [default: the most recent batch]
     #[arg(value_name = "BATCH")]
     batch: Option<String>,
-    /// Tell it again when it changes, until the batch ends
+    /// Keep updating the status until the batch finishes
     #[arg(short, long)]
     follow: bool,
-    /// End with the exit code of the batch; 1 while it has none
+    /// Exit with the exit code of the batch, or 1 if it has none yet
     #[arg(long)]
     exit_code: bool,
     #[command(flatten)]
     state: StateArgs,
-    /// Print one JSON object
+    /// Print the result as a JSON object
     #[arg(long, help_heading = "Output")]
     json: bool,
 }
+
+const STATUS_EXAMPLES: &str = "\
+Examples:
+  titan status                    Show the most recent batch
+  titan status k3f9 -f            Follow batch k3f9 until it finishes; Ctrl-C does not stop the batch
+  titan status --exit-code k3f9   Exit with the exit code of the batch
+
+To investigate a failure:
+  titan status                       Show the batch ID, the failed tasks and the reasons
+  titan logs k3f9 17                 Show the stdout and stderr of task 17
+  titan resume k3f9 --retry-failed   Retry the failed tasks";
 
 /// Most running tasks that are named in a host's line.
 const MAX_NAMED: usize = 4;
@@ -60,7 +70,7 @@ pub(super) fn run(args: &StatusArgs) -> Result<u8, Failure> {
         Some(word) => store.named(word)?,
         None => {
             let newest = store.list().into_iter().next();
-            newest.ok_or_else(|| Failure::plain(exit::USAGE, "there is no batch yet"))?
+            newest.ok_or_else(|| Failure::plain(exit::USAGE, "no batches found"))?
         }
     };
     if args.follow {
@@ -76,10 +86,10 @@ pub(super) fn run(args: &StatusArgs) -> Result<u8, Failure> {
 async fn ask_deputies(batch: &Stored) -> Option<Live> {
     let away = batch.deputies()?;
     let answer = timeout(ANSWER_SPAN, home::tell(&away)).await;
-    let live = answer.unwrap_or_else(|_| Err("none answers".to_owned())).unwrap_or_else(|problem| {
+    let live = answer.unwrap_or_else(|_| Err("no host responded".to_owned())).unwrap_or_else(|problem| {
         // `titan attach` records the end locally, then removes the batch from the hosts.
         if EndMark::read(&batch.path).is_none() {
-            to_stderr(&format!("titan: the hosts that run batch {} can't be asked: {problem}", batch.id));
+            to_stderr(&format!("titan: cannot get the status of batch {} from its hosts: {problem}", batch.id));
         }
         None
     })?;
@@ -173,7 +183,7 @@ pub(super) async fn looks_again(signals: &mut Signals, span: Duration, batch: &S
 
 /// Tells somebody who leaves a batch that it runs on.
 pub(super) fn tell_that_it_runs(batch: &Stored) {
-    to_stderr(&format!("titan: batch {} still runs; end it with: {}", batch.id, batch.command("cancel")));
+    to_stderr(&format!("titan: batch {} is still running; cancel it with: {}", batch.id, batch.command("cancel")));
 }
 
 /// Returns a line about a batch that is over.
@@ -181,12 +191,15 @@ pub(super) fn over_line(batch: &Stored, end: &EndMark) -> String {
     let titan_manager::Verdict { completed, failed, cancelled, .. } = end.verdict;
     let name = batch.heading.as_ref().map_or("", |heading| heading.name.as_str());
     let total = counted(completed + failed + cancelled, "task");
-    let mut line = format!("titan: batch {} ({}) is over: {}", batch.id, printable(name), end.state.word());
+    let mut line = format!("titan: batch {} ({}) has finished: {}", batch.id, printable(name), end.state.word());
     let _ = write!(line, ", {completed} of {total} COMPLETED");
     if failed > 0 {
-        let _ = write!(line, ", {failed} FAILED (again: {})", batch.way_on(" --retry-failed"));
+        let _ = write!(line, ", {failed} FAILED");
+        if end.state != BatchState::Cancelled {
+            let _ = write!(line, " (retry with: {})", batch.way_on(" --retry-failed"));
+        }
     } else if cancelled > 0 && end.state == BatchState::Failed {
-        let _ = write!(line, " (the rest: {})", batch.way_on(" --retry-failed"));
+        let _ = write!(line, " (run the remaining tasks with: {})", batch.way_on(" --retry-failed"));
     }
     line
 }
@@ -212,8 +225,8 @@ fn text(batch: &Stored, view: &View) -> String {
         }
     }
     let age = Duration::from_millis(now_ms().saturating_sub(heading.began_ms));
-    let by = view.holder.as_ref().map(|holder| format!(" by {holder}")).unwrap_or_default();
-    let _ = writeln!(text, "; begun {} ago{by}", human_duration(age));
+    let by = view.holder.as_ref().map(|holder| format!(", run by {holder}")).unwrap_or_default();
+    let _ = writeln!(text, "; started {} ago{by}", human_duration(age));
     if let Some([least, most]) = live.left.filter(|_| view.state == BatchState::Running) {
         let [least, most] =
             [least, most].map(|seconds| human_duration(Duration::from_secs(seconds.clamp(1.0, 1e9) as u64)));
@@ -228,8 +241,8 @@ fn text(batch: &Stored, view: &View) -> String {
     if !view.away.is_empty() {
         let (hosts, attach) = (printable(&view.away.join(", ")), batch.command("attach"));
         let _ = match view.end {
-            None => writeln!(text, "  runs without this machine, managed by {hosts}; bring it home: {attach}"),
-            Some(_) => writeln!(text, "  its results are still on its hosts; bring them home: {attach}"),
+            None => writeln!(text, "  detached, managed by {hosts}; attach with: {attach}"),
+            Some(_) => writeln!(text, "  results are still on the hosts; download them with: {attach}"),
         };
     }
     for wait in &live.waits {
@@ -240,8 +253,11 @@ fn text(batch: &Stored, view: &View) -> String {
         let (plural, tasks) = (if *count == 1 { "task" } else { "tasks" }, printable(&tasks.join(", ")));
         let _ = writeln!(text, "  {count} {plural} {state}: {} ({plural} {tasks}{more})", printable(reason));
     }
+    if live.failed > 0 {
+        let _ = writeln!(text, "  show a task's output with: {} TASK", batch.command("logs"));
+    }
     if let Some(way) = continue_with(batch, view) {
-        let _ = writeln!(text, "  continue with: {way}");
+        let _ = writeln!(text, "  resume with: {way}");
     }
     text
 }
@@ -251,10 +267,10 @@ fn tell_workers(text: &mut String, view: &View) {
     let live = &view.live;
     let width = live.workers.iter().map(|worker| printable(&worker.host).chars().count()).max().unwrap_or(0);
     for LiveWorker { host, state, completed, faults, reason, running, .. } in &live.workers {
-        let state = if view.holder.is_some() { format!("{state:<11}") } else { String::new() };
+        let state = if view.holder.is_some() { format!("{:<12}", display_word(state)) } else { String::new() };
         let _ = write!(text, "  {:width$}  {state}{completed:5} done", printable(host));
         if *faults > 0 {
-            let _ = write!(text, ", {}", counted(*faults, "host fault"));
+            let _ = write!(text, ", {}", counted(*faults, "host failure"));
         }
         let names = running.iter().take(MAX_NAMED).map(|LiveTask { label, seconds, .. }| {
             format!("{} ({})", printable(label), human_duration(Duration::from_secs_f64(seconds.clamp(0.0, 1e9))))
@@ -262,7 +278,7 @@ fn tell_workers(text: &mut String, view: &View) {
         let names: Vec<String> = names.collect();
         if !names.is_empty() {
             let more = if running.len() > MAX_NAMED { ", …" } else { "" };
-            let _ = write!(text, "; runs {}{more}", names.join(", "));
+            let _ = write!(text, "; running {}{more}", names.join(", "));
         }
         let _ =
             writeln!(text, "{}", reason.as_ref().map(|reason| format!(": {}", printable(reason))).unwrap_or_default());
@@ -277,6 +293,7 @@ fn tell_replicas(text: &mut String, services: &[LiveReplica]) {
         } else {
             String::new()
         };
+        let state = if state == "ended" { "stopped" } else { state.as_str() };
         let _ = write!(text, "  {}{number} {state}", printable(service));
         let _ = write!(text, "{}", host.as_ref().map(|host| format!(" on {}", printable(host))).unwrap_or_default());
         let _ = write!(text, "{}", at.as_ref().map(|at| format!(": {}", printable(at))).unwrap_or_default());
@@ -311,6 +328,13 @@ pub(super) fn time(at_ms: u64) -> Value {
     json!(at.map(|at| humantime::format_rfc3339_millis(at).to_string()))
 }
 
+/// Serializes a replica. `address` is not part of the stored format, which only has the older key `at`.
+fn replica_json(replica: &LiveReplica) -> Value {
+    let mut object = json!(replica);
+    object["address"] = json!(replica.at);
+    object
+}
+
 fn json_of(batch: &Stored, view: &View) -> String {
     let live = &view.live;
     let heading = batch.heading.clone().unwrap_or_default();
@@ -321,11 +345,13 @@ fn json_of(batch: &Stored, view: &View) -> String {
             "name": heading.name,
             "command": heading.shown,
             "state": view.state.word(),
+            "started": time(heading.began_ms),
             "began": time(heading.began_ms),
             "ended": view.end.map(|end| time(end.at_ms)),
             "exit_code": view.end.map(|end| end.exit_code),
             "pid": view.holder.as_ref().map(|holder| holder.pid),
             "managers": view.away,
+            "manager_host": view.holder.as_ref().map(|holder| &holder.host),
             "on": view.holder.as_ref().map(|holder| &holder.host),
             "tasks": {
                 "total": live.total, "growing": live.is_growing, "pending": pending(view), "scheduled": live.scheduled,
@@ -334,9 +360,10 @@ fn json_of(batch: &Stored, view: &View) -> String {
             "retries": live.retries,
             "seconds": live.seconds,
             "workers": live.workers,
-            "services": live.services,
+            "services": live.services.iter().map(replica_json).collect::<Vec<_>>(),
             "waits": live.waits,
             "failures": live.failures,
+            "resume_command": continue_with(batch, view),
             "continue_with": continue_with(batch, view),
             "directory": batch.path.display().to_string(),
         }),

@@ -68,7 +68,8 @@ impl JobLog {
             _ if reason.starts_with("timed out") => -1,
             Some(exit) => exit,
             None if process.signal.is_some() => 0,
-            None if reason.contains("isn't found on") => 127,
+            // Journals of earlier versions have the second wording.
+            None if reason.contains("not found on") || reason.contains("isn't found on") => 127,
             None if reason.contains("cannot start ") => 126,
             None => -1,
         };
@@ -115,7 +116,7 @@ pub(crate) fn read(path: &Path) -> io::Result<Vec<Line>> {
             (Some(line), _) if number > 1 => lines.push(line),
             // Earlier versions of titan wrote the newlines of a command as they are, so this line belongs to the one before.
             (None, Some(last)) => last.command.extend([b"\n", text].concat()),
-            _ => return Err(named(path, &io::Error::other(format!("line {number} isn't that of a job log")))),
+            _ => return Err(named(path, &io::Error::other(format!("line {number} is not a valid job log entry")))),
         }
     }
     Ok(lines)
@@ -188,7 +189,7 @@ mod tests {
         assert_eq!(read(&path).unwrap(), expected);
         for other in ["a,b\n1,2\n", "Seq\tHost\nx\n"] {
             fs::write(&path, other).unwrap();
-            assert!(read(&path).unwrap_err().to_string().contains("isn't that of a job log"), "{other}");
+            assert!(read(&path).unwrap_err().to_string().contains("is not a valid job log entry"), "{other}");
         }
     }
 }

@@ -32,7 +32,7 @@ pub(crate) fn check(path: &Path) -> Result<(), String> {
     let is_begun = |entry: io::Result<fs::DirEntry>| entry.is_ok_and(|entry| entry.file_name() == NEW_TABLE);
     match fs::read_dir(path).map(|mut entries| entries.all(is_begun)) {
         Ok(true) => Ok(()),
-        Ok(false) => Err(format!("{} has files of another batch", path.display())),
+        Ok(false) => Err(format!("{} is not empty and may contain files from another batch", path.display())),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         Err(error) => Err(format!("{}: {error}", path.display())),
     }
@@ -48,7 +48,7 @@ impl ResultsFolder {
         if !is_ours {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidInput,
-                format!("--results: another titan writes to {}", path.display()),
+                format!("--results: another titan process is writing to {}", path.display()),
             ));
         }
         Self::begin(path, HEADER.as_bytes(), tasks, table)

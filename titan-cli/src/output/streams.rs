@@ -211,7 +211,7 @@ mod tests {
         none.rewind().unwrap();
         let (_reader, writer) = io::pipe().unwrap();
         let problem = copy(none, Channel::Stdout, &File::from(OwnedFd::from(writer))).unwrap_err();
-        assert_eq!(problem.to_string(), "what it wrote isn't told in records");
+        assert_eq!(problem.to_string(), "the captured stdout and stderr are malformed");
     }
 
     #[test]

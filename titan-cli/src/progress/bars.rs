@@ -160,7 +160,8 @@ impl Screen for Bars {
 
 fn host_line(host: &HostTally, width: usize) -> String {
     let name: String = printable(&host.name).chars().take(MAX_NAME_COLUMNS).collect();
-    let mut line = format!("  {name:width$}  {:11} {:3} running  {:5} done", host.word(), host.running, host.done);
+    let mut line =
+        format!("  {name:width$}  {:12} {:3} running  {:5} done", host.display_word(), host.running, host.done);
     if let (Some((reason, _)), false) = (&host.trouble, host.is_well()) {
         line.push_str("  ");
         line.push_str(&printable(reason));
@@ -215,7 +216,7 @@ mod tests {
         let screen = shown(2, 24);
         assert_eq!(screen.lines().count(), 3, "{screen}");
         assert!(screen.starts_with("mandelbrot ━") && screen.contains("4/16"), "{screen}");
-        assert!(screen.contains("  host1  starting      0 running      0 done"), "{screen}");
+        assert!(screen.contains("  host1  starting       0 running      0 done"), "{screen}");
     }
 
     #[test]

@@ -69,7 +69,7 @@ pub(crate) struct Progress {
     pub(crate) examples: Examples,
     /// Handle by which others can write beside what is shown.
     pub(crate) stage: Stage,
-    names: Names,
+    pub(crate) names: Names,
     is_events: bool,
     quiet: bool,
     verbose: u8,
@@ -183,31 +183,33 @@ impl Progress {
         match note {
             Note::Down { host, error } => Some(format!("{}: {}{}", name(host), error.reason, with_hint(&error.hint))),
             Note::Lost { host, reason } => {
-                Some(format!("{}: lost: {}; starting it afresh", name(host), printable(reason)))
+                Some(format!("{}: worker lost: {}; restarting the agent", name(host), printable(reason)))
             }
             Note::Away { host, reason } => {
                 self.told.insert(Once::Away(*host));
-                Some(format!("{}: {}; it goes on, and is being reached again", name(host), printable(reason)))
+                Some(format!("{}: {}; reconnecting while its tasks keep running", name(host), printable(reason)))
             }
             Note::Queued { host, reason } => Some(format!("{}: {}", name(host), printable(reason))),
-            Note::Unneeded { host } if self.verbose > 0 => Some(format!("{}: no task needs it now", name(host))),
+            Note::Unneeded { host } if self.verbose > 0 => {
+                Some(format!("{}: not needed by any task at the moment", name(host)))
+            }
             Note::Back { host } if self.verbose > 0 || self.told.remove(&Once::Away(*host)) => {
-                Some(format!("{}: reached again", name(host)))
+                Some(format!("{}: reconnected", name(host)))
             }
             Note::Remark { host, remark } if self.told.insert(Once::Remark(remark.clone())) || self.verbose > 0 => {
                 Some(format!("{}: {}", name(host), printable(remark)))
             }
             Note::Trouble { host, error } if self.verbose > 0 || self.told.insert(Once::Trouble(*host)) => {
-                Some(format!("{}: {}; trying again", name(host), error.reason))
+                Some(format!("{}: {}; retrying", name(host), error.reason))
             }
             Note::Joined { host, joined } if self.verbose > 0 => {
                 let sent = match joined.story.sent_bytes {
                     None => String::new(),
-                    Some(0) => "; agent there already".to_owned(),
-                    Some(bytes) => format!("; {} of agent sent", human_size(bytes)),
+                    Some(0) => "; agent cached".to_owned(),
+                    Some(bytes) => format!("; agent uploaded, {}", human_size(bytes)),
                 };
                 Some(format!(
-                    "{}: up after {}, login {} ({} cores, {}, agent {}{sent})",
+                    "{}: connected in {}, login {} ({} cores, {}, agent {}{sent})",
                     name(host),
                     human_duration(joined.took),
                     human_duration(joined.story.login),
@@ -216,20 +218,19 @@ impl Progress {
                     joined.build
                 ))
             }
-            Note::NoMoreTasks { reason } => Some(format!("no more tasks: {}", printable(reason))),
+            Note::NoMoreTasks { reason } => Some(format!("cannot create more tasks: {}", printable(reason))),
             Note::Left { host, task, names } if self.told.insert(Once::Left) => Some(format!(
-                "task {} on {} left {} running, which was ended with it (wait for it there; start what is to go on in \
-                 --setup, until the batch ends, or outside titan)",
+                "task {} on {} left background processes running, which were killed: {} (wait for them in the task, \
+                 start them in --setup to keep them until the batch finishes, or start them outside Titan)",
                 self.names.label(*task),
                 name(host),
                 cut(&printable(names), MAX_COMMAND_CHARS)
             )),
-            Note::DeputiesAway { problem } if self.told.insert(Once::Deputies) => Some(format!(
-                "none of the hosts that have the batch can be reached; trying again: {}",
-                printable(problem)
-            )),
-            Note::Stopping(_) => Some("stopping; once more to stop at once".to_owned()),
-            Note::Cancelling => Some("cancelled by titan cancel: stopping".to_owned()),
+            Note::DeputiesAway { problem } if self.told.insert(Once::Deputies) => {
+                Some(format!("cannot reach any host that manages the batch: {}; retrying", printable(problem)))
+            }
+            Note::Stopping(_) => Some("stopping; press Ctrl-C again to stop immediately".to_owned()),
+            Note::Cancelling => Some("cancelled by 'titan cancel'; stopping".to_owned()),
             Note::Manager(report) => self.report_line(report),
             Note::Missed(end) => self.missed_line(end),
             Note::Said { host, is_ours, message } => {
@@ -334,7 +335,7 @@ fn whereabouts(tally: &Tally, counts: &Counts) -> String {
         text.push_str(&format!(", {} failed", counts.failed));
     }
     if ended < counts.total && !tally.hosts.iter().any(|host| host.state == HostState::Healthy) {
-        text.push_str(", no host is up");
+        text.push_str(", no host available");
         return text;
     }
     if counts.is_growing {
@@ -342,9 +343,11 @@ fn whereabouts(tally: &Tally, counts: &Counts) -> String {
     }
     match tally.remaining(waiting) {
         Some(left) => text.push_str(&format!(", about {} left", human_duration(left))),
-        None if waiting == 0 && counts.running == 1 => text.push_str(", the last one runs"),
-        None if waiting == 0 && counts.running > 0 => text.push_str(&format!(", the last {} run", counts.running)),
-        None if ended == counts.total => text.push_str(", writing"),
+        None if waiting == 0 && counts.running == 1 => text.push_str(", last task running"),
+        None if waiting == 0 && counts.running > 0 => {
+            text.push_str(&format!(", last {} tasks running", counts.running))
+        }
+        None if ended == counts.total => text.push_str(", writing output"),
         None => {}
     }
     text

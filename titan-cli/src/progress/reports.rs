@@ -16,42 +16,49 @@ impl Progress {
         match report {
             Report::Crowded { host, room, slots, reason } if self.told.insert(Once::Crowded(*host)) => {
                 let room = counted((*room).into(), "task");
-                Some(format!("{}: room for {room} at once, not {slots}: {}", name(host), printable(reason)))
+                Some(format!(
+                    "{}: can run only {room} concurrently instead of {slots}: {}",
+                    name(host),
+                    printable(reason)
+                ))
             }
             Report::Held { host, tasks, span } => Some(format!(
-                "{}: {tasks} of its tasks may still run there, and may not run twice: waiting up to {} for its lease",
+                "{}: {} may still be running and must not run twice; waiting up to {} more, until 10 s after the \
+                 lease expires",
                 name(host),
+                counted(u64::from(*tasks), "task"),
                 human_duration(*span)
             )),
             Report::Quarantined { host, faults, reason, span } => Some(format!(
-                "{}: {faults} faults in a row, the last: {}; it gets no tasks for {}",
+                "{}: {faults} consecutive host failures (last: {}); quarantined for {}",
                 name(host),
                 cut(&printable(reason), MAX_REASON_CHARS),
                 human_duration(*span)
             )),
             Report::Released { host, is_needed } => {
-                let why = if *is_needed { ": nobody else can do what waits" } else { "" };
-                Some(format!("{}: it gets tasks again{why}", name(host)))
+                let why = if *is_needed { " early: no other host can run the pending tasks" } else { "" };
+                Some(format!("{}: quarantine lifted{why}", name(host)))
             }
             Report::NoneUp { span } => Some(format!(
-                "no host is up: waiting up to {} for one (--wait-for-hosts); titan resume goes on later, too",
+                "no host is available; waiting up to {} (--wait-for-hosts); you can also stop now \
+                 and run 'titan resume' later",
                 human_duration(*span)
             )),
             Report::Unhealthy { host, silent, given_back: 0 } => {
-                Some(format!("{}: silent for {}", name(host), human_duration(*silent)))
+                Some(format!("{}: no heartbeat for {}", name(host), human_duration(*silent)))
             }
             Report::Unhealthy { host, silent, given_back } => Some(format!(
-                "{}: silent for {}; {given_back} of its tasks are given to others too",
+                "{}: no heartbeat for {}; also scheduling {given_back} of its tasks on other hosts",
                 name(host),
                 human_duration(*silent)
             )),
-            Report::HealthyAgain { host } => Some(format!("{}: speaks again", name(host))),
+            Report::HealthyAgain { host } => Some(format!("{}: responding again", name(host))),
             Report::TooSmall { host, .. } => {
                 let trouble = self.tally.hosts[host.0 as usize].trouble.as_ref();
                 trouble.map(|(reason, _)| format!("{}: not used: {reason}", name(host)))
             }
             Report::Lost { host, given_back } if self.verbose > 1 => {
-                Some(format!("{}: {given_back} tasks given back", name(host)))
+                Some(format!("{}: {} requeued", name(host), counted(u64::from(*given_back), "task")))
             }
             _ => None,
         }
@@ -65,12 +72,12 @@ impl Progress {
                 self.last_failed = Some(*task);
                 let (number, host, what) = (self.names.label(*task), name(host), self.what(*task));
                 let next =
-                    if wait.is_zero() { String::new() } else { format!(", the next in {}", human_duration(*wait)) };
+                    if wait.is_zero() { String::new() } else { format!(", retrying in {}", human_duration(*wait)) };
                 // A service may be tried for ever.
                 let of = if *of > MOST_COUNTED_TRIES { String::new() } else { format!(" of {of}") };
                 (self.told_failures <= MAX_TOLD_FAILURES).then(|| {
                     format!(
-                        "task {number} on {host}: {} (try {attempt}{of}{next}){what}",
+                        "task {number} on {host}: {} (attempt {attempt}{of}{next}){what}",
                         cut(&printable(reason), MAX_REASON_CHARS)
                     )
                 })
@@ -83,21 +90,22 @@ impl Progress {
                 // Without another host this is the task's end, and reported as such.
                 let is_new = self.told.insert(Once::Lacks(*host)) && self.tally.hosts.len() > 1;
                 let number = self.names.label(*task);
-                is_new.then(|| format!("task {number} goes elsewhere than {}: {}", name(host), printable(reason)))
+                is_new.then(|| {
+                    format!("task {number} cannot run on {}: {}; trying another host", name(host), printable(reason))
+                })
             }
             Report::SetupFailed { task, host, reason } => {
                 let is_new = self.told.insert(Once::Setup(task.job, *host)) && self.tally.hosts.len() > 1;
                 let (host, number) = (name(host), self.names.label(*task));
-                is_new.then(|| format!("{host}: not used for task {number} and those like it: {}", printable(reason)))
+                is_new.then(|| {
+                    format!("{host}: not used for task {number} or other tasks of its job: {}", printable(reason))
+                })
             }
-            Report::Adopted { task, host, .. } if self.verbose > 0 => Some(format!(
-                "task {} still runs on {}, and goes on{}",
-                self.names.label(*task),
-                name(host),
-                self.what(*task)
-            )),
+            Report::Adopted { task, host, .. } if self.verbose > 0 => {
+                Some(format!("task {} is still running on {}{}", self.names.label(*task), name(host), self.what(*task)))
+            }
             Report::Started { task, host, .. } if self.verbose > 0 => {
-                Some(format!("task {} starts on {}{}", self.names.label(*task), name(host), self.what(*task)))
+                Some(format!("task {} started on {}{}", self.names.label(*task), name(host), self.what(*task)))
             }
             Report::Completed { task, host, compute, .. } if self.verbose > 0 => Some(format!(
                 "task {} on {}: done in {}",
@@ -106,13 +114,13 @@ impl Progress {
                 human_duration(*compute)
             )),
             Report::Speculated { task, host, span } if self.verbose > 0 => Some(format!(
-                "task {} has run for {}: {} tries it too",
+                "task {} has been running for {}; starting a speculative attempt on {}",
                 self.names.label(*task),
                 human_duration(*span),
                 name(host)
             )),
             Report::Late { attempt, host } if self.verbose > 1 => {
-                Some(format!("{}: attempt {attempt} came too late and doesn't count", name(host)))
+                Some(format!("{}: ignoring the late result of attempt {attempt}", name(host)))
             }
             _ => None,
         }

@@ -49,11 +49,11 @@ impl Summary<'_> {
         for host in self.progress.tally.present() {
             let mut text = format!("  {:width$}  {:5} tasks", printable(&host.name), host.done);
             if host.faults > 0 {
-                text.push_str(&format!(", {}", counted(host.faults, "host fault")));
+                text.push_str(&format!(", {}", counted(host.faults, "host failure")));
             }
             if !host.is_well() {
                 let reason = host.trouble.as_ref().map(|(reason, _)| format!(": {}", printable(reason)));
-                text.push_str(&format!("  ({}{})", host.word(), reason.unwrap_or_default()));
+                text.push_str(&format!("  ({}{})", host.display_word(), reason.unwrap_or_default()));
             }
             lines.push(text);
         }
@@ -63,7 +63,7 @@ impl Summary<'_> {
         }
         let parts = self.progress.tally.division(self.ended);
         lines.push(format!(
-            "  start-up {}, compute {}, transfer {}, encoding {}",
+            "  startup {}, compute {}, transfer {}, encoding {}",
             human_duration(parts.start_up),
             human_duration(parts.compute),
             human_duration(parts.transfer),
@@ -85,13 +85,13 @@ impl Summary<'_> {
             Some(verdict) => counted(verdict.completed, "task"),
             None => counted(self.progress.tally.completed, "task"),
         };
-        let how = if self.came_home { ", brought home in" } else { " in" };
+        let how = if self.came_home { ", downloaded in" } else { " in" };
         let mut text = format!("{made}: {tasks}{how} {seconds:.2} s");
         if let Some(Verdict { end: titan_manager::End::Halted(_), cancelled, .. }) = self.verdict {
-            text.push_str(&format!(", halted: {cancelled} not run to their end"));
+            text.push_str(&format!(", halted: {cancelled} cancelled"));
         }
         if self.progress.tally.kept > 0 {
-            text.push_str(&format!(", {} kept from before", self.progress.tally.kept));
+            text.push_str(&format!(", {} reused", self.progress.tally.kept));
         }
         if self.progress.tally.retries > 0 {
             text.push_str(&format!(", {} retried", self.progress.tally.retries));
@@ -116,7 +116,7 @@ impl Summary<'_> {
                 "  {} {plural} {}{hosts}: {} ({plural} {}{more})",
                 kind.tasks.len(),
                 kind.state(),
-                printable(&kind.reason) + if kind.is_varied { ", and the like" } else { "" },
+                printable(&kind.reason) + if kind.is_varied { ", and similar errors" } else { "" },
                 tasks.join(", ")
             )];
             let example = examples.of(&kind.reason).filter(|_| !kind.is_cancelled);
@@ -124,7 +124,7 @@ impl Summary<'_> {
                 lines.extend(stderr.map(|line| format!("    stderr: {}", cut(&printable(&line), MAX_EXCERPT_CHARS))));
                 let alone = sorted.first().and_then(|task| names.alone(*task));
                 let alone = alone.unwrap_or_else(|| cut(&printable(&command), MAX_COMMAND_CHARS));
-                lines.push(format!("    one alone: {alone}"));
+                lines.push(format!("    reproduce with: {alone}"));
             }
             lines.join("\n")
         };
@@ -153,6 +153,7 @@ impl Summary<'_> {
                 "tasks": {
                     "completed": verdict.completed, "failed": verdict.failed, "cancelled": verdict.cancelled,
                 },
+                "reused": self.progress.tally.kept,
                 "kept": self.progress.tally.kept,
                 "retries": self.progress.tally.retries,
                 "seconds": (self.ended - self.progress.tally.begun).as_secs_f64(),

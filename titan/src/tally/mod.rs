@@ -46,9 +46,14 @@ pub struct HostTally {
 }
 
 impl HostTally {
-    /// Returns its state in a word or two, for people and for JSON.
+    /// Returns its state as JSON and stored files spell it.
     pub fn word(&self) -> &'static str {
         if self.state == HostState::Healthy && self.is_quarantined { "quarantined" } else { self.state.word() }
+    }
+
+    /// Returns its state as shown to users.
+    pub fn display_word(&self) -> &'static str {
+        display_word(self.word())
     }
 
     /// True if it was there, and its agent may still be.
@@ -60,6 +65,11 @@ impl HostTally {
     pub fn is_well(&self) -> bool {
         self.state == HostState::Healthy && !self.is_quarantined
     }
+}
+
+/// Translates a host state from its JSON spelling to the word shown to users.
+pub fn display_word(word: &str) -> &str {
+    if word == "away" { "disconnected" } else { word }
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -275,7 +285,8 @@ impl Tally {
             Report::Lost { host, .. } => self.on_lost(*host),
             Report::TooSmall { host, slot_bytes, task_bytes } => {
                 let size = crate::units::human_size;
-                let reason = format!("its slots have {} each, a task needs {}", size(*slot_bytes), size(*task_bytes));
+                let reason =
+                    format!("each slot has {} of memory, but a task needs {}", size(*slot_bytes), size(*task_bytes));
                 self.host(*host).trouble = Some((reason, None));
                 self.host(*host).is_too_small = true;
             }
@@ -283,7 +294,7 @@ impl Tally {
             Report::HostFault { host } => self.host(*host).faults += 1,
             Report::Quarantined { host, faults, reason, .. } => {
                 self.host(*host).is_quarantined = true;
-                self.host(*host).trouble = Some((format!("{faults} faults in a row, the last: {reason}"), None));
+                self.host(*host).trouble = Some((format!("{faults} consecutive host failures (last: {reason})"), None));
             }
             Report::Released { host, .. } => self.host(*host).is_quarantined = false,
             Report::SetupFailed { task, host, reason } => {

@@ -68,6 +68,17 @@ impl Names {
         }
     }
 
+    /// Returns the argument that selects the task in `titan logs`. Returns `None` for kernel tasks, which print
+    /// nothing, and if an earlier job has the same name, since `titan logs` would select that job.
+    pub fn logs_argument(&self, task: TaskId) -> Option<String> {
+        let job = self.job(task);
+        if self.kind == Kind::Kernel || self.jobs[..task.job.0 as usize].iter().any(|other| other.name == job.name) {
+            return None;
+        }
+        let number = u64::from(task.index / job.group) + 1;
+        Some(if self.jobs.len() == 1 { number.to_string() } else { format!("{}:{number}", job.name) })
+    }
+
     /// Returns a command that runs the task again by itself, if that isn't the task's own command.
     pub fn alone(&self, task: TaskId) -> Option<String> {
         let Kind::File(file) = &self.kind else { return None };

@@ -33,27 +33,36 @@ use titan::state::{Store, Stored, lock};
 use titan::text::{counted, printable};
 use titan::units::human_duration;
 
-/// Tell what has happened in a batch, or what one of its tasks has written
+/// Show the event log of a batch, or the stdout and stderr of a task or service
 #[derive(Debug, Args)]
-#[command(
-    after_help = "Examples:\n  titan logs k3f9             what has happened, a line each\n  titan logs -f k3f9          and what happens, until it ends\n  titan logs k3f9 17          what task 17 has written\n  titan logs film stamp:7     what the 7th of job stamp has written\n  titan logs -f k3f9 db       the log of the service db, and what comes"
-)]
+#[command(after_help = LOGS_EXAMPLES)]
 pub(crate) struct LogsArgs {
-    /// The batch's id, a beginning of it, or its name
+    /// Batch ID, ID prefix or name
     #[arg(value_name = "BATCH")]
     batch: String,
-    /// A task: its number, or JOB:NUMBER; or a service
+    /// Task number, JOB:NUMBER or service name [default: show the event log]
     #[arg(value_name = "TASK")]
     task: Option<String>,
-    /// Go on with what comes, until the batch ends
+    /// Keep printing new events or output until the batch finishes
     #[arg(short, long)]
     follow: bool,
     #[command(flatten)]
     state: StateArgs,
-    /// Print one JSON object for each line
+    /// Print one JSON object per line
     #[arg(long, help_heading = "Output")]
     json: bool,
 }
+
+const LOGS_EXAMPLES: &str = "\
+Examples:
+  titan logs k3f9            Show the events of batch k3f9, including why each task failed
+  titan logs -f k3f9         Follow the events until the batch finishes
+  titan logs k3f9 17         Show the stdout and stderr of task 17
+  titan logs video stamp:7   Show the output of task 7 of job 'stamp' in batch 'video'
+  titan logs -f k3f9 db      Follow the log of service 'db'
+
+'titan status' shows the ID of the most recent batch and its failed tasks; 'titan batches' lists
+all batches. Retry failed tasks with 'titan resume BATCH --retry-failed'.";
 
 /// Time between two looks at the batch with `-f`, and between two questions to hosts that run it.
 const LOOK_SPAN: Duration = Duration::from_millis(300);
@@ -184,12 +193,12 @@ impl Names {
         let of_batch = |at_ms: u64, kind, what: String| Event { at_ms, kind, what, ..Event::default() };
         match entry {
             Entry::Began { hosts, at_ms, .. } => {
-                let what = if self.lives == 1 { "begun" } else { "gone on with" };
+                let what = if self.lives == 1 { "STARTED" } else { "STARTED (resumed)" };
                 Some(of_batch(*at_ms, "BEGAN", format!("batch {what} on {}", printable(&hosts.join(", ")))))
             }
             Entry::Manager { record, at_ms } => self.of_record(record, *at_ms),
             Entry::Ended { verdict, is_final, at_ms, .. } => {
-                let end = if *is_final { "over" } else { "stopped" };
+                let end = if *is_final { "STOPPED (finished)" } else { "STOPPED (resumable)" };
                 let what = format!(
                     "batch {end}: {} completed, {} failed, {} cancelled",
                     verdict.completed, verdict.failed, verdict.cancelled
@@ -220,14 +229,18 @@ impl Names {
             what,
         };
         match record {
-            Record::Given { task, host, .. } => Some(event(*task, "GIVEN", Some(host.0), None, "given to".to_owned())),
+            Record::Given { task, host, .. } => {
+                Some(event(*task, "GIVEN", Some(host.0), None, "ASSIGNED to".to_owned()))
+            }
             Record::Over { attempt } => {
                 let (task, host) = *self.given.get(attempt)?;
-                let what = "taken back, since nothing came of it".to_owned();
+                let what = "REVERTED to pending: the attempt was interrupted or never started; the task runs again \
+                            when the batch continues or is resumed"
+                    .to_owned();
                 Some(event(task, "TAKEN_BACK", Some(host), None, what))
             }
             Record::AttemptFailed { task, host, reason, .. } => {
-                let what = format!("failed: {}", printable(reason));
+                let what = format!("attempt failed: {}", printable(reason));
                 Some(event(*task, "ATTEMPT_FAILED", Some(host.0), Some(reason), what))
             }
             Record::Ended { end: TaskEnd { task, state, host, reason, process, .. }, summary } => {
@@ -262,8 +275,17 @@ impl Event {
     }
 
     fn json(&self) -> Value {
+        // `event` keeps its released values; `kind` has the standard names.
+        let kind = match self.kind {
+            "BEGAN" => "STARTED",
+            "GIVEN" => "ASSIGNED",
+            "ENDED" => "STOPPED",
+            "TAKEN_BACK" => "REVERTED",
+            same => same,
+        };
         json!({
             "at": time(self.at_ms),
+            "kind": kind,
             "event": self.kind,
             "job": self.task.map(|task| task.job.0),
             "task": self.task.map(|task| task.index),
@@ -330,8 +352,10 @@ async fn tell_logs(args: &LogsArgs, mut source: Source, mut logs: Logs, mut sign
 fn explain_nothing(batch: &Stored, past: &Past, task: TaskId) {
     let label = label(&past.names, task);
     let why = match past.is_told(task) {
-        true => "wrote nothing, or more than is kept; --results DIR keeps all",
-        false => "has written nothing yet",
+        true => {
+            "has no stored output: it printed nothing, or exceeded the log size limit (--results DIR saves all output)"
+        }
+        false => "has no output yet",
     };
     crate::tell::to_stderr(&format!("titan: task {} of batch {} {why}", printable(&label), batch.id));
 }
@@ -431,7 +455,7 @@ fn tell_piece(stream: usize, bytes: &[u8], json: bool, task: TaskId) -> Result<(
 }
 
 fn cannot_read(error: &io::Error) -> Failure {
-    Failure::plain(exit::CANNOT_WRITE, format!("cannot read what the task has written: {error}"))
+    Failure::plain(exit::CANNOT_WRITE, format!("cannot read the task's output: {error}"))
 }
 
 /// Finds the task that is meant by `17`, `JOB` or `JOB:17`.
@@ -448,12 +472,15 @@ fn find_task(past: &Past, word: &str) -> Result<TaskId, Failure> {
         Some(name) => names.iter().position(|known| *known == name),
         None if names.len() == 1 => Some(0),
         None => {
-            let hint = format!("write JOB:{word}; there are {}", names.join(", "));
-            return refuse(format!("'{}' could be of any job", printable(word)), hint);
+            let hint = format!("use JOB:{word}, where JOB is one of: {}", names.join(", "));
+            return refuse(format!("task '{}' is ambiguous: the batch has several jobs", printable(word)), hint);
         }
     };
     let Some(place) = place else {
-        return refuse(format!("there is no job '{}'", printable(word)), format!("there are {}", names.join(", ")));
+        return refuse(
+            format!("job '{}' not found", printable(word)),
+            format!("use one of these jobs: {}", names.join(", ")),
+        );
     };
     let (job, group) = (JobId(place as u32), past.names[place].group.max(1));
     let index = number.parse::<u32>().ok().and_then(|number| number.checked_sub(1)?.checked_mul(group));
@@ -461,7 +488,7 @@ fn find_task(past: &Past, word: &str) -> Result<TaskId, Failure> {
         Some(index) => Ok(TaskId { job, index }),
         None => {
             let tasks = counted(u64::from(past.tasks_of(job) / group), "task");
-            refuse(format!("there is no task '{}'", printable(word)), format!("there are {tasks}, from 1"))
+            refuse(format!("task '{}' not found", printable(word)), format!("the job has {tasks}, numbered from 1"))
         }
     }
 }

@@ -87,7 +87,7 @@ impl Log {
         let known = end.len() - (added as usize).min(end.len());
         if added > end.len() as u64 {
             let missing = added - end.len() as u64;
-            self.rest.extend_from_slice(format!("\n[{missing} bytes are left out here]\n").as_bytes());
+            self.rest.extend_from_slice(format!("\n[{missing} bytes omitted]\n").as_bytes());
         }
         self.rest.extend_from_slice(&end.as_bytes()[known..]);
         self.told = *bytes;
