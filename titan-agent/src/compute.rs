@@ -137,13 +137,13 @@ impl Pool {
 }
 
 fn undescribed() -> Result<Arc<dyn Compute>, String> {
-    Err("its job was never described".to_owned())
+    Err("the agent did not receive the job specification".to_owned())
 }
 
 fn load(name: &str, params: &[u8]) -> Result<Arc<dyn Compute>, String> {
     match kernels::find(name) {
         Some(kernel) => kernel.load(params).map(Arc::from).map_err(|error| error.to_string()),
-        None => Err(format!("this agent has no kernel '{name}'")),
+        None => Err(format!("the agent does not include kernel '{name}'")),
     }
 }
 

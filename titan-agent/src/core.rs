@@ -250,11 +250,11 @@ impl Agent {
 
     fn on_start(&mut self, mut queued: Queued, effects: &mut Vec<Effect>) {
         let reason = if self.slots == 0 {
-            "a task before the configuration"
+            "protocol error: received a task before the configuration"
         } else if !self.jobs.contains(&queued.task.job) {
-            "a task of an unknown job"
+            "protocol error: received a task for an unknown job"
         } else if self.queue.len() >= MAX_QUEUED {
-            "too many tasks ahead"
+            "protocol error: too many queued tasks"
         } else {
             if let Part::Command(command) = &queued.part
                 && !command.inputs.is_empty()

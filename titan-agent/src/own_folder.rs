@@ -10,7 +10,7 @@ pub(crate) fn make(path: &Path) -> io::Result<()> {
     match DirBuilder::new().mode(0o700).create(path) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists && is_ours(path) => Ok(()),
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
-            Err(io::Error::other(format!("{} isn't ours", path.display())))
+            Err(io::Error::other(format!("{} is not a private directory owned by the current user", path.display())))
         }
         made => made.map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display()))),
     }

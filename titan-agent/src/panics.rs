@@ -32,7 +32,7 @@ pub(crate) fn end_process() {
             others(panic);
             // Titan reports the last words of an agent.
             let place = panic.location().map(|place| format!(" at {place}")).unwrap_or_default();
-            eprintln!("titan-agent: a bug of titan's: {}{place}", text(panic.payload()));
+            eprintln!("titan-agent: internal error (a bug in Titan): {}{place}", text(panic.payload()));
             process::exit(BUG);
         }
     }));

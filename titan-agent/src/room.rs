@@ -83,14 +83,14 @@ impl Room {
 /// Returns how many tasks the limits are enough for, and what bounds them.
 fn fitting(limits: Limits, files_each: u64, at_work: u32) -> (u32, String) {
     let by_files = limits.files.map(|files| {
-        let reason = format!("only {files} files may be open there (raise ulimit -n)");
+        let reason = format!("the open file limit is {files} (raise ulimit -n)");
         (files.saturating_sub(FILES_BESIDE) / files_each, reason)
     });
     let processes = [
-        (limits.own_processes, "the user may have few more processes there (raise ulimit -u)"),
+        (limits.own_processes, "the user's process limit is almost reached (raise ulimit -u)"),
         (
             limits.shared_processes,
-            "few more processes may run there (raise pids.max of the cgroup, systemd's TasksMax)",
+            "the cgroup's process limit is almost reached (raise pids.max, or TasksMax in systemd)",
         ),
     ];
     let by_processes = processes.into_iter().filter_map(|(left, reason)| {
@@ -142,8 +142,8 @@ pub(crate) fn is_short(error: &io::Error) -> bool {
 
 /// Returns the outcome of a task for which there was no room at all, however long it waited.
 pub(crate) fn none(host: &str, reason: &str) -> Outcome {
-    let remedy = "raise ulimit -u and ulimit -n there, or end what takes all of it";
-    Outcome::failed_by_machine(format!("{host} had no room for a task: {reason} ({remedy})"))
+    let remedy = "raise ulimit -u and ulimit -n on the host, or stop other processes";
+    Outcome::failed_by_machine(format!("not enough system resources on {host} to start a task: {reason} ({remedy})"))
 }
 
 #[cfg(test)]
@@ -163,7 +163,7 @@ mod tests {
         assert_eq!(tasks(None, Some(0), 0), 1);
         assert_eq!(tasks(None, Some(3), 5), 5, "those that are at work have what they need");
         let limits = Limits { files: Some(64), own_processes: Some(400), shared_processes: None };
-        assert!(fitting(limits, 10, 0).1.contains("64 files"));
+        assert!(fitting(limits, 10, 0).1.contains("the open file limit is 64"));
         assert!(fitting(Limits { shared_processes: Some(12), ..limits }, 10, 0).1.contains("pids.max"));
     }
 

@@ -138,7 +138,9 @@ impl Desk {
         let given = self.given.get_mut(&attempt).map(|given| std::mem::replace(given, Given::Over));
         let outcome = match (given, outcome.result()) {
             (None | Some(Given::Over), _) => {
-                return Err(Broken::Unasked(format!("the outcome of {attempt}, which it doesn't run")));
+                return Err(Broken::Unasked(format!(
+                    "received an outcome for attempt {attempt}, which the agent is not running"
+                )));
             }
             (Some(Given::Unkept(_)), _) if outcome == Outcome::Cancelled => outcome,
             (Some(Given::Unkept(instead)), _) => instead,
@@ -156,7 +158,9 @@ impl Desk {
             Some(Given::Open) => {}
             Some(Given::Unkept(_)) => return Ok(()),
             Some(Given::Over) | None => {
-                return Err(Broken::Unasked(format!("a result of {attempt}, which it doesn't run")));
+                return Err(Broken::Unasked(format!(
+                    "received a result for attempt {attempt}, which the agent is not running"
+                )));
             }
         }
         match results.append(attempt, data) {
@@ -275,16 +279,17 @@ mod tests {
 
     #[test]
     fn nothing_is_taken_that_was_not_asked_for() {
-        let doesnt_run = |what: &str, number| Err(format!("{what} of 1-{number}, which it doesn't run"));
+        let doesnt_run =
+            |what: &str, number| Err(format!("received {what} for attempt 1-{number}, which the agent is not running"));
         assert_eq!(Case::new().bytes(2, b"a").map(drop), doesnt_run("a result", 2));
-        assert_eq!(Case::new().ends(2, completed(0)).map(drop), doesnt_run("the outcome", 2));
+        assert_eq!(Case::new().ends(2, completed(0)).map(drop), doesnt_run("an outcome", 2));
         let mut case = Case::new();
         case.ends(1, completed(0)).unwrap();
         assert_eq!(case.bytes(1, b"a").map(drop), doesnt_run("a result", 1));
-        assert_eq!(case.ends(1, completed(0)).map(drop), doesnt_run("the outcome", 1));
+        assert_eq!(case.ends(1, completed(0)).map(drop), doesnt_run("an outcome", 1));
         let mut case = Case::new();
         case.says(&ToManager::Recalled { attempt: attempt(1) }).unwrap();
-        assert_eq!(case.ends(1, completed(0)).map(drop), doesnt_run("the outcome", 1));
+        assert_eq!(case.ends(1, completed(0)).map(drop), doesnt_run("an outcome", 1));
     }
 
     #[test]

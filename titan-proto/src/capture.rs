@@ -44,7 +44,7 @@ pub struct Splitter {
 
 /// Error for a stream with something in it that is no record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("what it wrote isn't told in records")]
+#[error("the captured stdout and stderr are malformed")]
 pub struct NoRecord;
 
 impl Splitter {

@@ -19,13 +19,13 @@ pub const MAX_LONG_BYTES: usize = 1 << 30;
 #[expect(missing_docs, reason = "the fields are what their names say")]
 pub enum CodecError {
     /// The message is longer than it may be.
-    #[error("a message doesn't fit into {max_bytes} bytes: {cause}")]
+    #[error("cannot encode a message within the limit of {max_bytes} bytes: {cause}")]
     Encode { max_bytes: usize, cause: String },
     /// The bytes aren't a message of this version.
-    #[error("{bytes} bytes are no message: {cause}")]
+    #[error("cannot decode a message of {bytes} bytes: {cause}")]
     Decode { bytes: usize, cause: String },
     /// More bytes follow a complete message.
-    #[error("{extra} bytes follow a message")]
+    #[error("{extra} unexpected bytes after the end of a message")]
     Trailing { extra: usize },
 }
 
@@ -37,7 +37,7 @@ const fn config<const MAX_BYTES: usize>() -> Configuration<LittleEndian, Fixint,
 fn bounded(max_bytes: usize, encoded: Result<Vec<u8>, impl Display>) -> Result<Vec<u8>, CodecError> {
     match encoded {
         Ok(bytes) if bytes.len() <= max_bytes => Ok(bytes),
-        Ok(bytes) => Err(CodecError::Encode { max_bytes, cause: format!("it has {}", bytes.len()) }),
+        Ok(bytes) => Err(CodecError::Encode { max_bytes, cause: format!("the message is {} bytes long", bytes.len()) }),
         Err(error) => Err(CodecError::Encode { max_bytes, cause: error.to_string() }),
     }
 }

@@ -81,11 +81,11 @@ impl Entry {
     /// Returns what is wrong with the entry if it would lead out of its folder.
     pub fn problem(&self) -> Option<String> {
         if !is_inside(&self.place) {
-            return Some(format!("{} is no path inside its folder", shown(&self.place)));
+            return Some(format!("path {} is not inside the task directory", shown(&self.place)));
         }
         match &self.kind {
             EntryKind::Link { target } if !stays_inside(&self.place, target) => {
-                Some(format!("the link {} leads to {}, out of its folder", shown(&self.place), shown(target)))
+                Some(format!("symlink {} points to {}, outside the task directory", shown(&self.place), shown(target)))
             }
             _ => None,
         }
@@ -109,7 +109,7 @@ pub struct EntryReader {
 
 /// Error for a stream with something in it that is no entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the files that it left aren't told in entries")]
+#[error("the list of the task's outputs is malformed")]
 pub struct NoEntry;
 
 impl EntryReader {

@@ -56,13 +56,13 @@ pub enum Received {
 #[expect(missing_docs, reason = "the fields are what their names say")]
 pub enum FrameError {
     /// A length outside its bounds.
-    #[error("a frame of {length} bytes (at most {max} are allowed)", max = HEADER_BYTES + MAX_PAYLOAD_BYTES)]
+    #[error("invalid frame length of {length} bytes (the maximum is {max})", max = HEADER_BYTES + MAX_PAYLOAD_BYTES)]
     Length { length: usize },
     /// The checksum is wrong: the frame was damaged on its way.
-    #[error("a frame's checksum is wrong")]
+    #[error("frame checksum mismatch")]
     Checksum,
     /// A kind that this version doesn't know.
-    #[error("a frame of unknown kind {kind}")]
+    #[error("unknown frame type {kind}")]
     Kind { kind: u8 },
 }
 

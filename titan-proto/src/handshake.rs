@@ -113,24 +113,27 @@ pub enum Opening {
 #[expect(missing_docs, reason = "the fields are what their names say")]
 pub enum HandshakeError {
     /// The other side is no titan.
-    #[error("the other side doesn't speak titan's protocol")]
+    #[error("the peer is not using the Titan protocol")]
     NotTitan,
     /// A Hello with a body beyond its bound or not UTF-8, or a role that doesn't exist.
-    #[error("the other side's hello is damaged")]
+    #[error("invalid handshake from the peer")]
     Damaged,
     /// The two sides are different builds: their kernels could compute different bits.
-    #[error("titan is build {manager} and the agent is build {agent}: build both from the same source")]
+    #[error("build mismatch (titan is {manager}, the agent is {agent}): build both from the same source")]
     Build { manager: String, agent: String },
     /// The two sides have different versions.
-    #[error("titan speaks protocol {manager} and the agent speaks {agent}: update {}", older(*manager, *agent))]
+    #[error(
+        "protocol version mismatch (titan uses {manager}, the agent uses {agent}): update {}",
+        older(*manager, *agent)
+    )]
     Version { manager: u16, agent: u16 },
 }
 
 fn older(manager: u16, agent: u16) -> &'static str {
     if manager < agent {
-        "titan on this machine"
+        "titan on the local machine"
     } else {
-        "the agent (its host's `agent` key, or the file it was found as)"
+        "the agent (the binary set by the host's `agent` key, or the one that Titan found automatically)"
     }
 }
 
@@ -300,10 +303,20 @@ mod tests {
         let Ok(Some((Opening::Hello(read), _))) = Opening::decode(&newer.encode()) else { panic!() };
         let error = read.check("0.1.0").unwrap_err().to_string();
         let ours = PROTOCOL_VERSION;
-        assert_eq!(error, format!("titan speaks protocol {ours} and the agent speaks 9: update titan on this machine"));
+        assert_eq!(
+            error,
+            format!(
+                "protocol version mismatch (titan uses {ours}, the agent uses 9): update titan on the local machine"
+            )
+        );
         let newer_titan = Hello { role: Role::Manager, ..newer };
         let error = newer_titan.check("0.1.0").unwrap_err().to_string();
-        assert!(error.ends_with("update the agent (its host's `agent` key, or the file it was found as)"), "{error}");
+        assert!(
+            error.ends_with(
+                "update the agent (the binary set by the host's `agent` key, or the one that Titan found automatically)"
+            ),
+            "{error}"
+        );
     }
 
     #[test]
@@ -311,7 +324,7 @@ mod tests {
         let hello = Hello { version: PROTOCOL_VERSION, ..hello() };
         assert_eq!(hello.check("0.1.0"), Ok(()));
         let error = hello.check("0.2.0").unwrap_err().to_string();
-        assert_eq!(error, "titan is build 0.2.0 and the agent is build 0.1.0: build both from the same source");
+        assert_eq!(error, "build mismatch (titan is 0.2.0, the agent is 0.1.0): build both from the same source");
     }
 
     #[test]

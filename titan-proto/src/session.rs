@@ -87,16 +87,16 @@ pub enum Incoming {
 #[expect(missing_docs, reason = "the fields are what their names say")]
 pub enum SessionError {
     /// A frame was lost or repeated within a connection.
-    #[error("frame {got} came where {expected} should have come")]
+    #[error("frame out of order: expected {expected}, received {got}")]
     OutOfOrder { expected: u64, got: u64 },
     /// The other side acknowledges what was never sent.
-    #[error("frame {got} was acknowledged, but only {sent} were sent")]
+    #[error("the peer acknowledged frame {got}, but only {sent} frames were sent")]
     NeverSent { got: u64, sent: u64 },
     /// The other side has forgotten what it acknowledged before.
-    #[error("the other side has seen {seen} frames, but acknowledged more before")]
+    #[error("the peer reports {seen} received frames, fewer than it already acknowledged")]
     Forgotten { seen: u64 },
     /// A bulk frame without a stream's name.
-    #[error("a bulk frame of {bytes} bytes has no stream")]
+    #[error("a bulk frame of {bytes} bytes has no stream ID")]
     NoStream { bytes: usize },
 }
 

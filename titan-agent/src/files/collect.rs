@@ -50,7 +50,7 @@ pub(crate) fn collect(
         find(folder, output, &mut found)?;
         let is_there = found.len() > before || found.iter().any(|place| output.covers(place));
         if !is_there {
-            return Err(Problem::Failed(format!("it made no output {}", path(&named(output)).display())));
+            return Err(Problem::Failed(format!("the task did not create output {}", path(&named(output)).display())));
         }
     }
     found.iter().try_for_each(|place| send(folder, place, take))
@@ -61,14 +61,14 @@ fn named(output: &OutputPattern) -> Vec<u8> {
 }
 
 fn failed(place: &[u8], problem: impl std::fmt::Display) -> Problem {
-    Problem::Failed(format!("its output {}: {problem}", path(place).display()))
+    Problem::Failed(format!("output {}: {problem}", path(place).display()))
 }
 
 /// Finds all paths of one output.
 fn find(folder: &Path, output: &OutputPattern, found: &mut BTreeSet<Vec<u8>>) -> Result<(), Problem> {
     let known = output.known_folder();
     if !is_within(folder, &folder.join(path(&known))) {
-        return Err(failed(&known, "this folder is a link that leads out of the task's own"));
+        return Err(failed(&known, "the directory is a symlink that points outside the task directory"));
     }
     if !output.is_glob {
         return find_all(folder, output.text.clone(), found);
@@ -138,7 +138,7 @@ fn send(folder: &Path, place: &[u8], take: &mut dyn FnMut(Piece<'_>) -> bool) ->
         file = Some(opened);
         EntryKind::File { bytes: data.len(), content: Content::Follows }
     } else {
-        return Err(failed(place, "it is no file, folder or link"));
+        return Err(failed(place, "not a regular file, directory or symlink"));
     };
     let entry = Entry {
         place: place.to_vec(),
@@ -163,7 +163,7 @@ fn send_content(
     let mut buffer = vec![0; READ_BYTES];
     while content.limit() > 0 {
         match content.read(&mut buffer) {
-            Ok(0) => return Err(failed(place, "it became shorter while it was sent")),
+            Ok(0) => return Err(failed(place, "the file was truncated during the transfer")),
             Ok(length) if take(Piece::Content(&buffer[..length])) => {}
             Ok(_) => return Err(Problem::Stopped),
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}

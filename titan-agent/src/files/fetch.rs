@@ -192,7 +192,7 @@ impl Fetcher {
     }
 
     fn cannot_keep(&self) -> Outcome {
-        Outcome::failed_by_machine(format!("{} can't keep files: {}", self.host, self.problems.join("; ")))
+        Outcome::failed_by_machine(format!("cannot store files on {}: {}", self.host, self.problems.join("; ")))
     }
 
     fn on_bytes(&mut self, stream: u64, data: &[u8]) {
@@ -203,7 +203,7 @@ impl Fetcher {
             return;
         };
         if is_too_much {
-            return self.give_up(blob, &Outcome::failed("more came than was asked for"));
+            return self.give_up(blob, &Outcome::failed("input upload failed: received more data than requested"));
         }
         if let Some(Err(error)) = download.incoming.as_mut().map(|incoming| incoming.write(data)) {
             self.move_on(blob, &error);
@@ -221,7 +221,7 @@ impl Fetcher {
             return self.give_up(blob, &Outcome::inputs_moved(reason));
         }
         if asked.received != asked.bytes {
-            return self.give_up(blob, &Outcome::failed("less came than was asked for"));
+            return self.give_up(blob, &Outcome::failed("input upload failed: received less data than requested"));
         }
         download.received += asked.bytes;
         if download.received == download.bytes {
@@ -242,7 +242,7 @@ impl Fetcher {
                     self.tell_staged(attempt);
                 }
             }
-            Ok(false) => self.give_up(blob, &Outcome::inputs_moved("an input changed while it was sent")),
+            Ok(false) => self.give_up(blob, &Outcome::inputs_moved("an input file changed during the upload")),
             Err(error) => self.move_on(blob, &error),
         }
     }

@@ -25,19 +25,18 @@ pub(crate) fn place(folder: &Path, staged: &Staged, outputs: &[OutputPattern], h
         let opened = File::open(folder.join(path(&entry.place)));
         opened.and_then(|folder| finish(&folder, entry)).map_err(|error| failure(entry, host, &error))?;
     }
-    outputs
-        .iter()
-        .try_for_each(|output| fs::create_dir_all(folder.join(path(&output.known_folder()))))
-        .map_err(|error| Outcome::failed_by_machine(format!("no folder for its outputs on {host}: {error}")))
+    outputs.iter().try_for_each(|output| fs::create_dir_all(folder.join(path(&output.known_folder())))).map_err(
+        |error| Outcome::failed_by_machine(format!("cannot create a directory for the outputs on {host}: {error}")),
+    )
 }
 
 fn failure(entry: &Entry, host: &str, error: &io::Error) -> Outcome {
     let place = path(&entry.place).display();
     match (&entry.kind, error.kind()) {
         (EntryKind::File { content: Content::Here(from), .. }, io::ErrorKind::NotFound) => {
-            Outcome::inputs_moved(format!("its input {} is gone", path(from).display()))
+            Outcome::inputs_moved(format!("input {} no longer exists", path(from).display()))
         }
-        _ => Outcome::failed_by_machine(format!("its input {place} can't be put into its folder on {host}: {error}")),
+        _ => Outcome::failed_by_machine(format!("cannot copy input {place} to the task directory on {host}: {error}")),
     }
 }
 
@@ -63,7 +62,9 @@ fn put(folder: &Path, entry: &Entry, staged: &Staged) -> io::Result<()> {
         EntryKind::File { bytes: 0, .. } => create(&to)?,
         EntryKind::File { content: Content::Blob(blob), .. } => copy(&blobs::find(&staged.stores, *blob), &to)?,
         EntryKind::File { content: Content::Here(from), .. } => copy(path(from), &to)?,
-        EntryKind::File { content: Content::Follows, .. } => return Err(io::Error::other("its content isn't there")),
+        EntryKind::File { content: Content::Follows, .. } => {
+            return Err(io::Error::other("the file contents are missing"));
+        }
     };
     finish(&file, entry)
 }

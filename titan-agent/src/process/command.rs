@@ -29,7 +29,7 @@ pub(super) fn build<'e>(
 ) -> Result<Program<'e>, Outcome> {
     let word = |word: &Word| {
         let filled = word.filled(|blank| attempt.fill(blank))?;
-        CString::new(filled).map_err(|_| Outcome::failed("a NUL byte in its words, which no argument can hold"))
+        CString::new(filled).map_err(|_| Outcome::failed("a command argument contains a NUL byte"))
     };
     let mut words: Vec<CString> = words.iter().map(word).collect::<Result<_, _>>()?;
     let mut path = find(attempt, &mut words, environment, folder.unwrap_or(Path::new("")))?;
@@ -62,7 +62,8 @@ fn stdin(attempt: &Attempt, folder: Option<&Path>) -> Result<Option<File>, Outco
     let Some(path) = &attempt.command.stdin else { return Ok(None) };
     let path = folder.unwrap_or(Path::new("")).join(OsStr::from_bytes(path));
     let here = &attempt.here.host;
-    let problem = |error| Outcome::failed_by_host(format!("its stdin {} on {here}: {error}", path.display()));
+    let problem =
+        |error| Outcome::failed_by_host(format!("cannot open stdin file {} on {here}: {error}", path.display()));
     File::open(&path).map(Some).map_err(problem)
 }
 
@@ -76,18 +77,16 @@ pub(super) fn folder(attempt: &Attempt) -> Result<Option<PathBuf>, Outcome> {
             let path = from_home(Path::new(OsStr::from_bytes(path)));
             match fs::metadata(&path) {
                 Ok(data) if data.is_dir() => Ok(Some(path)),
-                Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                    Err(Outcome::failed_by_host(format!("cannot enter {} on {here}: {error}", path.display())))
-                }
-                _ => Err(Outcome::failed_by_host(format!("no folder {} on {here}", path.display()))),
+                Err(error) if error.kind() != io::ErrorKind::NotFound => Err(Outcome::failed_by_host(format!(
+                    "cannot change to directory {} on {here}: {error}",
+                    path.display()
+                ))),
+                _ => Err(Outcome::failed_by_host(format!("directory {} does not exist on {here}", path.display()))),
             }
         }
-        Workdir::Scratch => attempt
-            .here
-            .scratch
-            .make(attempt.id)
-            .map(Some)
-            .map_err(|error| Outcome::failed_by_machine(format!("no scratch folder on {here}: {error}"))),
+        Workdir::Scratch => attempt.here.scratch.make(attempt.id).map(Some).map_err(|error| {
+            Outcome::failed_by_machine(format!("cannot create a scratch directory on {here}: {error}"))
+        }),
     }
 }
 
@@ -127,7 +126,7 @@ fn find(
         words[0] = c"bash".into();
         return Ok(bash);
     }
-    let Some(name) = words.first() else { return Err(Outcome::failed("it has no words")) };
+    let Some(name) = words.first() else { return Err(Outcome::failed("the command is empty")) };
     let missing = match find(name) {
         Ok(program) => return Ok(program),
         Err(missing) => missing,
@@ -148,7 +147,7 @@ fn not_found(name: &str, missing: &Missing, path: &OsStr, host: &str) -> Outcome
         Missing::Nowhere => format!("{name} isn't found on {host} (PATH={})", path.display()),
         Missing::Forbidden(file) => {
             let file = file.display();
-            format!("cannot start {name} on {host}: {file} may not be executed: permission denied (chmod +x {file})")
+            format!("cannot start {name} on {host}: {file} is not executable: permission denied (chmod +x {file})")
         }
     })
 }

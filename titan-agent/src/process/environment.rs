@@ -138,7 +138,7 @@ impl Environment {
         let inherited = self.inherited.0.iter().filter(|(name, _)| !self.set.contains_key(*name));
         let inherited = inherited.map(|(_, entry)| Ok(Cow::Borrowed(entry.as_c_str())));
         let set = self.set.iter().map(|(name, value)| {
-            let no_entry = || format!("a NUL byte in its variable {}, which no environment can hold", name.display());
+            let no_entry = || format!("environment variable {} contains a NUL byte", name.display());
             entry(name, value).map(Cow::Owned).ok_or_else(no_entry)
         });
         inherited.chain(set).collect()
@@ -186,6 +186,6 @@ mod tests {
     fn a_variable_that_no_environment_can_hold_is_said() {
         let mut environment = environment(&[]);
         environment.set("X", "a\0b");
-        assert_eq!(environment.entries().unwrap_err(), "a NUL byte in its variable X, which no environment can hold");
+        assert_eq!(environment.entries().unwrap_err(), "environment variable X contains a NUL byte");
     }
 }

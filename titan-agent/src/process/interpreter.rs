@@ -41,17 +41,20 @@ impl RunBy {
             Self::Interpreter(line) if line.ends_with(b"\r") => {
                 let interpreter = String::from_utf8_lossy(line.trim_ascii_end());
                 let remedy = format!("sed -i 's/\\r$//' {}", for_paste(name));
-                let why =
-                    format!("its first line ends in CR LF, which makes the interpreter '{interpreter}\\r': {remedy}");
+                let why = format!(
+                    "the shebang line ends in CRLF, so the interpreter is read as '{interpreter}\\r'; fix it \
+                     with: {remedy}"
+                );
                 Some(Problem { why, is_its_own: true })
             }
             Self::Interpreter(line) => {
                 let end = line.iter().position(|byte| b" \t".contains(byte)).unwrap_or(line.len());
-                let remedy = "install it, or name another one in the first line";
+                let remedy = "install it, or change the shebang line";
                 missing("interpreter", Path::new(OsStr::from_bytes(&line[..end])), remedy)
             }
             Self::Loader(loader) => {
-                let remedy = "the program was built for another system or C library; a static build needs no loader";
+                let remedy =
+                    "the program was built for a different system or C library; rebuild it, or link it statically";
                 missing("loader", loader, remedy)
             }
         }
@@ -68,7 +71,7 @@ pub(super) struct Problem {
 }
 
 fn missing(what: &str, file: &Path, remedy: &str) -> Option<Problem> {
-    let why = || format!("its {what} {} isn't there: {remedy}", file.display());
+    let why = || format!("{what} {} does not exist: {remedy}", file.display());
     (!file.exists()).then(|| Problem { why: why(), is_its_own: false })
 }
 
@@ -145,7 +148,7 @@ mod tests {
     #[test]
     fn an_interpreter_that_is_not_there_is_named() {
         let said = problem(b"#!/opt/none/perl -w\nprint 1;\n").unwrap();
-        assert!(said.starts_with("its interpreter /opt/none/perl isn't there"), "{said}");
+        assert!(said.starts_with("interpreter /opt/none/perl does not exist"), "{said}");
         assert_eq!(problem(b"#! /bin/sh -e\n"), None);
         assert_eq!(problem(b"echo no first line of that kind\r\n"), None);
         assert_eq!(problem(b""), None);
@@ -174,7 +177,7 @@ mod tests {
     fn a_loader_that_is_not_there_is_named() {
         for is_wide in [true, false] {
             let said = problem(&program(is_wide, b"/lib/ld-musl-none.so.1")).unwrap();
-            assert!(said.starts_with("its loader /lib/ld-musl-none.so.1 isn't there"), "{said}");
+            assert!(said.starts_with("loader /lib/ld-musl-none.so.1 does not exist"), "{said}");
         }
         assert_eq!(problem(&program(true, b"/bin/sh")), None);
         assert_eq!(RunBy::of(Path::new("/proc/self/exe")).and_then(|by| by.problem("titan")), None);

@@ -256,7 +256,7 @@ impl Processes {
         waits: bool,
     ) -> Result<(), Outcome> {
         let Some(job) = self.jobs.get(&task.job).cloned() else {
-            return Err(Outcome::failed("its job was never described"));
+            return Err(Outcome::failed("the agent did not receive the job specification"));
         };
         let crew = if job.spec.service.is_some() { &self.services } else { &self.crew };
         let teller = Teller { attempt: id, listener: Arc::clone(&self.listener), backlog: crew.backlog() };
@@ -375,7 +375,7 @@ impl Attempt {
             Ok(Err(error)) => return turn.put_back(self.id, &error, move |turn| self.take_turn(turn)),
             Err(text) => {
                 turn.end_thread();
-                Computed::Failed { reason: format!("a bug of titan's agent: {text}") }
+                Computed::Failed { reason: format!("internal error in the agent (a bug in Titan): {text}") }
             }
         };
         if marks_thread {

@@ -369,7 +369,7 @@ fn signal_of(service: &Service) -> Signal {
 fn reason_of(outcome: &Outcome) -> String {
     match outcome {
         Outcome::Failed { reason, .. } => reason.clone(),
-        _ => "it can't be checked".to_owned(),
+        _ => "cannot run the health check".to_owned(),
     }
 }
 
@@ -415,18 +415,19 @@ fn conclude(
         Some(Ending::Retired) => Outcome::Completed(summary),
         Some(Ending::Unwell { problem }) => failed(format!("{problem}{}", last_words(attempt))),
         Some(Ending::MachineFull) => Outcome::failed_by_machine(format!(
-            "killed by the kernel: {} had no memory left (--memory reserves what a task needs)",
+            "killed by the OOM killer: {} ran out of memory (use --memory to reserve memory per task)",
             attempt.here.host
         )),
-        Some(Ending::OutputLost) => {
-            Outcome::failed_by_machine(format!("the disk of {} has lost what it printed", attempt.here.host))
-        }
+        Some(Ending::OutputLost) => Outcome::failed_by_machine(format!(
+            "the task's stdout or stderr was lost because of a disk error on {}",
+            attempt.here.host
+        )),
         Some(Ending::Incomplete { problem }) => failed(problem.clone()),
         Some(Ending::TimedOut) => failed(super::timed_out(attempt.job.spec.timeout_ms)),
         Some(Ending::TooLarge { used_bytes }) => {
             let most = attempt.job.spec.memory_bytes;
             let used = if *used_bytes > most { limits::human_bytes(*used_bytes) } else { "all".to_owned() };
-            failed(format!("killed: used {used} of its {}", limits::human_bytes(most)))
+            failed(format!("killed: memory limit exceeded (used {used} of {})", limits::human_bytes(most)))
         }
         None => match process {
             Some(ProcessEnd { exit: Some(0), .. }) if attempt.replica.is_none() => Outcome::Completed(summary),
@@ -437,7 +438,7 @@ fn conclude(
             Some(ProcessEnd { signal: Some(signal), .. }) => {
                 failed(format!("killed by signal {}{}", name(signal), last_words(attempt)))
             }
-            _ => failed("nobody knows how it ended".to_owned()),
+            _ => failed("the exit status is unknown".to_owned()),
         },
     };
     Computed::Ended { outcome, process, bytes }

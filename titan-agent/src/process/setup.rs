@@ -63,7 +63,7 @@ fn watch(attempt: &Attempt, process: &Process, tree: &Tree, stopped: &PipeReader
         if overdue.is_none() && (ready[1] || now >= begun + SETUP_SPAN) {
             overdue = Some(match ready[1] {
                 true => Outcome::Cancelled,
-                false => failure(attempt, &format!(": it took longer than {} s", SETUP_SPAN.as_secs())),
+                false => failure(attempt, &format!(": timed out after {} s", SETUP_SPAN.as_secs())),
             });
             tree.terminate();
             kill_at = Some(now + STOP_SPAN);
@@ -84,7 +84,7 @@ fn run(attempt: &Attempt, setup: &[u8], stopped: &PipeReader) -> Result<Inherite
     }
     let cannot = |error: io::Error| match room::is_short(&error) {
         true => Unspawned::NoRoom(error),
-        false => Outcome::setup_failed(format!("setup can't run on {}: {error}", attempt.here.host)).into(),
+        false => Outcome::setup_failed(format!("cannot run setup on {}: {error}", attempt.here.host)).into(),
     };
     let folder = attempt.here.scratch.folder().map_err(cannot)?;
     // The script is in a file, since everybody on the host can read a command line.
@@ -111,13 +111,13 @@ fn run(attempt: &Attempt, setup: &[u8], stopped: &PipeReader) -> Result<Inherite
         return Err(outcome.into());
     }
     if status.success() && environment.is_empty() {
-        return Err(failure(attempt, ": it ended before its end; is there an exit or a return in it?").into());
+        return Err(failure(attempt, ": the script exited early; remove any 'exit' or 'return' from it").into());
     }
     if !status.success() {
         let stderr = last_of(&said);
         let lines: Vec<&str> = stderr.lines().rev().take(TOLD_LINES).collect();
         let told = lines.into_iter().rev().collect::<Vec<_>>().join(" / ");
-        let told = if told.is_empty() { "it said nothing on stderr" } else { &told };
+        let told = if told.is_empty() { "stderr was empty" } else { &told };
         return Err(failure(attempt, &format!(" ({status}): {told}")).into());
     }
     Ok(parse(&environment))

@@ -50,7 +50,10 @@ pub(super) fn start(program: &Program<'_>, attempt: &Attempt) -> Result<Process,
             Err(error) => return Err(unspawned(program, attempt, error)),
         }
     }
-    Err(Unspawned::Failed(Outcome::failed(format!("{} is being written", name(attempt)))))
+    Err(Unspawned::Failed(Outcome::failed(format!(
+        "cannot run {}: the file is open for writing (text file busy)",
+        name(attempt)
+    ))))
 }
 
 /// Returns the program's name as it was called.
@@ -65,7 +68,7 @@ fn unspawned(program: &Program<'_>, attempt: &Attempt, error: SpawnError) -> Uns
     Unspawned::Failed(match error {
         SpawnError::Folder(error) => {
             let folder = program.folder.as_deref().unwrap_or_default().to_string_lossy();
-            Outcome::failed_by_host(format!("cannot enter {folder} on {host}: {error}"))
+            Outcome::failed_by_host(format!("cannot change to directory {folder} on {host}: {error}"))
         }
         SpawnError::Process(error) | SpawnError::Program(error) if room::is_short(&error) => {
             return Unspawned::NoRoom(error);
@@ -81,7 +84,7 @@ fn unexecuted(program: &Program<'_>, error: &io::Error, name: &str, reason: impl
     let said = reason(&error.to_string());
     let is_format = error.raw_os_error().map(Errno::from_raw_os_error) == Some(Errno::NOEXEC);
     Unspawned::Failed(match error.kind() {
-        io::ErrorKind::ArgumentListTooLong => Outcome::failed("its arguments are longer than the system allows"),
+        io::ErrorKind::ArgumentListTooLong => Outcome::failed("the argument list is too long for the operating system"),
         io::ErrorKind::PermissionDenied if !may_execute(&file) => Outcome::failed(format!("{said} (chmod +x {name})")),
         io::ErrorKind::PermissionDenied => Outcome::failed(said),
         _ if is_format && may_be_script(&file) => return Unspawned::NoFormat(Outcome::failed(said)),

@@ -71,7 +71,7 @@ fn reach(meeting: &Meeting) -> io::Result<UnixStream> {
             return meeting.connect();
         }
         if Instant::now() > deadline {
-            return Err(io::Error::other("the agent that was there doesn't end"));
+            return Err(io::Error::other("timed out waiting for the previous agent to exit"));
         }
         thread::sleep(LOOK_SPAN);
     }
@@ -82,7 +82,7 @@ fn start(meeting: &Meeting) -> io::Result<bool> {
     let mut words = std::env::args_os();
     let program = words.next().unwrap_or_else(|| "titan-agent".into());
     let own: Vec<_> = words.collect();
-    let (first, name) = own.split_first().ok_or_else(|| io::Error::other("a bridge has words"))?;
+    let (first, name) = own.split_first().ok_or_else(|| io::Error::other("missing command-line arguments"))?;
     let (mut command, end_after_logout) = lasting(&program)?;
     command.arg(first).arg(DETACHED).args(name);
     surroundings::prepare(&mut command, end_after_logout);
@@ -101,7 +101,7 @@ fn start(meeting: &Meeting) -> io::Result<bool> {
         return Ok(false);
     }
     log.map(tell_last_words)?;
-    Err(io::Error::other(format!("the agent ended at once ({status})")))
+    Err(io::Error::other(format!("the agent exited during startup ({status})")))
 }
 
 /// Returns a command that starts this program anew, under this name, so that it lives on after the user's last login if that is possible.

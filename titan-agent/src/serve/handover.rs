@@ -50,7 +50,7 @@ pub(super) fn take(bridge: &UnixStream) -> io::Result<(Handed, Handed)> {
         _ => Vec::new(),
     });
     let (Some(input), Some(output)) = (streams.next(), streams.next()) else {
-        return Err(io::Error::other("it gives no streams"));
+        return Err(io::Error::other("the client did not pass its stdin and stdout"));
     };
     Ok((Handed::new(input, bridge)?, Handed::new(output, bridge)?))
 }

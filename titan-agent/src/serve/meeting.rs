@@ -14,8 +14,8 @@ use crate::own_folder;
 /// Folders in which the folder may be. They are the same for every process of this user, whatever its environment says, and short.
 const PARENTS: [&str; 3] = ["/tmp", "/var/tmp", "/dev/shm"];
 /// Message for the case that no folder can be made.
-pub(super) const NOWHERE: &str = "no folder of this user's own can be made in /tmp, /var/tmp or /dev/shm (is there another user's \
-    titan-meet-UID?): the agent ends with its connection";
+pub(super) const NOWHERE: &str = "cannot create a private directory in /tmp, /var/tmp or /dev/shm (check whether \
+     another user owns titan-meet-UID); the agent will exit when its connection closes";
 /// Age at which a log without an agent is left over. A younger one may belong to an agent that is just being started.
 const STALE_SPAN: Duration = Duration::from_secs(60);
 /// File extensions of the parts of a place.
@@ -77,7 +77,7 @@ impl Meeting {
     /// Connects to the agent, if it is this user who listens.
     pub fn connect(&self) -> io::Result<UnixStream> {
         let stream = UnixStream::connect(self.path("sock"))?;
-        if is_own(&stream) { Ok(stream) } else { Err(io::Error::other("another user listens")) }
+        if is_own(&stream) { Ok(stream) } else { Err(io::Error::other("the agent socket belongs to another user")) }
     }
 
     /// Opens the log for what the agent says when nobody may be there to hear it.

@@ -56,7 +56,7 @@ pub fn main() -> ExitCode {
         (Err(_), _) => watcher::watch(None),
     };
     result.unwrap_or_else(|error| {
-        eprintln!("titan-agent: cannot start itself: {error}");
+        eprintln!("titan-agent: startup failed: {error}");
         ExitCode::FAILURE
     })
 }
@@ -87,7 +87,7 @@ fn run(watched: &str, meeting: Option<Meeting>) -> io::Result<ExitCode> {
     std::process::exit(match exit {
         Ok(Exit::Goodbye | Exit::ChannelClosed | Exit::Superseded) => 0,
         Ok(Exit::LeaseOver) => {
-            eprintln!("titan-agent: nothing heard from titan for the length of the lease");
+            eprintln!("titan-agent: lease expired: no heartbeat from the manager");
             1
         }
         Ok(Exit::Protocol { reason }) | Err(reason) => {

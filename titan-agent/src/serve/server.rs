@@ -77,7 +77,7 @@ pub(super) fn serve_all(listener: UnixListener, scratch: &str) -> Result<Exit, S
             let streams = match handover::take(&bridge) {
                 Ok(streams) => streams,
                 Err(error) => {
-                    eprintln!("titan-agent: a connection without streams: {error}");
+                    eprintln!("titan-agent: rejected a connection: {error}");
                     continue;
                 }
             };
@@ -253,7 +253,7 @@ impl Server {
             Happening::Accepted(streams, bridge) => match self.open_line(streams, Some(bridge)) {
                 // There is no room for the connection's threads now. Titan comes again.
                 Err(error) if self.current.is_some() => {
-                    eprintln!("titan-agent: a connection that can't be served: {error}");
+                    eprintln!("titan-agent: cannot handle a new connection: {error}");
                     Ok(())
                 }
                 opened => opened,
@@ -387,17 +387,17 @@ impl Server {
         self.tell_lease();
         self.bound_begins();
         if rustix::process::getppid() != self.parent {
-            self.exit = Some(Exit::Protocol { reason: "its watcher has ended".to_owned() });
+            self.exit = Some(Exit::Protocol { reason: "the agent's watchdog process exited".to_owned() });
         }
         if self.reports_load && self.now().since(self.last_load) >= LOAD_SPAN {
             self.report_load();
         }
         let is_overdue = |stage: &Stage| matches!(stage, Stage::Greeting { by, .. } if Instant::now() > *by);
         if self.line.as_ref().is_some_and(|line| is_overdue(&line.stage)) {
-            return self.refuse("no titan has said hello");
+            return self.refuse("timed out waiting for the manager's handshake");
         }
         if self.current.is_none() && self.line.is_none() && Instant::now() > self.alone_until {
-            return Err("no titan has come".to_owned());
+            return Err("timed out waiting for a manager to connect".to_owned());
         }
         Ok(())
     }

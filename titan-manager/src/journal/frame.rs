@@ -30,16 +30,16 @@ const MAX_PAYLOAD_BYTES: usize = titan_proto::codec::MAX_MESSAGE_BYTES;
 #[expect(missing_docs, reason = "a field is what it is called; offsets are in bytes")]
 pub enum Damage {
     /// The file begins with something else.
-    #[error("it doesn't begin as a journal does")]
+    #[error("not a Titan journal (invalid header)")]
     NoJournal,
     /// A titan with another version of the format has written it.
-    #[error("it is of version {version}, and this titan reads version {VERSION}")]
+    #[error("unsupported format version {version} (expected version {VERSION})")]
     Version { version: u32 },
     /// A part that was on the disk once is damaged.
-    #[error("it is damaged at byte {offset}, and what follows is whole")]
+    #[error("the file is corrupt at byte {offset}, although later entries are intact")]
     Middle { offset: u64 },
     /// A frame is whole, but its content is no known entry.
-    #[error("what is at byte {offset} is no entry")]
+    #[error("invalid entry at byte {offset}")]
     NoEntry { offset: u64 },
 }
 

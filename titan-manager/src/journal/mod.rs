@@ -55,7 +55,7 @@ pub enum JournalError {
     #[error("an entry is too long for the journal: {0}")]
     TooLong(CodecError),
     /// The journal has failed before.
-    #[error("the journal has failed before")]
+    #[error("the journal is unusable after an earlier error")]
     Failed,
 }
 

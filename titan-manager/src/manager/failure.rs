@@ -147,7 +147,7 @@ impl Manager {
         }
         let reason = match is_retired {
             true => LOST_BEFORE_KEPT.to_owned(),
-            false => format!("{losses} of its attempts were lost with the agent that ran them"),
+            false => format!("the agent running the task was lost during {losses} of its attempts"),
         };
         self.note_service_failed(held.task, &reason);
         self.fail_task(held.task, reason, None);

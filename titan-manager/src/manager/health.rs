@@ -130,7 +130,7 @@ impl Manager {
             self.hosts.set(host, HostState::Starting);
             self.wait_for_host(host, lost.last_heard);
             if self.cut_off(&lost).is_none() {
-                self.count_host_fault(host, "its agent was lost");
+                self.count_host_fault(host, "the agent was lost");
             }
         } else if is_dead {
             self.release_held(Holder::Worker(worker));
@@ -151,7 +151,7 @@ impl Manager {
             }
             match (self.on_attempt_lost(attempt, host), cut) {
                 (Some(task), Some((_, asked))) if self.is_cut_again(task) => {
-                    self.fail_task(task, format!("it needs more than {asked}"), None);
+                    self.fail_task(task, format!("the task takes longer than the allocation allows ({asked})"), None);
                 }
                 (Some(task), _) if !is_dead && self.must_hold(task) => drop(held.insert(task)),
                 (Some(task), _) => {

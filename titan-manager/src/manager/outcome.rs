@@ -141,7 +141,7 @@ impl Manager {
             }
             Outcome::Cancelled if was_stopped => self.give_back(tried),
             Outcome::Cancelled => {
-                self.on_attempt_failed(tried, Fault::Task, "the agent stopped it without being asked", false);
+                self.on_attempt_failed(tried, Fault::Task, "the agent cancelled the task unexpectedly", false);
             }
         }
     }

@@ -77,7 +77,7 @@ impl Manager {
         }
         let has_others = self.workers.values().any(|worker| !lacks.contains_key(&worker.host));
         if has_others {
-            listed.push("no other host meets its request");
+            listed.push("no other host meets the task's requirements");
         }
         listed.join("; ").chars().take(MAX_REASON_CHARS).collect()
     }
@@ -88,13 +88,13 @@ impl Manager {
         let labelled = self.workers.values().filter(|worker| worker.capacity.meets(&only_labels)).max_by_key(size);
         let largest = labelled.or_else(|| self.workers.values().max_by_key(size));
         let largest = largest.map_or_else(String::new, |worker| match *request == only_labels {
-            true => format!("; the labels of one are {}", labels_of(&worker.capacity)),
+            true => format!("; for example, one host has the labels {}", labels_of(&worker.capacity)),
             false => {
                 let name = worker.capacity.labels.get("name").map_or_else(String::new, |name| format!(", {name},"));
-                format!("; the largest{name} has {}", what_it_has(&worker.capacity, request))
+                format!("; the largest host{name} has {}", what_it_has(&worker.capacity, request))
             }
         });
-        format!("no host can meet its request ({}){largest}", what_is_asked(request))
+        format!("no host meets the task's requirements ({}){largest}", what_is_asked(request))
     }
 }
 

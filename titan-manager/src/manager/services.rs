@@ -18,9 +18,10 @@ use crate::worker::{Attempt, Health, HostState, Worker};
 /// Time for which a replica has to be ready so that its failures before that are forgotten.
 const STEADY_SPAN: Duration = Duration::from_secs(60);
 /// Reason why a replica fails that nothing needs any more, but whose files count.
-pub(super) const LOST_BEFORE_KEPT: &str = "its host was lost before the files that it keeps had come";
+pub(super) const LOST_BEFORE_KEPT: &str = "the host was lost before the service's outputs were downloaded";
 /// Reason for a failed replica of a stateful service that tasks have used.
-pub(super) const EMPTIED: &str = "what tasks had put into it is gone; titan resume --retry-failed runs them again";
+pub(super) const EMPTIED: &str =
+    "the data that tasks stored in the service was lost; rerun them with titan resume --retry-failed";
 
 /// All services of a batch, and what else there is.
 #[derive(Debug, Default)]
@@ -416,8 +417,8 @@ impl Manager {
     /// Returns the reason why tasks fail that need a service which can't be kept up. None: it is no service.
     pub(super) fn service_failure(&self, job: JobId) -> Option<String> {
         let service = self.services.all.get(&job)?;
-        let why = service.failure.as_deref().unwrap_or("it was cancelled");
-        Some(format!("the service {} can't be kept up: {why}", self.job(job).spec.name))
+        let why = service.failure.as_deref().unwrap_or("the service was cancelled");
+        Some(format!("service {} failed permanently: {why}", self.job(job).spec.name))
     }
 
     /// Shuts the gate of a job that had begun, because a service that it needs can't be kept up. What runs goes on.

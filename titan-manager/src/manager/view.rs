@@ -80,7 +80,7 @@ impl Manager {
                 host: worker.map(|worker| worker.host),
                 endpoint: self.endpoint(task).filter(|_| !is_silent).cloned(),
                 restarts: self.task(task).tried.saturating_sub(1),
-                failure: if is_silent { Some("its host is silent") } else { self.last_failure(task) }
+                failure: if is_silent { Some("no heartbeat from the replica's host") } else { self.last_failure(task) }
                     .map(str::to_owned),
             }
         };
@@ -153,7 +153,7 @@ impl Manager {
         let jobs = self.jobs[self.over..].iter().zip(self.over as u32..).take(MOST_LOOKED_AT);
         for (job, number) in jobs.filter(|(job, _)| !job.is_over()) {
             if waits.len() == MOST_TOLD {
-                waits.push("others wait for jobs too".to_owned());
+                waits.push("more jobs are waiting for dependencies".to_owned());
                 break;
             }
             let names = |each: bool| -> Vec<&str> {
@@ -172,11 +172,11 @@ impl Manager {
             // A job whose tasks all run waits for nothing.
             let has_waiting = || self.queue.heads().any(|task| task.job == JobId(number));
             if let Some(down) = down.filter(|_| job.gate == Gate::Open && has_waiting()) {
-                waits.push(format!("{} waits for {}, which is down", job.spec.name, self.job(down.job).spec.name));
+                waits.push(format!("{} is waiting for {}, which is down", job.spec.name, self.job(down.job).spec.name));
             } else if job.gate == Gate::Waiting && !whole.is_empty() {
-                waits.push(format!("{} waits for {}", job.spec.name, whole.join(", ")));
+                waits.push(format!("{} is waiting for {}", job.spec.name, whole.join(", ")));
             } else if !each.is_empty() {
-                waits.push(format!("{} waits for {}, task by task", job.spec.name, each.join(", ")));
+                waits.push(format!("{} is waiting for the corresponding tasks of {}", job.spec.name, each.join(", ")));
             }
         }
         waits
@@ -188,13 +188,16 @@ impl Manager {
             let asked = what_is_asked(&job.request);
             let number = u64::from(reservation.task.index) + 1;
             if !asked.is_empty() {
-                waits.push(format!("task {number} of {} waits until a host has {asked} free", job.name));
+                waits.push(format!(
+                    "task {number} of {} is waiting for a host with enough free resources ({asked})",
+                    job.name
+                ));
             }
         }
         for task in self.queue.heads().filter(|task| self.is_service(task.job) && self.is_served(task.job)) {
             let (job, asked) = (&self.job(task.job).spec, what_is_asked(&self.job(task.job).spec.request));
             if !asked.is_empty() && waits.len() < MOST_TOLD && self.find_home(task).is_none() {
-                waits.push(format!("{} waits until a host has {asked} free", job.name));
+                waits.push(format!("{} is waiting for a host with enough free resources ({asked})", job.name));
             }
         }
     }
@@ -206,15 +209,16 @@ impl Manager {
             self.replicas().iter().filter(|view| is_delayed(view)).map(|view| view.task.job).collect();
         for service in replicas.iter().collect::<BTreeSet<_>>().into_iter().take(MOST_NAMED) {
             let name = &self.job(*service).spec.name;
-            waits.push(format!("{name} failed, and waits until it is started again (restart)"));
+            waits.push(format!("{name} failed and is waiting to be restarted (see 'restart')"));
         }
         let delayed = self.delayed.len() - replicas.len();
         if delayed > 0 {
-            let tasks = if delayed == 1 { "task waits" } else { "tasks wait" };
-            waits.push(format!("{delayed} failed {tasks} for the next try (--retry-wait)"));
+            let tasks = if delayed == 1 { "task is" } else { "tasks are" };
+            waits.push(format!("{delayed} failed {tasks} waiting to be retried (--retry-wait)"));
         }
         if !self.held.is_empty() {
-            waits.push("what ran on a lost host waits until it has certainly ended there".to_owned());
+            waits
+                .push("tasks from a lost host will be rescheduled once they are guaranteed to have stopped".to_owned());
         }
         let is_bound = |attempt: &AttemptId| {
             let task = self.attempts[attempt].task;
@@ -223,7 +227,8 @@ impl Manager {
         let mut silent = self.workers.values().filter(|worker| worker.health != Health::Healthy);
         if silent.any(|worker| worker.attempts.iter().any(is_bound)) {
             waits.push(
-                "what a silent host has may still run there, and waits for it as long as its lease (--lease)"
+                "tasks on an unresponsive host may still be running; waiting until the host responds or its lease \
+                 expires (--lease)"
                     .to_owned(),
             );
         }
@@ -236,12 +241,13 @@ impl Manager {
         let up = || self.workers.values().filter(|worker| worker.health == Health::Healthy);
         let is_starting = !self.begun && self.hosts.values().any(|host| *host == HostState::Starting);
         if up().next().is_none() {
-            waits.extend((!is_starting).then(|| "no host is up: one is waited for".to_owned()));
+            waits.extend((!is_starting).then(|| "no host is up; waiting for one to connect".to_owned()));
         } else if up().all(|worker| worker.is_throttled(&self.config)) {
-            waits.push("every host is busier, or has less memory free, than it may for a new task".to_owned());
+            waits.push("every host is above its load limit or below its free memory limit".to_owned());
         } else if up().all(|worker| self.queue.heads().all(|task| !self.has_time(task.job, worker))) {
             waits.push(
-                "no host has enough time left for another task (--timeout, or the time that such tasks take)"
+                "no host has enough allocation time left for another task (based on --timeout or the duration of \
+                 similar tasks)"
                     .to_owned(),
             );
         }

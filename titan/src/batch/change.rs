@@ -20,14 +20,14 @@ pub struct Change {
 pub fn changes(running: &[Job], wanted: &[Job]) -> Result<Vec<Change>, String> {
     let named = |jobs: &[Job], name: &str| jobs.iter().position(|job| job.name == name);
     if let Some(job) = running.iter().chain(wanted).find(|job| job.service.is_none()) {
-        return Err(format!("'{}' is no service, and only services can change while they run", job.name));
+        return Err(format!("'{}' is not a service; only services can be updated while running", job.name));
     }
     if let Some(new) = wanted.iter().find(|job| named(running, &job.name).is_none()) {
-        return Err(format!("the service '{}' is new", new.name));
+        return Err(format!("cannot add service '{}' to a running batch", new.name));
     }
     let change = |(job, before): (usize, &Job)| {
         let Some(place) = named(wanted, &before.name) else {
-            return Err(format!("the service '{}' is gone", before.name));
+            return Err(format!("cannot remove service '{}' from a running batch", before.name));
         };
         let after = |jobs: &[Job], job: &Job| -> Vec<String> {
             let mut names: Vec<String> =
@@ -40,12 +40,12 @@ pub fn changes(running: &[Job], wanted: &[Job]) -> Result<Vec<Change>, String> {
         let what = [
             ("replicas", new.values != before.values),
             ("resources and labels", new.request != before.request),
-            ("what is kept", new.outputs != before.outputs),
+            ("outputs", new.outputs != before.outputs),
             ("fixed ports", ports(new) != ports(before)),
-            ("the services that it needs", after(wanted, new) != after(running, before)),
+            ("dependencies", after(wanted, new) != after(running, before)),
         ];
         if let Some((what, _)) = what.into_iter().find(|(_, differs)| *differs) {
-            return Err(format!("{what} of '{}' can't change while it runs", before.name));
+            return Err(format!("cannot change the {what} of '{}' while it is running", before.name));
         }
         Ok(Change { job: JobId(job as u32), service: Job { after: before.after.clone(), ..new.clone() } })
     };
@@ -78,11 +78,11 @@ mod tests {
         let found = changes(&running, &[service("web", "2"), service("db", "1")]).unwrap();
         assert_eq!(found.iter().map(|change| change.service.setup.clone().unwrap()).collect::<Vec<_>>(), [b"1", b"2"]);
         let refused = |wanted: &[Job]| changes(&running, wanted).unwrap_err();
-        assert_eq!(refused(&running[..1]), "the service 'web' is gone");
-        assert_eq!(refused(&[service("x", "1")]), "the service 'x' is new");
+        assert_eq!(refused(&running[..1]), "cannot remove service 'web' from a running batch");
+        assert_eq!(refused(&[service("x", "1")]), "cannot add service 'x' to a running batch");
         let mut larger = running.clone();
         larger[1].request.cpus = 2;
-        assert_eq!(refused(&larger), "resources and labels of 'web' can't change while it runs");
-        assert!(refused(&[Job::default()]).contains("is no service"));
+        assert_eq!(refused(&larger), "cannot change the resources and labels of 'web' while it is running");
+        assert!(refused(&[Job::default()]).contains("is not a service"));
     }
 }

@@ -130,7 +130,9 @@ fn open_file(folder: &Path, path: &Path) -> io::Result<BufReader<File>> {
 pub fn unread(name: &str, error: &io::Error) -> Error {
     let problem = Error::asked(format!("cannot read values from {name}: {error}"));
     match error.kind() {
-        io::ErrorKind::NotFound => problem.with_remedy("after :::: stand files that hold values; after ::: the values"),
+        io::ErrorKind::NotFound => {
+            problem.with_remedy("use ::: for literal values, and :::: for files that contain values")
+        }
         _ => problem,
     }
 }
@@ -140,7 +142,8 @@ struct Gone;
 
 impl Read for Gone {
     fn read(&mut self, _: &mut [u8]) -> io::Result<usize> {
-        let problem = "an older titan has read a part of it, and the rest is gone: run that as a batch of its own";
+        let problem = "an older version of Titan read only part of the input and did not save the rest; run the \
+             remaining values as a new batch";
         Err(io::Error::other(problem))
     }
 }

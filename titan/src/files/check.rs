@@ -104,18 +104,18 @@ impl OutputCheck {
             return Err(problem);
         }
         if self.left > 0 {
-            return Err(Refused::OfHost("an output came without its end".to_owned()));
+            return Err(Refused::OfHost("the host sent an incomplete file".to_owned()));
         }
         match self.seen.iter().position(|seen| !seen) {
             Some(missing) => {
                 let missing = shown(&self.outputs[missing].pattern.text);
-                Err(Refused::OfHost(format!("no output {missing} came")))
+                Err(Refused::OfHost(format!("the host did not send output {missing}")))
             }
             None => self.targets.into_iter().try_for_each(|target| {
                 self.claims.claim(target.clone(), self.task).map_err(|owner| {
                     let (shown, number) = (shown(target.as_os_str().as_bytes()), u64::from(owner.index) + 1);
                     let whose = if owner.job == self.task.job { "" } else { " of another job" };
-                    Refused::OfTask(format!("its output {shown} is task {number}'s{whose} already"))
+                    Refused::OfTask(format!("output {shown} was already written by task {number}{whose}"))
                 })
             }),
         }
@@ -126,7 +126,8 @@ impl OutputCheck {
             Channel::Stdout | Channel::Stderr => Ok(()),
             Channel::Content => {
                 let left = self.left.checked_sub(bytes.len() as u64);
-                self.left = left.ok_or_else(|| Refused::OfHost("more of an output came than was told".to_owned()))?;
+                self.left = left
+                    .ok_or_else(|| Refused::OfHost("the host sent more data than the declared file size".to_owned()))?;
                 Ok(())
             }
             Channel::Entry => {
@@ -147,7 +148,9 @@ impl OutputCheck {
         self.targets.push(target);
         if self.targets.len() > MAX_FILES || self.paths_bytes > MAX_PATHS_BYTES {
             let most = human_size(MAX_PATHS_BYTES as u64);
-            return Err(Refused::OfTask(format!("it left more than {MAX_FILES} files, or {most} of paths")));
+            return Err(Refused::OfTask(format!(
+                "the task's outputs exceed the limit of {MAX_FILES} files or {most} of path names"
+            )));
         }
         Ok(())
     }
@@ -155,19 +158,24 @@ impl OutputCheck {
     /// Checks an entry, and returns where it goes.
     fn admit(&mut self, entry: &Entry) -> Result<PathBuf, String> {
         if self.left > 0 {
-            return Err("an output came without its end".to_owned());
+            return Err("the host sent an incomplete file".to_owned());
         }
         if let Some(problem) = entry.problem() {
             return Err(problem);
         }
         let covers = |output: &&Output| output.pattern.covers(&entry.place);
         let Some(output) = self.outputs.iter().find(covers) else {
-            return Err(format!("it sent {}, which isn't an output of its task", shown(&entry.place)));
+            return Err(format!(
+                "the host sent {}, which is not among the task's declared outputs",
+                shown(&entry.place)
+            ));
         };
         let target = output.target(&entry.place);
         match &entry.kind {
             EntryKind::File { bytes, content: Content::Follows } => self.left = *bytes,
-            EntryKind::File { .. } => return Err(format!("it sent {} without its content", shown(&entry.place))),
+            EntryKind::File { .. } => {
+                return Err(format!("the host sent {} without its contents", shown(&entry.place)));
+            }
             EntryKind::Folder | EntryKind::Link { .. } => {}
         }
         for (seen, output) in self.seen.iter_mut().zip(&*self.outputs) {
@@ -224,15 +232,18 @@ mod tests {
         let link = |place: &str, target: &str| entry(place, EntryKind::Link { target: target.into() });
         let here = EntryKind::File { bytes: 1, content: Content::Here(b"/etc/passwd".to_vec()) };
         for (stream, expected) in [
-            (vec![file("../a", 0)], "'../a' is no path inside its folder"),
-            (vec![file("/a", 0)], "'/a' is no path inside its folder"),
-            (vec![file("other", 0)], "it sent other, which isn't an output of its task"),
-            (vec![link("out/l", "../../x")], "the link 'out/l' leads to '../../x', out of its folder"),
-            (vec![entry("out/a", here)], "it sent out/a without its content"),
-            (vec![file("out/a", 2), record(Channel::Content, b"abc")], "more of an output came than was told"),
-            (vec![file("out/a", 2), record(Channel::Content, b"a")], "an output came without its end"),
-            (vec![record(Channel::Entry, &[255; 9])], "the files that it left aren't told in entries"),
-            (vec![], "no output out came"),
+            (vec![file("../a", 0)], "path '../a' is not inside the task directory"),
+            (vec![file("/a", 0)], "path '/a' is not inside the task directory"),
+            (vec![file("other", 0)], "the host sent other, which is not among the task's declared outputs"),
+            (vec![link("out/l", "../../x")], "symlink 'out/l' points to '../../x', outside the task directory"),
+            (vec![entry("out/a", here)], "the host sent out/a without its contents"),
+            (
+                vec![file("out/a", 2), record(Channel::Content, b"abc")],
+                "the host sent more data than the declared file size",
+            ),
+            (vec![file("out/a", 2), record(Channel::Content, b"a")], "the host sent an incomplete file"),
+            (vec![record(Channel::Entry, &[255; 9])], "the list of the task's outputs is malformed"),
+            (vec![], "the host did not send output out"),
         ] {
             assert_eq!(check(&["out"], &Claims::default(), 0, &stream), Err(Refused::OfHost(expected.to_owned())));
         }
@@ -245,7 +256,7 @@ mod tests {
         assert_eq!(check(&["a"], &claims, 0, &[file("a", 0)]), Ok(()));
         assert_eq!(
             check(&["a"], &claims, 1, &[file("a", 0)]),
-            Err(Refused::OfTask("its output a is task 1's already".to_owned()))
+            Err(Refused::OfTask("output a was already written by task 1".to_owned()))
         );
     }
 }

@@ -169,7 +169,8 @@ impl Committer {
 
     fn begin(&mut self, entry: Entry, outputs: &[Output]) -> io::Result<(Option<OpenFile>, Pending)> {
         let output = outputs.iter().find(|output| output.pattern.covers(&entry.place));
-        let output = output.ok_or_else(|| io::Error::other("a file that wasn't declared"))?;
+        let output =
+            output.ok_or_else(|| io::Error::other("received a file that is not among the declared outputs"))?;
         let target = output.target(&entry.place);
         self.begin_at(&target, output.named(), entry).map_err(|error| named(&target, &error))
     }
@@ -179,13 +180,16 @@ impl Committer {
         let place = at(&self.root, &target);
         if entry.kind == EntryKind::Folder {
             if place.symlink_metadata().is_ok_and(|data| !data.is_dir()) && !(place.is_dir() && named == target) {
-                return Err(io::Error::new(io::ErrorKind::NotADirectory, "there is a file or a link of that name"));
+                return Err(io::Error::new(
+                    io::ErrorKind::NotADirectory,
+                    "a file or symlink with that name already exists",
+                ));
             }
             return Ok((None, Pending { temporary: None, target, named, entry, blob: None }));
         }
         make_folders(&at(&self.root, &named), folder_of(&place), &mut self.made)?;
         if place.is_dir() && !place.is_symlink() {
-            return Err(io::Error::new(io::ErrorKind::IsADirectory, "there is a folder of that name"));
+            return Err(io::Error::new(io::ErrorKind::IsADirectory, "a directory with that name already exists"));
         }
         self.used += 1;
         let temporary = temporary_beside(&place, &self.batch, &format!("-{}-{}", self.number, self.used));
@@ -277,7 +281,8 @@ fn make_folders(named: &Path, folder: &Path, made: &mut Vec<PathBuf>) -> io::Res
         match if may_be_link { fs::metadata(&path) } else { fs::symlink_metadata(&path) } {
             Ok(data) if data.is_dir() => {}
             Ok(_) => {
-                let problem = format!("{} is no folder, and links aren't followed there", path.display());
+                let problem =
+                    format!("{} is not a directory (symlinks inside outputs are not followed)", path.display());
                 return Err(io::Error::new(io::ErrorKind::NotADirectory, problem));
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -378,7 +383,7 @@ mod tests {
         commit("out", std::slice::from_ref(&link)).unwrap();
         for pattern in ["out", "out/*", "**"] {
             let refused = commit(pattern, &[file("out/l/.bashrc", b"evil")]).unwrap_err();
-            assert!(refused.to_string().contains("out/l is no folder"), "{refused}");
+            assert!(refused.to_string().contains("out/l is not a directory"), "{refused}");
         }
         fs::remove_file(root.join("out/l")).unwrap();
         assert!(commit("out", &[link, file("out/l/.bashrc", b"evil")]).is_err());

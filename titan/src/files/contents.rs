@@ -116,11 +116,11 @@ fn digest(mut file: File) -> io::Result<(BlobId, u64)> {
 }
 
 fn changed(path: &Path) -> String {
-    format!("its input '{}' changed while it was sent", printable(&path.to_string_lossy()))
+    format!("input '{}' changed during the upload", printable(&path.to_string_lossy()))
 }
 
 fn cannot(path: &Path, error: &io::Error) -> String {
-    format!("its input '{}': {error}", printable(&path.to_string_lossy()))
+    format!("cannot read input '{}': {error}", printable(&path.to_string_lossy()))
 }
 
 /// Opens a file, which must still be as it was.
@@ -135,7 +135,10 @@ impl HashedFile {
     pub fn read(&self, offset: u64, bytes: u64) -> Result<Vec<u8>, String> {
         let file = open(&self.path, self.stamp)?;
         let is_within = offset.checked_add(bytes).is_some_and(|end| end <= self.stamp.bytes);
-        let bytes = usize::try_from(bytes).ok().filter(|_| is_within).ok_or("it was asked for more than there is")?;
+        let bytes = usize::try_from(bytes)
+            .ok()
+            .filter(|_| is_within)
+            .ok_or("the agent requested data past the end of an input file")?;
         let mut piece = vec![0; bytes];
         file.read_exact_at(&mut piece, offset).map_err(|error| match error.kind() {
             io::ErrorKind::UnexpectedEof => changed(&self.path),
@@ -161,6 +164,6 @@ mod tests {
         assert_eq!(source.read(1, 2).unwrap(), b"ne");
         assert!(source.read(2, 2).is_err());
         std::fs::write(&path, b"other").unwrap();
-        assert!(source.read(0, 3).unwrap_err().ends_with("changed while it was sent"));
+        assert!(source.read(0, 3).unwrap_err().ends_with("changed during the upload"));
     }
 }

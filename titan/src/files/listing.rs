@@ -148,8 +148,8 @@ fn place_of(input: &Input, text: &[u8]) -> Vec<u8> {
 fn missing(text: &[u8], error: &io::Error, was_found: bool) -> Problem {
     let (shown, is_gone) = (shown(text), error.kind() == io::ErrorKind::NotFound);
     let told = match is_gone {
-        true => format!("its input '{shown}' isn't there on this machine"),
-        false => format!("its input '{shown}': {error}"),
+        true => format!("input '{shown}' does not exist on the local machine"),
+        false => format!("cannot read input '{shown}': {error}"),
     };
     Problem { told, has_moved: is_gone && was_found }
 }
@@ -162,7 +162,7 @@ fn paths(root: &Path, input: &Input) -> Result<Vec<Vec<u8>>, String> {
     // The part before the anchor keeps its length, so that the place can be cut off.
     let found = expand(root, &input.text);
     if found.is_empty() {
-        return Err(format!("its input '{}' matches no file", shown(&input.text)));
+        return Err(format!("input '{}' does not match any file", shown(&input.text)));
     }
     Ok(found)
 }
@@ -230,13 +230,15 @@ fn add(
         let target = fs::read_link(path).map_err(missing)?.as_os_str().as_bytes().to_vec();
         if !stays_inside(&place, &target) {
             let (link, target) = (shown(text), shown(&target));
-            return Err(format!("its input '{link}' is a link to '{target}', out of what is sent").into());
+            return Err(
+                format!("input '{link}' is a symlink to '{target}', which is outside the uploaded files").into()
+            );
         }
         LocalKind::Link { target }
     } else if data.is_file() {
         LocalKind::File { stamp: Stamp::of(&data) }
     } else {
-        return Err(format!("its input '{}' is no file, folder or link", shown(text)).into());
+        return Err(format!("input '{}' is not a regular file, directory or symlink", shown(text)).into());
     };
     if kind == LocalKind::Folder {
         for entry in fs::read_dir(path).map_err(missing)? {
@@ -293,9 +295,9 @@ mod tests {
         let folder = folder();
         assert_eq!(
             places(folder.path(), "no.txt", false).unwrap_err(),
-            "its input 'no.txt' isn't there on this machine"
+            "input 'no.txt' does not exist on the local machine"
         );
-        assert_eq!(places(folder.path(), "no*", true).unwrap_err(), "its input 'no*' matches no file");
+        assert_eq!(places(folder.path(), "no*", true).unwrap_err(), "input 'no*' does not match any file");
     }
 
     #[test]
@@ -307,7 +309,7 @@ mod tests {
         }
         assert_eq!(places(root, "d", false).unwrap(), ["d", "d/c.txt", "d/e", "d/e/f.txt"]);
         assert_eq!(places(root, ".*", true).unwrap(), [".hidden.txt"]);
-        assert_eq!(places(root, "d/.*", true).unwrap_err(), "its input 'd/.*' matches no file");
+        assert_eq!(places(root, "d/.*", true).unwrap_err(), "input 'd/.*' does not match any file");
     }
 
     #[test]
@@ -342,6 +344,6 @@ mod tests {
         assert!(matches!(found[0].kind, LocalKind::File { .. }));
         symlink("../../x", root.join("d/out")).unwrap();
         let refusal = places(root, "d", false).unwrap_err();
-        assert_eq!(refusal, "its input 'd/out' is a link to '../../x', out of what is sent");
+        assert_eq!(refusal, "input 'd/out' is a symlink to '../../x', which is outside the uploaded files");
     }
 }

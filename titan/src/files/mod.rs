@@ -85,7 +85,7 @@ impl Input {
         }
         let path = Path::new(OsStr::from_bytes(text));
         let (Some(folder), Some(name)) = (path.parent(), path.file_name()) else {
-            return Err(format!("'{}' names no file", shown(text)));
+            return Err(format!("'{}' is not a valid file name", shown(text)));
         };
         Self::new(&[folder.as_os_str().as_bytes(), ANCHOR, name.as_bytes()].concat(), false)
     }
@@ -203,17 +203,17 @@ fn check_place(text: &[u8], place: &[u8]) -> Result<(), String> {
     let shown = shown(text);
     let climbs = place.split(|byte| *byte == b'/').any(|name| name == b"..") && !place.starts_with(b"../");
     Err(match text {
-        b"" => "an empty path is no file".to_owned(),
-        _ if climbs => format!("'{shown}': write it without '..'"),
-        _ if has_anchor(text) => format!("'{shown}': what follows /./ has to be a path below it"),
+        b"" => "the path is empty".to_owned(),
+        _ if climbs => format!("'{shown}': the path must not contain '..'"),
+        _ if has_anchor(text) => format!("'{shown}': the part after /./ must be a relative path inside that directory"),
         _ => {
             let (folder, name) = match shown.rsplit_once('/') {
                 Some((folder, name)) => (folder, name),
                 None => (".", shown.as_str()),
             };
             format!(
-                "'{shown}' is outside of the current folder: say with /./ what its place in the task's folder is, \
-                 such as {folder}/./{name}"
+                "'{shown}' is outside the current directory: insert /./ before the part of the path to use in the \
+                 task directory, such as {folder}/./{name}"
             )
         }
     })
@@ -244,11 +244,11 @@ mod tests {
     fn paths_without_a_place_are_refused_with_the_way_out() {
         assert_eq!(
             Input::new(b"/data/a.mov", false).unwrap_err(),
-            "'/data/a.mov' is outside of the current folder: say with /./ what its place in the task's folder is, such \
-             as /data/./a.mov"
+            "'/data/a.mov' is outside the current directory: insert /./ before the part of the path to use in the \
+             task directory, such as /data/./a.mov"
         );
         assert!(Input::new(b"../a", false).unwrap_err().contains(".././a"));
-        assert!(Input::new(b"/data/./../a", false).unwrap_err().contains("what follows /./"));
-        assert_eq!(Input::new(b"", false).unwrap_err(), "an empty path is no file");
+        assert!(Input::new(b"/data/./../a", false).unwrap_err().contains("the part after /./"));
+        assert_eq!(Input::new(b"", false).unwrap_err(), "the path is empty");
     }
 }

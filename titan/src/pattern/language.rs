@@ -63,7 +63,7 @@ impl Language<'_> {
             return Ok(());
         }
         let (hole, plural) = (String::from_utf8_lossy(written), if values == 1 { "value" } else { "values" });
-        let problem = format!("{hole} names a value that isn't there: a task has {values} {plural}");
+        let problem = format!("placeholder {hole} is out of range: each task has {values} {plural}");
         Err(NoSuchValue { at, problem, hint: None })
     }
 
@@ -194,7 +194,7 @@ mod tests {
     #[test]
     fn a_value_that_isnt_there_is_refused_with_its_place() {
         let error = language(1).parse(b"ab{2.}").unwrap_err();
-        assert_eq!((error.at, &error.problem[..13]), (2, "{2.} names a "));
+        assert_eq!((error.at, &error.problem[..32]), (2, "placeholder {2.} is out of range"));
         assert!(language(1).parse(b"{0}").is_err() && language(2).parse(b"{-3/}").is_err());
     }
 

@@ -98,24 +98,29 @@ impl Scanner<'_> {
         if let Some(begin) = self.delimiter {
             let since = self.script[begin..self.at].trim_ascii_start();
             if since.is_empty() || !since.iter().any(|byte| WORD_ENDS.contains(byte)) {
-                return Err("it is what ends a here-document; write a fixed word there");
+                return Err("the placeholder is a here-document delimiter; use a fixed delimiter");
             }
         }
         if self.stack.contains(&Within::Braces) {
-            return Err("it is inside ${…}; put it into a variable first: v={}");
+            return Err("the placeholder is inside ${…}; assign it to a variable first: v={}");
         }
         if self.stack.iter().any(|within| matches!(within, Within::Arithmetic(_))) {
-            return Err("it is inside $((…)); put it into a variable first: v={}");
+            return Err("the placeholder is inside $((…)); assign it to a variable first: v={}");
         }
         match self.within() {
-            Within::Comment => Err("it is in a comment"),
-            Within::Backquotes => Err("it is in backquotes; write $(…) instead"),
+            Within::Comment => Err("the placeholder is inside a comment"),
+            Within::Backquotes => Err("the placeholder is inside backticks; use $(…) instead"),
             Within::Single => Ok(ShellPlace::SingleQuoted),
-            _ if self.follows(b'$') => Err("the $ before it would make it a variable's name"),
-            _ if self.follows(b'\\') => Err("the backslash before it would take its first character; leave it out"),
+            _ if self.follows(b'$') => {
+                Err("the placeholder follows a $, so its value would be read as a variable name")
+            }
+            _ if self.follows(b'\\') => {
+                Err("the placeholder follows a backslash, which would escape its first character; remove the backslash")
+            }
             Within::Double => Ok(ShellPlace::DoubleQuoted),
             _ if self.is_in_subscript() => {
-                Err("it is in a subscript, which sh computes; put it into a variable first: v={}")
+                Err("the placeholder is inside an array subscript, which the shell evaluates; assign it to a variable \
+                 first: v={}")
             }
             _ if self.is_word(hole) => Ok(ShellPlace::Word),
             _ if self.before().is_some_and(|byte| MARKS.contains(&byte)) => Ok(ShellPlace::AfterMark),
@@ -168,13 +173,15 @@ impl Scanner<'_> {
         };
         self.at = (self.at + length).min(end);
         if byte == b'\n' && self.delimiter.is_some() {
-            self.doubt("it may be in a here-document; put it into a variable before that: v={}, and write $v here");
+            self.doubt(
+                "the placeholder may be inside a here-document; set v={} before the here-document and use $v inside it",
+            );
         }
     }
 
     fn step_backquotes(&mut self, byte: u8) -> usize {
         if b"\\'\"#".contains(&byte) {
-            self.doubt("there are backquotes with quotes in them before it; write $(…) instead");
+            self.doubt("the placeholder follows backticks that contain quotes; use $(…) instead");
         }
         self.close_at(b'`')
     }
@@ -193,10 +200,12 @@ impl Scanner<'_> {
         }
         let is_quoted = self.stack.contains(&Within::Double);
         match byte {
-            b'$' if rest.starts_with(b"$'") => self.doubt("there is a $'…' inside ${…} before it; write $(printf …)"),
+            b'$' if rest.starts_with(b"$'") => {
+                self.doubt("the placeholder follows a $'…' inside ${…}; use $(printf …) instead")
+            }
             b'}' => return self.close(1),
             b'\'' | b'"' if is_quoted => {
-                self.doubt("there is a quote inside a quoted ${…} before it, which shells read differently");
+                self.doubt("the placeholder follows a quote inside a quoted ${…}, which shells parse inconsistently");
             }
             b'\'' => return self.open(Within::Single, 1),
             b'"' => return self.open(Within::Double, 1),
@@ -214,7 +223,7 @@ impl Scanner<'_> {
             (b')', 1..) => self.replace(Within::Arithmetic(open - 1)),
             (b')', 0) if rest.starts_with(b"))") => return self.close(2),
             (b')' | b'\'' | b'"' | b'#' | b'\\', _) => {
-                self.doubt("there is a $(( before it that may not be arithmetic; write $( ( where it isn't");
+                self.doubt("the placeholder follows a $(( that may not be arithmetic; use $( ( for a subshell");
             }
             _ => {}
         }
@@ -238,10 +247,16 @@ impl Scanner<'_> {
                 return length;
             }
             b'(' if rest.starts_with(b"((") => {
-                self.doubt("there is a (( before it, which sh may compute; write ( ( or $((…))");
+                self.doubt(
+                    "the placeholder follows a ((, which the shell may evaluate as arithmetic; use ( ( or \
+                     $((…)) instead",
+                );
             }
             b'c' if word_began && self.is_case(rest) => {
-                self.doubt("there is a $(…) with a case before it; put what it makes into a variable: v={}");
+                self.doubt(
+                    "the placeholder is in or after a $(…) that contains a case statement; assign it to a \
+                     variable first: v={}",
+                );
             }
             b'(' | b')' => return self.parenthesis(byte),
             _ => {}
@@ -265,7 +280,10 @@ impl Scanner<'_> {
         match end {
             Some(end) if !text[..end].ends_with(b"\\") => end + 3,
             _ => {
-                self.doubt("it is in or after a $'…' that shells read differently; write \"$(printf …)\" instead");
+                self.doubt(
+                    "the placeholder is in or after a $'…' that shells parse inconsistently; use \"$(printf \
+                     …)\" instead",
+                );
                 2
             }
         }
@@ -276,7 +294,9 @@ impl Scanner<'_> {
         let joins =
             |byte: &u8| b"$({<`\\".contains(byte) || (byte.is_ascii_alphanumeric() && self.within() != Within::Double);
         if self.script[..self.at].last().is_some_and(joins) {
-            self.doubt("a word before it is broken by a backslash at the end of its line; write it in one line");
+            self.doubt(
+                "the placeholder follows a word that is split by a line continuation; write that word on one line",
+            );
         }
         2
     }
@@ -298,7 +318,7 @@ impl Scanner<'_> {
     /// Finds the construct that begins here with `$` or a backquote, and the length of its beginning.
     fn expansion(&mut self, rest: &[u8]) -> Option<(Within, usize)> {
         if rest.starts_with(b"$[") {
-            self.doubt("there is a $[ before it; write $((…)) instead");
+            self.doubt("the placeholder follows a $[; use $((…)) instead");
         }
         let kinds: [(&[u8], Within); 4] = [
             (b"$((", Within::Arithmetic(0)),
@@ -308,7 +328,7 @@ impl Scanner<'_> {
         ];
         let (begin, within) = kinds.into_iter().find(|(begin, _)| rest.starts_with(begin))?;
         if within == Within::Braces && rest.get(2).is_some_and(|byte| b" \t\n|(".contains(byte)) {
-            self.doubt("there is a ${ before it that some shells take for commands; write $(…) instead");
+            self.doubt("the placeholder follows a ${ that some shells treat as command substitution; use $(…) instead");
         }
         Some((within, begin.len()))
     }

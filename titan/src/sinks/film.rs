@@ -49,7 +49,7 @@ pub fn format_of(path: &Path) -> Result<&'static str, String> {
     let end = path.extension().unwrap_or_default();
     let known = FORMATS.iter().find(|(name, _)| end.eq_ignore_ascii_case(name));
     let names = || FORMATS.map(|(name, _)| format!(".{name}")).join(", ");
-    known.map(|(_, format)| *format).ok_or_else(|| format!("films are named {} or .{RAW}", names()))
+    known.map(|(_, format)| *format).ok_or_else(|| format!("the video file extension must be {} or .{RAW}", names()))
 }
 
 /// Returns the command line that makes a film of the pictures in a folder, which are named 00001.png and so on. Later ones than `frames` are
@@ -125,9 +125,10 @@ type Said = Arc<Mutex<Receiver<String>>>;
 fn failure(said: &Said) -> io::Error {
     let said = lock(said).recv_timeout(SAYING_SPAN).unwrap_or_default();
     let lines: Vec<&str> = said.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
-    let reason = if lines.is_empty() { "it doesn't say why".to_owned() } else { lines.join("; ") };
+    let reason = if lines.is_empty() { "no error message".to_owned() } else { lines.join("; ") };
     io::Error::other(format!(
-        "{ENCODER} has failed: {reason} (if it can't encode such a film, name it .webm, or .{RAW}, which needs no {ENCODER})"
+        "{ENCODER} failed: {reason} (if it does not support this video format, use .webm, or .{RAW}, which does not \
+         need {ENCODER})"
     ))
 }
 

@@ -42,7 +42,7 @@ pub trait Reporter: Send {
 
     /// Returns where a kernel's output goes that isn't to be a file.
     fn stdout(&self) -> io::Result<Box<dyn Write + Send>> {
-        Err(io::Error::other("nobody reads the output here: name a file"))
+        Err(io::Error::other("stdout is not available for this batch: specify an output file"))
     }
 
     /// Returns the size of the small picture that the reporter shows while a kernel's parts come, in pixels. None: it shows none.
@@ -221,7 +221,7 @@ fn write(
         let announcements = match announced.recv_timeout(span) {
             Ok(announcements) => announcements,
             Err(RecvTimeoutError::Timeout) => continue,
-            Err(RecvTimeoutError::Disconnected) => return Err(io::Error::other("the batch was given up")),
+            Err(RecvTimeoutError::Disconnected) => return Err(io::Error::other("the batch was aborted")),
         };
         crate::faults::checkpoint();
         for announcement in announcements {
@@ -235,7 +235,7 @@ fn write(
                 }
                 Announcement::Commit(task) => {
                     let error = sinks[task.job.0 as usize].commit(task).err();
-                    let problem = error.as_ref().map(|error| format!("cannot write its output {error}"));
+                    let problem = error.as_ref().map(|error| format!("cannot write output {error}"));
                     let is_full = error.as_ref().is_some_and(|error| takes_nothing(error.kind()));
                     unwritten = unwritten.or(error);
                     let _ = told.send(SinkNews::Committed { task, problem, is_full });

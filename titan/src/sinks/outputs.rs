@@ -142,11 +142,12 @@ impl Outputs {
 
 impl kernels::Outputs for Outputs {
     fn create(&mut self, output: &str, file: Option<&str>) -> io::Result<Box<dyn Write + Send>> {
-        let target = self.targets.get(output).ok_or_else(|| io::Error::other(format!("no output --{output}")))?;
+        let target =
+            self.targets.get(output).ok_or_else(|| io::Error::other(format!("output option --{output} is not set")))?;
         match (target, file) {
             (Target::Stdout, None) => {
                 let stdout = lock(&self.stdout).take();
-                let stdout = stdout.ok_or_else(|| io::Error::other(format!("--{output} is written already")))?;
+                let stdout = stdout.ok_or_else(|| io::Error::other(format!("--{output} has already been written")))?;
                 Ok(Box::new(BufWriter::with_capacity(BUFFER_BYTES, stdout)))
             }
             (Target::File(path), None) if is_special(&self.folder.join(path)) => {
@@ -158,7 +159,7 @@ impl kernels::Outputs for Outputs {
                 fs::create_dir_all(self.folder.join(folder)).map_err(|error| named(folder, &error))?;
                 self.create_file(&folder.join(name))
             }
-            _ => Err(io::Error::other(format!("--{output} isn't that kind of output"))),
+            _ => Err(io::Error::other(format!("--{output} does not support this type of output"))),
         }
     }
 }
@@ -191,7 +192,7 @@ fn write_patiently(path: &Path, bytes: &[u8], patience: Duration) -> io::Result<
             _ => return Err(error),
         }
         if since.elapsed() >= patience {
-            return Err(io::Error::other("nobody reads it"));
+            return Err(io::Error::other("timed out waiting for a reader on the pipe"));
         }
         thread::sleep(READER_SPAN);
         Ok(())
@@ -257,13 +258,17 @@ pub fn check(target: &Target, folder: &Path) -> Result<(), String> {
     let Some(path) = target.path() else { return Ok(()) };
     let (place, shown) = (folder.join(path), path.display());
     match target {
-        Target::Folder(_) if path.as_os_str().is_empty() => Err("'' names no folder".to_owned()),
-        _ if path.as_os_str().is_empty() => Err("'' names no file".to_owned()),
+        Target::Folder(_) if path.as_os_str().is_empty() => Err("the directory name is empty".to_owned()),
+        _ if path.as_os_str().is_empty() => Err("the file name is empty".to_owned()),
         Target::Folder(_) if place.is_dir() => check_writable(&place, path),
-        Target::Folder(_) if place.exists() => Err(format!("{shown} is not a folder")),
+        Target::Folder(_) if place.exists() => Err(format!("{shown} is not a directory")),
         Target::File(_) if is_special(&place) => Ok(()),
-        Target::File(_) | Target::Film(_) if place.is_dir() => Err(format!("{shown} is a folder: name a file in it")),
-        Target::File(_) | Target::Film(_) if path.file_name().is_none() => Err(format!("'{shown}' names no file")),
+        Target::File(_) | Target::Film(_) if place.is_dir() => {
+            Err(format!("{shown} is a directory: specify a file name"))
+        }
+        Target::File(_) | Target::Film(_) if path.file_name().is_none() => {
+            Err(format!("'{shown}' is not a valid file name"))
+        }
         _ => check_writable(folder_of(&place), folder_of(path)),
     }
 }
@@ -277,10 +282,10 @@ pub fn place_of(path: &Path) -> PathBuf {
 /// Checks that files can be made in a folder, which messages call `shown`.
 fn check_writable(folder: &Path, shown: &Path) -> Result<(), String> {
     if !folder.is_dir() {
-        return Err(format!("the folder {0} doesn't exist: mkdir -p {0}", shown.display()));
+        return Err(format!("directory {0} does not exist; create it with: mkdir -p {0}", shown.display()));
     }
     rustix::fs::access(folder, rustix::fs::Access::WRITE_OK | rustix::fs::Access::EXEC_OK)
-        .map_err(|error| format!("the folder {} can't be written: {error}", shown.display()))
+        .map_err(|error| format!("directory {} is not writable: {error}", shown.display()))
 }
 
 #[cfg(test)]
@@ -295,7 +300,7 @@ mod tests {
         let pipe = folder.path().join("pipe");
         rustix::fs::mknodat(rustix::fs::CWD, &pipe, rustix::fs::FileType::Fifo, 0o600.into(), 0).unwrap();
         let problem = write_whole(&pipe, "k3f9", b"x", Duration::ZERO).unwrap_err();
-        assert!(problem.to_string().ends_with("nobody reads it"), "{problem}");
+        assert!(problem.to_string().ends_with("timed out waiting for a reader on the pipe"), "{problem}");
         // More than a pipe holds.
         let bytes = vec![7; 1 << 20];
         let reader = {

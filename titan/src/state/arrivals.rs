@@ -75,11 +75,13 @@ impl Writer {
     pub fn append(&mut self, attempt: AttemptId, data: &[u8]) -> Result<(), SpoolError> {
         let max_bytes = self.max_result_bytes;
         if !self.parts.contains_key(&attempt) && self.parts.len() >= self.max_parts {
-            return Err(SpoolError::Sender { reason: "more results at once than it has tasks".to_owned() });
+            return Err(SpoolError::Sender {
+                reason: "received more concurrent results than the agent has tasks".to_owned(),
+            });
         }
         let part = self.parts.entry(attempt).or_default();
         if part.bytes + data.len() as u64 > max_bytes {
-            let reason = format!("a result of more than the {max_bytes} bytes that it can have");
+            let reason = format!("received a result that exceeds the limit of {max_bytes} bytes");
             return Err(SpoolError::Sender { reason });
         }
         part.crc.update(data);

@@ -99,15 +99,15 @@ impl BatchDir {
 
     pub(super) fn open(id: &BatchId, path: &Path, convert: Convert<'_>) -> Result<Opened, Error> {
         let cannot = |problem: &dyn std::fmt::Display| {
-            let problem = format!("batch {id} can't be gone on with: {problem}");
-            Error::here(problem).with_remedy(format!("what there is of it is in {}", path.display()))
+            let problem = format!("cannot resume batch {id}: {problem}");
+            Error::here(problem).with_remedy(format!("the batch's remaining files are in {}", path.display()))
         };
         check_ours(path).map_err(|problem| cannot(&problem))?;
         let lock = match take_lock(path).map_err(|error| cannot(&error))? {
             Ok(lock) => lock,
             Err(holder) => {
-                let problem = format!("batch {id} is being run by {holder}");
-                let hint = format!("watch it with: titan status {id}; end it with: titan cancel {id}");
+                let problem = format!("batch {id} is already being run by {holder}");
+                let hint = format!("monitor it with: titan status {id}; cancel it with: titan cancel {id}");
                 return Err(Error::asked(problem).with_remedy(hint));
             }
         };
@@ -118,7 +118,7 @@ impl BatchDir {
         let mut specification = Specification::read(path, convert).map_err(|error| Error {
             kind: error.kind,
             remedy: error.remedy.clone().or(cannot(&error).remedy),
-            problem: format!("batch {id} can't be gone on with: {}", error.problem),
+            problem: format!("cannot resume batch {id}: {}", error.problem),
         })?;
         let mut past = Past::default();
         let journal = Journal::open(path, |entry, is_sure| past.add(entry, is_sure));
@@ -166,7 +166,7 @@ impl BatchDir {
                 }
                 Err(damaged) => {
                     let path = spool.path(result.task);
-                    let problem = format!("{}: {damaged}; remove it, and its task runs again", path.display());
+                    let problem = format!("{}: {damaged}; delete the file to rerun its task", path.display());
                     return Err(io::Error::other(problem));
                 }
             }
@@ -358,8 +358,8 @@ pub(crate) fn spool_of(batch: &Path) -> Spool {
 pub(super) fn check_ours(path: &Path) -> io::Result<()> {
     let data = fs::symlink_metadata(path)?;
     let problem = match data.is_dir() {
-        false => "is no directory",
-        true if data.uid() != rustix::process::geteuid().as_raw() => "belongs to somebody else",
+        false => "is not a directory",
+        true if data.uid() != rustix::process::geteuid().as_raw() => "is owned by another user",
         true => return Ok(()),
     };
     Err(named(path, &io::Error::other(problem)))
@@ -425,7 +425,7 @@ mod tests {
         let refused = store.open(&stored, &refuse).unwrap_err();
         assert_eq!(refused.kind, ErrorKind::Asked);
         let message = refused.problem;
-        assert!(message.contains(&format!("titan with pid {} on ", std::process::id())), "{message}");
+        assert!(message.contains(&format!("titan process {} on ", std::process::id())), "{message}");
         assert_eq!(holder(&stored.path).unwrap().pid, std::process::id());
         drop(batch);
         let opened = store.open(&stored, &refuse).unwrap();
@@ -460,7 +460,7 @@ mod tests {
         fs::write(&journal, &bytes).unwrap();
         let refused = store.open(&stored, &refuse).unwrap_err();
         assert_eq!(refused.kind, ErrorKind::Here);
-        assert!(refused.problem.contains("journal: it is damaged at byte 16"), "it names the place");
+        assert!(refused.problem.contains("journal: the file is corrupt at byte 16"), "it names the place");
         assert_eq!(fs::read(&journal).unwrap(), bytes);
     }
 
@@ -496,7 +496,7 @@ mod tests {
                 true
             }
             Err(refused) => {
-                assert!(refused.problem.contains("it isn't what was kept"));
+                assert!(refused.problem.contains("the stored result is corrupt or was modified"));
                 false
             }
         }

@@ -226,11 +226,13 @@ impl Intake {
         let Shared { name, line_end, .. } = &*self.0;
         let LastLine { number, text, .. } = last_line(&file, *line_end).ok()?;
         let text = cut(&printable(&String::from_utf8_lossy(&text)), MAX_SHOWN_CHARS);
-        let last = if number > 0 { format!(", the last is '{text}'") } else { String::new() };
+        let last = if number > 0 { format!(", ending with '{text}'") } else { String::new() };
         let rest = if *line_end == b'\n' { format!("tail -n +{} LIST | ", number + 1) } else { "… | ".to_owned() };
         Some(Missing {
-            problem: format!("{name} hadn't ended: {} of it were read{last}", counted(number, "line")),
-            remedy: format!("for the others: {rest}{resume} -a -; if there are none: {resume} -a /dev/null"),
+            problem: format!("{name} was not read to the end: Titan read {}{last}", counted(number, "line")),
+            remedy: format!(
+                "to run the remaining values: {rest}{resume} -a -; if there are none: {resume} -a /dev/null"
+            ),
         })
     }
 
@@ -261,7 +263,11 @@ impl Read for Reader {
             match &inner.end {
                 None => inner = self.intake.wait(inner),
                 Some(End::Reached) => return Ok(0),
-                Some(End::Gone) => return Err(io::Error::other("it hadn't ended, and the rest is gone")),
+                Some(End::Gone) => {
+                    return Err(io::Error::other(
+                        "the input was not read to the end, and the rest is no longer available",
+                    ));
+                }
                 Some(End::Failed(problem)) => return Err(io::Error::other(problem.clone())),
             }
         }
@@ -349,11 +355,11 @@ mod tests {
         writer.write_all(b"1\n2\nhal").unwrap();
         intake.reader().read_exact(&mut [0; 7]).unwrap();
         let missing = intake.missing("titan resume x").unwrap();
-        assert_eq!(missing.problem, "stdin hadn't ended: 2 lines of it were read, the last is '2'");
+        assert_eq!(missing.problem, "stdin was not read to the end: Titan read 2 lines, ending with '2'");
         assert!(missing.remedy.contains("tail -n +3 LIST | titan resume x -a -;"), "{}", missing.remedy);
         // A killed titan leaves its directory like this.
         let alone = Intake::go_on("stdin", b'\n', folder.path(), None).unwrap();
-        assert!(all_of(&alone).unwrap_err().to_string().contains("the rest is gone"));
+        assert!(all_of(&alone).unwrap_err().to_string().contains("the rest is no longer available"));
         let more = Intake::go_on("stdin", b'\n', folder.path(), Some(text("half\n4"))).unwrap();
         assert_eq!(all_of(&more).unwrap(), "1\n2\nhalf\n4");
         more.confirm();

@@ -279,7 +279,7 @@ impl Drop for Last<'_> {
         if thread::panicking()
             && let Some(shared) = self.0.upgrade()
         {
-            shared.fail(&mut shared.lock(), &io::Error::other("the thread that writes it has panicked"));
+            shared.fail(&mut shared.lock(), &io::Error::other("the journal writer thread panicked"));
         }
     }
 }

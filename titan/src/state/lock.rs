@@ -33,8 +33,8 @@ pub struct Holder {
 impl std::fmt::Display for Holder {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self.pid {
-            0 => f.write_str("another titan"),
-            pid => write!(f, "titan with pid {pid} on {}", self.host),
+            0 => f.write_str("another titan process"),
+            pid => write!(f, "titan process {pid} on {}", self.host),
         }
     }
 }

@@ -38,7 +38,7 @@ impl Logs {
             self.open.insert(task, opened);
         }
         let Some((file, bytes)) = self.open.get_mut(&task) else { return Ok(()) };
-        let gap = if missing > 0 { format!("\n[{missing} bytes are left out here]\n") } else { String::new() };
+        let gap = if missing > 0 { format!("\n[{missing} bytes omitted]\n") } else { String::new() };
         *bytes += (gap.len() + text.len()) as u64;
         file.write_all(&[gap.as_bytes(), text].concat())
     }

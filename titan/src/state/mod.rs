@@ -89,8 +89,8 @@ impl Store {
             return absolute.map(|folder| Self { folder }).map_err(problem);
         }
         let state = dirs::state_dir().ok_or_else(|| {
-            let hint = "set HOME, or XDG_STATE_HOME to a directory of yours";
-            Error::here("there is no state directory").with_remedy(hint)
+            let hint = "set HOME or XDG_STATE_HOME to a directory that you own";
+            Error::here("cannot determine the state directory").with_remedy(hint)
         })?;
         Ok(Self { folder: state.join("titan").join("batches") })
     }
@@ -98,7 +98,7 @@ impl Store {
     /// Does what [`Store::find`] does, but a folder that was chosen has to be there.
     pub fn existing(chosen: Option<&Path>) -> Result<Self, Error> {
         if let Some(folder) = chosen.filter(|folder| !folder.is_dir()) {
-            let problem = format!("--batch-dir {}: there is no such folder", folder.display());
+            let problem = format!("--batch-dir {}: no such directory", folder.display());
             return Err(Error::asked(problem));
         }
         Self::find(chosen)
@@ -119,11 +119,11 @@ impl Store {
         };
         create().map_err(|error| {
             let remedy = match error.kind() {
-                io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => "free space there, or set",
+                io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => "free up disk space, set",
                 _ => "set",
             };
-            let hint = format!("{remedy} XDG_STATE_HOME to a directory of yours, or give one as --batch-dir DIR");
-            Error::here(format!("cannot make a batch's directory: {error}")).with_remedy(hint)
+            let hint = format!("{remedy} XDG_STATE_HOME to a directory that you own, or pass --batch-dir DIR");
+            Error::here(format!("cannot create the batch directory: {error}")).with_remedy(hint)
         })
     }
 
@@ -176,8 +176,8 @@ impl Store {
             ([only], None) if !word.is_empty() => Ok((*only).clone()),
             ([_, _, ..], None) if !word.is_empty() => {
                 let ids: Vec<&str> = alike.iter().map(|batch| batch.id.as_str()).collect();
-                let problem = format!("'{}' begins several batches: {}", printable(word), ids.join(", "));
-                Err(Error::asked(problem).with_remedy("write one of them"))
+                let problem = format!("'{}' matches more than one batch: {}", printable(word), ids.join(", "));
+                Err(Error::asked(problem).with_remedy("specify the full batch ID"))
             }
             _ => {
                 let names = all.iter().flat_map(|batch| {
@@ -185,10 +185,10 @@ impl Store {
                     [Some(batch.id.as_str()), name].into_iter().flatten()
                 });
                 let hint = match nearest(word, names) {
-                    Some(near) => format!("did you mean '{near}'? titan batches lists them"),
-                    None => "titan batches lists those that there are".to_owned(),
+                    Some(near) => format!("did you mean '{near}'? list all batches with: titan batches"),
+                    None => "list all batches with: titan batches".to_owned(),
                 };
-                Err(Error::asked(format!("there is no batch '{}'", printable(word))).with_remedy(hint))
+                Err(Error::asked(format!("batch '{}' not found", printable(word))).with_remedy(hint))
             }
         }
     }

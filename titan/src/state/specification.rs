@@ -81,8 +81,8 @@ pub type Convert<'c> = &'c dyn Fn(&Earlier<'_>) -> Result<Specification, Error>;
 /// # Errors
 /// Always.
 pub fn refuse(earlier: &Earlier<'_>) -> Result<Specification, Error> {
-    let problem = format!("titan {} has begun it", earlier.heading.version);
-    Err(Error::here(problem).with_remedy("the program titan can go on with it: titan resume"))
+    let problem = format!("the batch was started by an older version of Titan ({})", earlier.heading.version);
+    Err(Error::here(problem).with_remedy("resume it from the command line: titan resume"))
 }
 
 impl Specification {
@@ -122,7 +122,12 @@ impl Specification {
     pub(super) fn read(directory: &Path, convert: Convert<'_>) -> Result<Self, Error> {
         let path = directory.join(FILE);
         let bytes = std::fs::read(&path).map_err(|error| named(&path, &error))?;
-        let damaged = || Error::here(format!("{}: it is damaged, or another titan's", path.display()));
+        let damaged = || {
+            Error::here(format!(
+                "{}: the file is corrupt or was written by an incompatible version of Titan",
+                path.display()
+            ))
+        };
         let (version, heading, body) = parts(&bytes).ok_or_else(damaged)?;
         if version < VERSION {
             return convert(&Earlier { version, heading, body, directory });

@@ -289,10 +289,10 @@ fn open(path: &Path) -> io::Result<Option<StoredResult>> {
 #[derive(Debug, thiserror::Error)]
 pub enum Damaged {
     /// The result isn't there.
-    #[error("it is missing")]
+    #[error("the stored result is missing")]
     Missing,
     /// The result isn't what was kept.
-    #[error("it isn't what was kept")]
+    #[error("the stored result is corrupt or was modified")]
     Changed,
     /// This machine can't read it.
     #[error("{0}")]

@@ -42,7 +42,7 @@ impl Temporaries {
         // The lock is held until the file is made, so that the batch's end removes all files, and none is made after it.
         let mut noted = lock(&self.0);
         if noted.closed {
-            return Err(io::Error::other("the batch is over"));
+            return Err(io::Error::other("the batch has finished"));
         }
         // The zero before the path ends a path that a full disk may have cut.
         noted.list.write_all(&[b"\0", path.as_os_str().as_bytes(), b"\0"].concat())?;

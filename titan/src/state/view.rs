@@ -157,7 +157,7 @@ pub fn read(batch: &Path, mut take: impl FnMut(Entry)) -> Result<(), Error> {
 }
 
 fn cannot(problem: &dyn std::fmt::Display) -> Error {
-    Error::here(format!("cannot read what has come of the batch: {problem}"))
+    Error::here(format!("cannot read the batch state: {problem}"))
 }
 
 /// Returns the name of a task, for people.

@@ -102,10 +102,10 @@ fn feed(
         faults::checkpoint();
         let values = values?;
         if table.added() >= MAX_TASKS {
-            return Err(format!("a batch has {MAX_TASKS} tasks at most"));
+            return Err(format!("a batch cannot have more than {MAX_TASKS} tasks"));
         }
         if values.iter().map(Vec::len).sum::<usize>() > MAX_TASK_BYTES {
-            return Err(format!("the values of task {} are too long for a command", table.added() + 1));
+            return Err(format!("the values of task {} are too long for a command line", table.added() + 1));
         }
         let task = TaskId { job, index: table.added() };
         journal.note([Entry::Taken { task, values: values.clone() }], None);
@@ -122,11 +122,14 @@ fn feed(
 fn skip_taken(values: &mut Rows, marks: &[ValuesMark]) -> Result<(), String> {
     for (index, mark) in marks.iter().enumerate() {
         let Some(now) = values.next().transpose()? else {
-            return Err(format!("the values end after {index} now, and {} were taken of them", marks.len()));
+            return Err(format!(
+                "the input has changed: the number of values is now {index}, but {} had already been read",
+                marks.len()
+            ));
         };
         if ValuesMark::of(&now) != *mark {
             let shown = cut(&String::from_utf8_lossy(&now.join(&b' ')), MAX_SHOWN_CHARS);
-            return Err(format!("value {} is '{shown}' now, and was another", index + 1));
+            return Err(format!("the input has changed: value {} is now '{shown}'", index + 1));
         }
     }
     Ok(())
@@ -147,7 +150,10 @@ mod tests {
     fn a_list_goes_on_after_what_was_taken_of_it_unless_that_has_changed() {
         assert_eq!(skip(&["a", "b"], &["a", "b", "c"]).unwrap(), ["c"]);
         assert_eq!(skip(&["a", "b"], &["a", "b"]).unwrap(), [""; 0]);
-        assert_eq!(skip(&["a", "b"], &["a", "x", "b"]).unwrap_err(), "value 2 is 'x' now, and was another");
-        assert_eq!(skip(&["a", "b"], &["a"]).unwrap_err(), "the values end after 1 now, and 2 were taken of them");
+        assert_eq!(skip(&["a", "b"], &["a", "x", "b"]).unwrap_err(), "the input has changed: value 2 is now 'x'");
+        assert_eq!(
+            skip(&["a", "b"], &["a"]).unwrap_err(),
+            "the input has changed: the number of values is now 1, but 2 had already been read"
+        );
     }
 }

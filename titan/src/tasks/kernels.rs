@@ -38,7 +38,7 @@ impl KernelRuns {
     /// Plans all runs, or if there are very many only the first ones and the last.
     pub fn new(job: &Job) -> Result<Self, Error> {
         let (Run::Kernels { kernel, options }, Values::Array(array)) = (&job.run, &job.values) else {
-            return Err(Error::asked(format!("job '{}' has no runs of a kernel", job.name)));
+            return Err(Error::asked(format!("job '{}' is not a kernel job", job.name)));
         };
         let mut runs = Self {
             name: job.name.clone(),
@@ -73,8 +73,8 @@ impl KernelRuns {
         if count.saturating_mul(group) < u64::from(u32::MAX) {
             return Ok(());
         }
-        let problem = format!("job '{name}': {count} runs of {group} tasks each are too many");
-        Err(Error::asked(problem).with_remedy("fewer tiles, or more than one batch"))
+        let problem = format!("job '{name}' has too many tasks: {count} runs of {group} tasks each");
+        Err(Error::asked(problem).with_remedy("use fewer tiles, or split the job into several batches"))
     }
 
     /// Returns the number of tasks of all runs.
@@ -131,15 +131,15 @@ impl KernelRuns {
         let outputs = BTreeSet::from([self.output().name.to_owned()]);
         let plan = self.kernel.plan(&Request { options: self.options(run), outputs, slots: 1 }).map_err(planless)?;
         if run > 0 && plan.tasks() != self.group {
-            let problem = format!("it has {} tasks and the first run has {}", plan.tasks(), self.group);
-            return Err(Error::asked(problem).with_remedy("all runs of a job have as many"));
+            let problem = format!("this run has {} tasks, but the first run has {}", plan.tasks(), self.group);
+            return Err(Error::asked(problem).with_remedy("use the same number of tasks for every run of a job"));
         }
         Ok(plan)
     }
 }
 
 pub(super) fn find(name: &str) -> Result<&'static dyn Kernel, Error> {
-    kernels::find(name).ok_or_else(|| Error::asked(format!("there is no kernel '{name}'")))
+    kernels::find(name).ok_or_else(|| Error::asked(format!("unknown kernel '{name}'")))
 }
 
 /// Makes the error for options that a kernel refuses.

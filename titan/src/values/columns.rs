@@ -117,8 +117,8 @@ impl Columns {
 }
 
 fn no_csv() -> NoSeparator {
-    let problem = "with --csv one character stands between cells".to_owned();
-    NoSeparator { problem, hint: "write --csv --colsep ';', or leave out --csv".to_owned() }
+    let problem = "--csv requires a single-character column separator".to_owned();
+    NoSeparator { problem, hint: "use a separator such as --csv --colsep ';', or omit --csv".to_owned() }
 }
 
 /// Takes blanks off both ends.
@@ -167,15 +167,16 @@ impl Separator {
             let problem = format!("--colsep '{}' {problem}", crate::text::shorten(text));
             Err(NoSeparator { problem, hint })
         };
-        let as_text = format!("for this very text write --colsep '{}'", regex_lite::escape(text));
+        let as_text = format!("to match the text literally, use --colsep '{}'", regex_lite::escape(text));
         match Regex::new(text) {
-            Err(error) => refuse(&format!("is no regular expression: {error}"), as_text),
+            Err(error) => refuse(&format!("is not a valid regular expression: {error}"), as_text),
             Ok(pattern) if pattern.is_match("") => {
-                refuse("is a pattern that also matches nothing", format!("write + for *; {as_text}"))
+                refuse("matches the empty string", format!("use + instead of *; {as_text}"))
             }
-            Ok(pattern) if pattern.captures_len() > 1 => {
-                refuse("has a group, which makes columns of separators", format!("write (?:…) for (…); {as_text}"))
-            }
+            Ok(pattern) if pattern.captures_len() > 1 => refuse(
+                "contains a capture group, which would turn separators into columns",
+                format!("use (?:…) instead of (…); {as_text}"),
+            ),
             Ok(pattern) => Ok(Self::Pattern(Expression(pattern))),
         }
     }
@@ -246,9 +247,12 @@ mod tests {
     #[test]
     fn a_pattern_that_cant_separate_is_refused_with_what_to_write() {
         let refused = |separator: &str, is_csv| Columns::typed(Some(separator.as_bytes()), is_csv).unwrap_err();
-        for (separator, hint) in
-            [(r"\s*", "write + for *"), (" *", "write + for *"), ("[,;", r"--colsep '\[,;'"), ("(,|;)", "(?:…)")]
-        {
+        for (separator, hint) in [
+            (r"\s*", "use + instead of *"),
+            (" *", "use + instead of *"),
+            ("[,;", r"--colsep '\[,;'"),
+            ("(,|;)", "(?:…)"),
+        ] {
             assert!(refused(separator, false).hint.contains(hint), "{:?}", refused(separator, false));
         }
         assert!(refused(r"\s+", true).hint.contains("--csv") && refused("::", true).hint.contains("--csv"));

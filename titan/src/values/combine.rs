@@ -191,7 +191,7 @@ fn several(sources: Vec<(Opened, bool)>, reading: &Reading, warn: &Warn) -> Resu
     let lengths = groups.iter().map(|group| linked_length(group)).collect::<Result<Vec<_>, _>>();
     let lengths = if problem.is_some() { vec![0; groups.len()] } else { lengths? };
     let total = lengths.iter().try_fold(1_u64, |total, length| total.checked_mul(*length as u64));
-    let total = total.ok_or("the product of the sources is too large")?;
+    let total = total.ok_or("the input sources have too many combinations")?;
     let at_once = reading.at_once.max(1) as u64;
     let task = move |number: u64| combination(&groups, &lengths, number);
     let values = (0..total.div_ceil(at_once))
@@ -210,7 +210,9 @@ fn read_whole(rows: Rows) -> Result<Vec<Values>, String> {
     for row in rows {
         values.push(row?);
         if values.len() > MAX_HELD_VALUES {
-            return Err(format!("a source has more than {MAX_HELD_VALUES} values, too many to combine with others"));
+            return Err(format!(
+                "an input source has more than {MAX_HELD_VALUES} values, too many to combine with other sources"
+            ));
         }
     }
     Ok(values)
@@ -220,7 +222,9 @@ fn linked_length(group: &[Vec<Values>]) -> Result<usize, String> {
     let first = group[0].len();
     match group.iter().find(|values| values.len() != first) {
         None => Ok(first),
-        Some(other) => Err(format!("sources that are taken in step have {first} and {} values", other.len())),
+        Some(other) => {
+            Err(format!("linked input sources must have the same length, but have {first} and {} values", other.len()))
+        }
     }
 }
 
@@ -379,7 +383,7 @@ mod tests {
             [(vec![(lines(&text), false)], table()), (vec![(lines(&text), false), (known(&["a"]), true)], reading())]
         {
             let error = combine(sources, &reading).unwrap().problem.unwrap();
-            assert!(error.starts_with("f, line 2: it is longer"), "{error}");
+            assert!(error.starts_with("f, line 2: the value exceeds"), "{error}");
         }
     }
 

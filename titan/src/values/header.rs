@@ -40,13 +40,17 @@ impl Header {
     pub(super) fn fit(&self, cells: &mut Vec<Vec<u8>>) -> Result<Option<String>, String> {
         let (width, given) = (self.names.len(), cells.len());
         if cells.iter().skip(width).any(|cell| !cell.trim_ascii().is_empty()) {
-            let remedy = "put a cell that holds the separator into double quotes";
+            let remedy = "put double quotes around fields that contain the separator";
             let given = counted(given as u64, "column");
-            return Err(format!("it has {given}, and the header ('{}') {width}: {remedy}", self.line));
+            return Err(format!("the row has {given}, but the header ('{}') has {width}: {remedy}", self.line));
         }
         cells.resize(width, Vec::new());
-        let problem =
-            || format!("it has {}, and the header {width}: the others are empty", counted(given as u64, "column"));
+        let problem = || {
+            format!(
+                "the row has {}, but the header has {width}: missing columns are left empty",
+                counted(given as u64, "column")
+            )
+        };
         Ok((given < width).then(problem))
     }
 }
@@ -80,14 +84,14 @@ pub(crate) fn missed(word: &[u8], headers: &[Header]) -> String {
     let names: Vec<_> = headers.iter().flat_map(Header::names).map(|name| String::from_utf8_lossy(name)).collect();
     let near = nearest(&word, names.iter().map(|name| &**name));
     let near = near.map(|near| format!(": did you mean {{{}}}?", shorten(near))).unwrap_or_default();
-    format!("there is no column '{}'{near}", shorten(&word))
+    format!("unknown column '{}'{near}", shorten(&word))
 }
 
 /// Returns the hint for such a word: the headers, and how to write braces that aren't a column's.
 pub(crate) fn explained(word: &[u8], headers: &[Header]) -> String {
     let lines = headers.iter().map(|header| format!("{} is '{}'", header.place, header.line)).collect::<Vec<_>>();
     let word = shorten(&String::from_utf8_lossy(word));
-    format!("{}{}; braces that are no column's need a blank: {{ {word} }}", lines.join(", "), separator(headers))
+    format!("{}{}; for literal braces, add spaces: {{ {word} }}", lines.join(", "), separator(headers))
 }
 
 /// Guesses the separator that was meant, if a whole header line was read as one name.
@@ -95,7 +99,7 @@ fn separator(headers: &[Header]) -> String {
     let [Header { names, line, .. }] = headers else { return String::new() };
     let others = [(';', "--colsep ';'"), ('\t', "--colsep '\\t'"), (',', "--colsep ,"), ('|', "--colsep '|'")];
     let found = others.into_iter().find(|(other, _)| names.len() == 1 && line.replace("\\t", "\t").contains(*other));
-    found.map(|(_, option)| format!(" (which {option} would split)")).unwrap_or_default()
+    found.map(|(_, option)| format!(" (use {option} to split it)")).unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -125,14 +129,15 @@ mod tests {
 
     #[test]
     fn a_miss_is_told_with_what_was_read() {
-        assert_eq!(missed(b"name", &[header("x,Name")]), "there is no column 'name': did you mean {Name}?");
+        assert_eq!(missed(b"name", &[header("x,Name")]), "unknown column 'name': did you mean {Name}?");
         assert!(
             explained(b"id", &[header("id;rate")])
-                .starts_with("the first line of t.csv is 'id;rate' (which --colsep ';'")
+                .starts_with("the first line of t.csv is 'id;rate' (use --colsep ';'")
         );
         assert!(!explained(b"id", &[header("Runs of May,,")]).contains("--colsep"));
         assert!(
-            explained(b"id", &[header("Runs of May")]).starts_with("the first line of t.csv is 'Runs of May'; braces")
+            explained(b"id", &[header("Runs of May")])
+                .starts_with("the first line of t.csv is 'Runs of May'; for literal braces")
         );
     }
 }

@@ -138,22 +138,22 @@ impl Lines {
     /// Refuses values that no task could be given, before the task runs.
     fn check(&mut self, value: &[u8], has_ended: bool) -> Result<(), String> {
         if let Some((_, what)) = PACKED.iter().find(|(mark, _)| self.number == 1 && value.starts_with(mark)) {
-            return Err(format!("{}: it is {what}", self.name));
+            return Err(format!("{}: the input is {what}", self.name));
         }
         if memchr(0, value).is_some() {
             return Err(self.zeros(value, has_ended));
         }
         let is_list = self.end == End::Newline;
         if is_list && !has_ended && self.number == 1 && memchr(b'\r', value).is_some_and(|at| at + 1 < value.len()) {
-            return Err(format!("{}: its lines end with CR, as on old Macs: add -d '\\r'", self.name));
+            return Err(format!("{}: the input has CR (classic Mac OS) line endings: add -d '\\r'", self.name));
         }
         if value.len() > MAX_VALUE_BYTES {
-            let what = format!("it is longer than {MAX_VALUE_BYTES} bytes, which no argument can be");
+            let what = format!("the value exceeds the maximum argument length of {MAX_VALUE_BYTES} bytes");
             return Err(self.problem(self.number, &what));
         }
         if is_list && value.last() == Some(&b'\r') && !self.has_warned {
             self.has_warned = true;
-            let what = "it ends in CR LF, and the CR is part of the value: -d '\\r\\n' takes it off";
+            let what = "the line ends in CRLF, so the CR is part of the value: use -d '\\r\\n' to remove it";
             (self.warn)(&self.problem(self.number, what));
         }
         Ok(())
@@ -165,20 +165,23 @@ impl Lines {
         let zeros = value.iter().filter(|byte| **byte == 0).count();
         // Values of one letter that end with NUL look the same, but have no line that ends.
         if !has_ended || value.len() < 2 || zeros * 2 + 1 < value.len() {
-            let what = "it holds a NUL byte; values that end with NUL, as those of find -print0, need -0";
+            let what = "the value contains a NUL byte; for NUL-terminated input, such as from find -print0, use -0";
             return self.problem(self.number, what);
         }
         let order = if value[0] == 0 { "UTF-16BE" } else { "UTF-16LE" };
-        format!("{}: it is {order} without a byte-order mark: make it UTF-8 with iconv -f {order} -t UTF-8", self.name)
+        format!(
+            "{}: the input is {order} without a byte-order mark: convert it with iconv -f {order} -t UTF-8",
+            self.name
+        )
     }
 }
 
 /// First bytes of files that hold no lines, and what to do about them.
 const PACKED: [(&[u8], &str); 4] = [
-    (b"\x1f\x8b", "compressed: zcat FILE | titan map …"),
-    (b"\x28\xb5\x2f\xfd", "compressed: zstdcat FILE | titan map …"),
-    (b"\xfd7zXZ", "compressed: xzcat FILE | titan map …"),
-    (b"PK\x03\x04", "a zip archive or a spreadsheet's own file: save it as CSV or text"),
+    (b"\x1f\x8b", "compressed; decompress it first: zcat FILE | titan map …"),
+    (b"\x28\xb5\x2f\xfd", "compressed; decompress it first: zstdcat FILE | titan map …"),
+    (b"\xfd7zXZ", "compressed; decompress it first: xzcat FILE | titan map …"),
+    (b"PK\x03\x04", "a zip archive or a spreadsheet: export it as CSV or plain text"),
 ];
 
 /// Reads a value, and says if its end was there.
@@ -239,7 +242,7 @@ mod tests {
         let wide = |text: &str, unit: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(unit).collect::<Vec<u8>>();
         assert!(first(&wide("ab\r\n", u16::to_le_bytes)).contains("UTF-16LE"));
         assert!(first(&wide("ab\n", u16::to_be_bytes)).contains("UTF-16BE"));
-        assert!(first(b"one\0two\0").contains("need -0") && first(b"a\0b\0").contains("need -0"));
+        assert!(first(b"one\0two\0").contains("use -0") && first(b"a\0b\0").contains("use -0"));
         assert!(first(b"a\rb\rc\r").contains("-d '\\r'"));
         assert!(first("a\r".repeat(MAX_VALUE_BYTES).as_bytes()).contains("-d '\\r'"));
         // A CR in a value of a list is part of it.
@@ -253,7 +256,12 @@ mod tests {
             let longest = "x".repeat(MAX_VALUE_BYTES);
             let ended = format!("{longest}{}", if end == End::Newline { "\n" } else { "\r\n" });
             assert_eq!(all(&ended, end.clone()), [&longest[..]]);
-            assert!(lines(format!("{longest}x").as_bytes(), end).read().unwrap_err().contains("longer than"));
+            assert!(
+                lines(format!("{longest}x").as_bytes(), end)
+                    .read()
+                    .unwrap_err()
+                    .contains("exceeds the maximum argument length")
+            );
         }
     }
 }

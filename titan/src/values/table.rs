@@ -12,7 +12,7 @@ use super::quoted::{QuotedRow, Step};
 const MARK: &[u8] = b"sep=";
 
 /// Hint for a table that a spreadsheet has saved in much of Europe.
-const SEMICOLONS: &str = " (if semicolons separate its cells: --colsep ';')";
+const SEMICOLONS: &str = " (for semicolon-separated fields, use --colsep ';')";
 
 /// A line, and its number.
 type Line = (u64, Vec<u8>);
@@ -96,7 +96,7 @@ impl Table {
         let Some(header) = &self.header else {
             let is_csv = matches!(self.cutter.columns.quotes, Quotes::Strict(separator) if separator != b';');
             if is_csv && cells.len() == 1 && line.contains(&b';') && !std::mem::replace(&mut self.has_warned, true) {
-                (self.lines.warn)(&self.lines.problem(number, &format!("it has one cell{SEMICOLONS}")));
+                (self.lines.warn)(&self.lines.problem(number, &format!("the row has only one field{SEMICOLONS}")));
             }
             return Ok(Some(cells));
         };
@@ -161,7 +161,7 @@ impl Cutter {
         match self.columns.quotes {
             Quotes::Strict(separator) => {
                 let other = if separator != b';' && line.contains(&b';') { SEMICOLONS } else { "" };
-                Err(format!("its double quotes don't balance, as --csv needs; write \"\" for one in a cell{other}"))
+                Err(format!("unbalanced double quotes; with --csv, use \"\" for a literal quote inside a field{other}"))
             }
             Quotes::Plain | Quotes::Balanced(_) => Ok(self.columns.split(line)),
         }
@@ -216,7 +216,7 @@ mod tests {
         let strict = Columns::typed(None, true).unwrap();
         let mut strict = table(b"a,b\n\"c,1\nd,2\n", strict);
         assert!(strict.next().unwrap().is_ok());
-        assert!(strict.next().unwrap().unwrap_err().starts_with("t, line 2: its double quotes"));
+        assert!(strict.next().unwrap().unwrap_err().starts_with("t, line 2: unbalanced double quotes"));
         assert!(strict.next().is_none());
     }
 
@@ -227,7 +227,11 @@ mod tests {
         assert_eq!(table.next().unwrap().unwrap(), [&b"1"[..], b""]);
         assert_eq!(table.next().unwrap().unwrap(), [b"1", b"2"]);
         assert!(
-            table.next().unwrap().unwrap_err().starts_with("t, line 4: it has 3 columns, and the header ('x,y') 2")
+            table
+                .next()
+                .unwrap()
+                .unwrap_err()
+                .starts_with("t, line 4: the row has 3 columns, but the header ('x,y') has 2")
         );
     }
 

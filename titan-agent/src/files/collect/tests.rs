@@ -53,8 +53,8 @@ fn files_folders_and_patterns_are_found() {
 #[test]
 fn an_output_that_isnt_there_is_named() {
     let folder = folder();
-    assert_eq!(collected(folder.path(), &[plain("no.txt")]).unwrap_err(), "it made no output no.txt");
-    assert_eq!(collected(folder.path(), &[glob("no/*.txt")]).unwrap_err(), "it made no output no/*.txt");
+    assert_eq!(collected(folder.path(), &[plain("no.txt")]).unwrap_err(), "the task did not create output no.txt");
+    assert_eq!(collected(folder.path(), &[glob("no/*.txt")]).unwrap_err(), "the task did not create output no/*.txt");
 }
 
 #[test]
@@ -64,10 +64,20 @@ fn links_that_leave_the_folder_are_refused() {
     symlink("a.png", path.join("out/inside")).unwrap();
     assert_eq!(collected(path, &[plain("out/inside")]).unwrap(), ["out/inside"]);
     symlink("../../secret", path.join("out/outside")).unwrap();
-    assert!(collected(path, &[plain("out")]).unwrap_err().contains("leads to '../../secret', out of its folder"));
+    assert!(
+        collected(path, &[plain("out")]).unwrap_err().contains("points to '../../secret', outside the task directory")
+    );
     symlink("/", path.join("root")).unwrap();
-    assert!(collected(path, &[plain("root/etc/passwd")]).unwrap_err().contains("leads out of the task's own"));
-    assert!(collected(path, &[glob("root/etc/pass*")]).unwrap_err().contains("leads out of the task's own"));
+    assert!(
+        collected(path, &[plain("root/etc/passwd")])
+            .unwrap_err()
+            .contains("is a symlink that points outside the task directory")
+    );
+    assert!(
+        collected(path, &[glob("root/etc/pass*")])
+            .unwrap_err()
+            .contains("is a symlink that points outside the task directory")
+    );
 }
 
 #[test]
@@ -76,7 +86,7 @@ fn what_is_no_file_is_refused() {
     let _socket = std::os::unix::net::UnixListener::bind(folder.path().join("socket")).unwrap();
     assert_eq!(
         collected(folder.path(), &[plain("socket")]).unwrap_err(),
-        "its output socket: it is no file, folder or link"
+        "output socket: not a regular file, directory or symlink"
     );
 }
 

@@ -83,7 +83,7 @@ fn a_content_that_changed_fails_those_that_need_it_and_nobody_else() {
     let mut host = Host::new();
     host.stage(1, &[b"one"]);
     host.stage(2, &[b"two"]);
-    assert_eq!(staged(&host.send(0, b"ONE")), [(1, Err("an input changed while it was sent".to_owned()))]);
+    assert_eq!(staged(&host.send(0, b"ONE")), [(1, Err("an input file changed during the upload".to_owned()))]);
     assert_eq!(staged(&host.send(1, b"two")), [(2, Ok(()))]);
 }
 
@@ -165,7 +165,7 @@ fn where_no_place_takes_anything_all_of_them_are_named() {
     let told = staged(&host.stage(1, &[b"one"]));
     let [(1, Err(reason))] = &told[..] else { panic!("{told:?}") };
     assert!(
-        reason.starts_with("h can't keep files: ")
+        reason.starts_with("cannot store files on h: ")
             && places.iter().all(|place| reason.contains(place.to_str().unwrap())),
         "{reason}"
     );
@@ -185,7 +185,7 @@ fn a_path_that_leaves_the_folder_fails_its_task() {
     let entries = vec![Entry { place: b"../x".to_vec(), ..entry(b"") }];
     host.order(Order::Files { set, entries });
     let told = host.order(Order::Stage { attempt: attempt(1), sets: vec![set] });
-    assert_eq!(staged(&told), [(1, Err("'../x' is no path inside its folder".to_owned()))]);
+    assert_eq!(staged(&told), [(1, Err("path '../x' is not inside the task directory".to_owned()))]);
 }
 
 #[test]

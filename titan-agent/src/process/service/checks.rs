@@ -70,7 +70,7 @@ impl Checks {
         thread::Builder::new()
             .name("checks".to_owned())
             .spawn(body)
-            .map_err(|error| Outcome::failed_by_machine(format!("it can't be checked: {error}")))?;
+            .map_err(|error| Outcome::failed_by_machine(format!("cannot run the health check: {error}")))?;
         Ok(Some(Self { _ends: ends }))
     }
 }
@@ -80,7 +80,7 @@ impl Checker {
         let (begun, mut span) = (Instant::now(), FIRST_SPAN);
         while let Err(problem) = ready.pass() {
             if begun.elapsed() >= within {
-                let why = format!("it wasn't ready within {} s: {problem}", within.as_secs_f32());
+                let why = format!("readiness check did not pass within {} s: {problem}", within.as_secs_f32());
                 return self.stop.order(Order::End(why));
             }
             if !self.waits(span) {
@@ -101,7 +101,7 @@ impl Checker {
                 Err(problem) => {
                     failures += 1;
                     if failures >= tries {
-                        return self.stop.order(Order::End(format!("it isn't alive: {problem}")));
+                        return self.stop.order(Order::End(format!("liveness check failed: {problem}")));
                     }
                 }
             }
@@ -124,7 +124,7 @@ impl Probe {
     ) -> Result<Self, Outcome> {
         let at = |port: &str| {
             let found = endpoint.ports.iter().find(|(name, _)| name == port);
-            let number = found.ok_or_else(|| Outcome::failed(format!("it has no port {port}")))?.1;
+            let number = found.ok_or_else(|| Outcome::failed(format!("the service has no port named {port}")))?.1;
             Ok::<_, Outcome>(SocketAddr::new(endpoint.address, number))
         };
         Ok(match check {
@@ -144,9 +144,9 @@ impl Probe {
             Self::Started => Ok(()),
             Self::Connect(at) => connect(*at).map(drop),
             Self::Http { at, path, status } => {
-                let answer = ask(*at, path).map_err(|error| format!("{at}{path} doesn't answer: {error}"))?;
+                let answer = ask(*at, path).map_err(|error| format!("no response from {at}{path}: {error}"))?;
                 let is_right = if *status == 0 { (200..400).contains(&answer) } else { answer == *status };
-                if is_right { Ok(()) } else { Err(format!("{at}{path} answers {answer}")) }
+                if is_right { Ok(()) } else { Err(format!("{at}{path} returned HTTP {answer}")) }
             }
             Self::Command(program) => run(program),
         }
@@ -154,7 +154,7 @@ impl Probe {
 }
 
 fn connect(at: SocketAddr) -> Result<TcpStream, String> {
-    TcpStream::connect_timeout(&at, CHECK_SPAN).map_err(|error| format!("nobody listens at {at}: {error}"))
+    TcpStream::connect_timeout(&at, CHECK_SPAN).map_err(|error| format!("cannot connect to {at}: {error}"))
 }
 
 /// Asks an HTTP server for a page, and returns the status that it answers.
@@ -166,18 +166,19 @@ fn ask(at: SocketAddr, path: &str) -> io::Result<u16> {
     let mut first = String::new();
     BufReader::new(stream.take(MAX_STATUS_BYTES)).read_line(&mut first)?;
     let status = first.strip_prefix("HTTP/").and_then(|rest| rest.split(' ').nth(1)?.trim().parse().ok());
-    status.ok_or_else(|| io::Error::other("that is no HTTP"))
+    status.ok_or_else(|| io::Error::other("invalid HTTP response"))
 }
 
 fn run(program: &Program<'_>) -> Result<(), String> {
-    let process = program.spawn().map_err(|error| format!("the check can't run: {}", io::Error::from(error)))?;
+    let process =
+        program.spawn().map_err(|error| format!("cannot run the check command: {}", io::Error::from(error)))?;
     if !wait([Some(process.exited.as_fd())], CHECK_SPAN)[0] {
         let _ = kill_process_group(process.pid, Signal::KILL);
         let _ = process.wait();
-        return Err(format!("the check took longer than {} s", CHECK_SPAN.as_secs()));
+        return Err(format!("the check command timed out after {} s", CHECK_SPAN.as_secs()));
     }
     let status = process.wait().map_err(|error| error.to_string())?.status;
-    if status.success() { Ok(()) } else { Err(format!("the check fails ({status})")) }
+    if status.success() { Ok(()) } else { Err(format!("the check command failed ({status})")) }
 }
 
 #[cfg(test)]
@@ -205,8 +206,8 @@ mod tests {
         let http = |answer, status| Probe::Http { at: serve(answer), path: "/".to_owned(), status }.pass();
         assert_eq!(http("HTTP/1.1 204 No Content\r\n\r\n", 0), Ok(()));
         assert_eq!(http("HTTP/1.0 503\r\n\r\n", 503), Ok(()));
-        assert!(http("HTTP/1.1 503 Busy\r\n\r\n", 0).unwrap_err().ends_with("/ answers 503"));
-        assert!(http("SSH-2.0-x\r\n", 0).unwrap_err().ends_with("that is no HTTP"));
+        assert!(http("HTTP/1.1 503 Busy\r\n\r\n", 0).unwrap_err().ends_with("/ returned HTTP 503"));
+        assert!(http("SSH-2.0-x\r\n", 0).unwrap_err().ends_with("invalid HTTP response"));
         assert!(http("", 0).is_err());
     }
 }

@@ -64,7 +64,7 @@ impl Known {
         for service in needed {
             let endpoints = lock(&self.places).get(service).cloned().unwrap_or_default();
             let Some(first) = endpoints.first() else {
-                return Err(Outcome::inputs_moved(format!("the service {service} isn't up now")));
+                return Err(Outcome::inputs_moved(format!("service {service} is not available")));
             };
             let variable = format!("TITAN_SERVICE_{}", in_capitals(service));
             let all = |port: Option<&str>| {
@@ -75,7 +75,7 @@ impl Known {
             }
             environment.set(&variable, all(None));
             let path = self.write(service).map_err(|error| {
-                Outcome::failed_by_machine(format!("the file with the places of {service} can't be written: {error}"))
+                Outcome::failed_by_machine(format!("cannot write the address file for service {service}: {error}"))
             })?;
             environment.set(format!("{variable}_FILE"), path);
         }

@@ -55,7 +55,7 @@ impl Replica {
             if port.number > 0 {
                 return match TcpListener::bind((address, port.number)) {
                     Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
-                        Err(Outcome::failed_by_machine(format!("port {} is taken on {host}", port.number)))
+                        Err(Outcome::failed_by_machine(format!("port {} is already in use on {host}", port.number)))
                     }
                     // The service knows best what else may be wrong.
                     _ => Ok((port.name.clone(), port.number)),
@@ -143,7 +143,7 @@ impl Attempt {
             }
         };
         // The manager looks again when the service is up. Its word of that may be on the way.
-        found.ok_or_else(|| Outcome::inputs_moved(format!("{blank} isn't known on {} now", self.here.host)))
+        found.ok_or_else(|| Outcome::inputs_moved(format!("{blank} is not currently available on {}", self.here.host)))
     }
 
     /// Takes what a replica has written. It goes to the service's log, and is no result.
@@ -194,7 +194,7 @@ mod tests {
         let _stranger = TcpListener::bind(("127.0.0.1", port)).unwrap();
         assert_ne!(replica(1, &[0]).endpoint, endpoint);
         let taken = format!("{:?}", try_replica(2, &[port]).err());
-        assert!(taken.contains(&format!("port {port} is taken on h")), "{taken}");
+        assert!(taken.contains(&format!("port {port} is already in use on h")), "{taken}");
     }
 
     #[test]

@@ -60,7 +60,7 @@ impl Server {
                 self.session.resume(self.now(), hello.last_seen).map_err(|error| error.to_string())?;
             }
             Admission::TakesOver => self.take_over(asked)?,
-            Admission::IsOver => return self.refuse("a titan of an earlier life of the batch"),
+            Admission::IsOver => return self.refuse("rejected a manager from an earlier epoch of the batch"),
             Admission::Ends => {
                 self.exit = Some(Exit::Superseded);
                 return Ok(());

@@ -66,7 +66,10 @@ fn a_silent_worker_keeps_what_may_not_run_twice() {
     assert_eq!(cluster.manager.workers().next().unwrap().health, Health::Unhealthy);
     assert_eq!(cluster.starts(), []);
     let waits = cluster.manager.waits();
-    assert!(waits.len() == 1 && waits[0].starts_with("what a silent host has may still run there"), "{waits:?}");
+    assert!(
+        waits.len() == 1 && waits[0].starts_with("tasks on an unresponsive host may still be running"),
+        "{waits:?}"
+    );
 }
 
 #[test]

@@ -112,7 +112,7 @@ fn agents_that_are_lost_again_and_again_are_faults_too() {
     for worker in 1..=3 {
         cluster.on(joins(1, worker, capacity(1), true, vec![])).loses(worker, true);
     }
-    let reason = "its agent was lost".to_owned();
+    let reason = "the agent was lost".to_owned();
     assert!(cluster.reported(&Report::Quarantined { host: HostId(1), faults: 3, reason, span: SPAN }));
 }
 

@@ -87,8 +87,8 @@ fn only_what_waits_for_a_service_is_told_to_wait_for_it() {
     let mut cluster = Cluster::new();
     cluster.join(1, 1).submit_all(vec![service("db", 1, 1, vec![]), needing(2, 0)]).ready(1, 1, 1).begins(1, 2);
     cluster.ends(1, 1, Outcome::failed("exit 1")).says(1, ToManager::Recalled { attempt: attempt(3) });
-    let restarts = "db failed, and waits until it is started again (restart)";
-    assert_eq!(cluster.manager.waits(), ["job waits for db, which is down", restarts]);
+    let restarts = "db failed and is waiting to be restarted (see 'restart')";
+    assert_eq!(cluster.manager.waits(), ["job is waiting for db, which is down", restarts]);
     cluster.on(Event::CancelTask { task: TaskId { job: JobId(1), index: 1 } });
     assert_eq!(cluster.manager.waits(), [restarts], "the other task runs");
 }
@@ -101,7 +101,7 @@ fn what_needs_a_service_that_cannot_be_kept_up_fails_with_its_reason() {
     let failed = |cluster: &Cluster| -> Vec<_> {
         cluster.delivered().iter().map(|end| (end.state, end.reason.clone().unwrap())).collect()
     };
-    let because = vec![(Lifecycle::Failed, "the service db can't be kept up: exit 1: no disk".to_owned())];
+    let because = vec![(Lifecycle::Failed, "service db failed permanently: exit 1: no disk".to_owned())];
     assert_eq!(failed(&cluster)[1..], because);
     cluster.says(1, ToManager::Recalled { attempt: attempt(3) });
     assert_eq!(failed(&cluster), because);
@@ -213,7 +213,7 @@ fn a_service_that_has_lost_what_tasks_had_put_into_it_is_not_started_again() {
         let is_over = cluster.verdict().is_some();
         assert_eq!(is_over, fills, "nothing was lost before it was used");
         let why = cluster.manager.service_failure(JobId(0)).unwrap();
-        assert_eq!(why.contains("what tasks had put into it is gone"), fills, "{why}");
+        assert_eq!(why.contains("the data that tasks stored in the service was lost"), fills, "{why}");
     }
 }
 
