@@ -1,4 +1,4 @@
-//! The traits that every kernel implements. They know nothing of hosts, sessions, files or arguments' syntax.
+//! The traits that every kernel implements. They are independent of hosts, sessions, files and command-line syntax.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -6,13 +6,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 /// A named computation: a pure function from parameters and a task's index to bytes.
 pub trait Kernel: Sync {
-    /// Name that a person types after `titan run`.
+    /// The name used after `titan run`.
     fn name(&self) -> &'static str;
 
-    /// Description in one line, for lists.
+    /// A one-line summary for `titan run --help`.
     fn about(&self) -> &'static str;
 
-    /// Examples for `--help`: complete command lines, each with what it makes.
+    /// Examples for `--help`: complete command lines, each followed by a description.
     fn examples(&self) -> &'static str;
 
     /// The options that set parameters.
@@ -21,32 +21,32 @@ pub trait Kernel: Sync {
     /// The options that name outputs.
     fn outputs(&self) -> &'static [OutputSpec];
 
-    /// Makes a plan of a person's request.
+    /// Validates a request and builds its plan.
     ///
     /// # Errors
-    /// The option that is wrong, why, and what to type instead.
+    /// Returns the invalid option, the reason and a hint.
     fn plan(&self, request: &Request) -> Result<Box<dyn Plan>, OptionError>;
 
-    /// Words for a person who waits for a plan: what takes so long, and which option saves it.
+    /// The message shown after the kernel's name when planning is slow: what is running, and how to skip it.
     fn planning(&self) -> &'static str {
-        "makes its plan"
+        "is planning its tasks"
     }
 
-    /// Reads a plan's parameter bytes, on the host that is to compute.
+    /// Decodes a plan's parameters on the host that computes the tasks.
     ///
     /// # Errors
-    /// The bytes aren't this kernel's parameters, or hold values outside their bounds.
+    /// The bytes are not this kernel's parameters, or a value is out of range.
     fn load(&self, params: &[u8]) -> Result<Box<dyn Compute>, ComputeError>;
 }
 
-/// A person's request: option values as typed, the outputs that are wanted, and how much can run at once.
+/// A user's request: the option values as typed, the requested outputs and the available concurrency.
 #[derive(Debug, Clone, Default)]
 pub struct Request {
-    /// Long option name (no dashes) to value, only those that were given.
+    /// The options that were set, by long name without dashes.
     pub options: BTreeMap<String, String>,
     /// The outputs (by option name) that will be written.
     pub outputs: BTreeSet<String>,
-    /// Tasks that can run at once, over all hosts; a hint for splitting.
+    /// Number of concurrent tasks across all hosts; a hint for splitting the work.
     pub slots: u32,
 }
 
@@ -55,14 +55,14 @@ pub struct Request {
 pub struct OptionSpec {
     /// Long name without dashes.
     pub name: &'static str,
-    /// Placeholder for the value in help: `RE,IM`. An option without one is given or not. For `FILE` the kernel gets the text of the file
-    /// that was named; for `NAME|FILE` that or one of the `choices`.
+    /// Placeholder for the value in help: `RE,IM`. Empty for a flag. For `FILE`, the kernel receives the
+    /// file's contents; for `NAME|FILE`, either the contents or one of the `choices`.
     pub value: &'static str,
-    /// The default as a person would type it; None where there is none of its own.
+    /// The default in command-line syntax, or `None` if there is no fixed default.
     pub default: Option<&'static str>,
-    /// One or two sentences.
+    /// Help text, without a final period.
     pub help: &'static str,
-    /// The values that may be given, where they form a list.
+    /// The allowed values, or empty if the kernel validates the value itself.
     pub choices: &'static [&'static str],
 }
 
@@ -71,15 +71,15 @@ pub struct OptionSpec {
 pub struct OutputSpec {
     /// Long name without dashes.
     pub name: &'static str,
-    /// One-letter form.
+    /// Short option.
     pub short: Option<char>,
     /// Placeholder for the value in help: `FILE.png`.
     pub value: &'static str,
-    /// Default path; None: the output isn't written unless it is asked for.
+    /// Default path, or `None` if the output is written only on request.
     pub default: Option<&'static str>,
-    /// One file, or a folder of several.
+    /// Whether the output is a file, a directory or a video.
     pub kind: OutputKind,
-    /// One or two sentences.
+    /// Help text, without a final period.
     pub help: &'static str,
 }
 
@@ -88,19 +88,19 @@ pub struct OutputSpec {
 pub enum OutputKind {
     /// One file.
     File,
-    /// A folder that the sink fills with named files.
+    /// A directory that the sink fills with named files.
     Folder,
-    /// A film. The sink writes YUV4MPEG2, which says all about itself, and titan has it encoded as the file's name asks for. Where that
-    /// can't be done, the output `frames` is written instead: a folder with a picture for each frame.
+    /// A video. The sink writes YUV4MPEG2, and Titan encodes it according to the file extension. If encoding is
+    /// unavailable, the output `frames` is written instead: a directory with one image per frame.
     Film {
-        /// Name of the other output.
+        /// Name of the fallback output.
         frames: &'static str,
     },
 }
 
-/// A batch's worth of tasks, worked out before any host is contacted.
+/// The tasks of a batch, planned before any host is contacted.
 pub trait Plan: Send {
-    /// Parameters that each host needs to compute any task; opaque to everybody else.
+    /// Parameters that each host needs to compute any task; opaque outside the kernel.
     fn params(&self) -> Vec<u8>;
 
     /// Number of tasks; they are 0..tasks().
@@ -109,32 +109,32 @@ pub trait Plan: Send {
     /// One line about a task for `--dry-run`: number, then what it covers, separated by tabs.
     fn describe(&self, task: u32) -> String;
 
-    /// The most bytes that the result of that task can have.
+    /// Maximum size of the task's result, in bytes.
     fn result_bytes(&self, task: u32) -> u64;
 
-    /// The most memory that one task takes while it is computed, result included, in bytes.
+    /// Peak memory of one task, including its result, in bytes.
     fn task_memory_bytes(&self) -> u64;
 
     /// Hint for when a task needs more memory than a slot has: `use --tiles auto`.
     fn smaller_tasks_hint(&self) -> &'static str;
 
-    /// Hint for when all results and outputs need more disk than there is: `a smaller --size`.
+    /// Hint for when the results and outputs exceed the free disk space: `a smaller --size`.
     fn smaller_batch_hint(&self) -> &'static str;
 
-    /// An upper estimate of the disk space that the wanted outputs take: (option name, bytes).
+    /// An upper estimate of the disk space that the requested outputs need: (option name, bytes).
     fn output_bytes(&self) -> Vec<(&'static str, u64)>;
 
-    /// Frames in a second of the film that the tasks make, if they make one.
+    /// Frame rate, if the output is a video.
     fn frames_per_second(&self) -> Option<u32> {
         None
     }
 
-    /// Frames of that film.
+    /// Number of frames, if the output is a video.
     fn frames(&self) -> Option<u32> {
         None
     }
 
-    /// Returns options whose values the plan has found by itself, in a time worth saving. A request that has them gives the same plan.
+    /// Returns option values that were expensive to compute. Adding them to the request produces the same plan faster.
     fn found(&self) -> Vec<(&'static str, String)> {
         Vec::new()
     }
@@ -148,7 +148,7 @@ pub trait Plan: Send {
 
 /// A plan loaded on a host.
 pub trait Compute: Send + Sync {
-    /// Computes one task on the calling thread, looking at `cancel` at least every 100 ms.
+    /// Computes one task on the calling thread, checking `cancel` at least every 100 ms.
     ///
     /// # Errors
     /// Cancelled, or the task can't be computed.
@@ -164,14 +164,14 @@ pub trait Sink: Send {
     /// A result couldn't be read or an output couldn't be written.
     fn completed(&mut self, task: u32, results: &dyn Results) -> io::Result<()>;
 
-    /// Announces that this task will never have a result. The sink marks its place.
+    /// Announces that this task will never have a result. The sink marks the gap in the output.
     ///
     /// # Errors
     /// An output couldn't be written.
     fn missing(&mut self, task: u32, results: &dyn Results) -> io::Result<()>;
 
-    /// Returns the part of a small picture that a task has filled, for people who watch. The small picture has at most so many pixels across
-    /// and down. The task is announced afterwards.
+    /// Returns the task's part of the live preview, which is no larger than the given width and height in pixels.
+    /// Called before the task is announced.
     ///
     /// # Errors
     /// The result couldn't be read.
@@ -179,19 +179,19 @@ pub trait Sink: Send {
         Ok(None)
     }
 
-    /// Called once, after every task was announced: ends all outputs.
+    /// Called once, after every task was announced: finalizes all outputs.
     ///
     /// # Errors
     /// An output couldn't be written.
     fn finish(self: Box<Self>) -> io::Result<SinkReport>;
 }
 
-/// A part of a small picture.
+/// A part of the live preview.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Piece {
-    /// Size of the small picture, in pixels across and down.
+    /// Width and height of the whole preview, in pixels.
     pub whole: (u32, u32),
-    /// Place of this part in it, from the left and from the top.
+    /// Offset of this part from the top left corner.
     pub at: (u32, u32),
     /// Size of this part.
     pub size: (u32, u32),
@@ -204,13 +204,13 @@ pub trait Results {
     /// Fills `buffer` from `offset` within that task's result.
     ///
     /// # Errors
-    /// The result isn't there or is shorter than asked for.
+    /// The result is missing or too short.
     fn read_at(&self, task: u32, offset: u64, buffer: &mut [u8]) -> io::Result<()>;
 }
 
 /// Creates outputs by the name of their option.
 pub trait Outputs: Send {
-    /// Opens an output for writing from its start to its end: `file` is None for an output of kind
+    /// Opens an output for sequential writing: `file` is None for an output of kind
     /// [`OutputKind::File`], and a plain file name for one of kind [`OutputKind::Folder`].
     /// Dropping the writer closes the file; it gets its final name when the batch ends.
     ///
@@ -226,7 +226,7 @@ pub struct SinkReport {
     pub totals: Vec<(&'static str, u64)>,
 }
 
-/// Flag that tells a computation to stop. It is set once and looked at often.
+/// Flag that tells a computation to stop. It is set once and polled.
 #[derive(Debug, Default)]
 pub struct Cancel(AtomicBool);
 
@@ -249,15 +249,15 @@ pub enum ComputeError {
     #[error("cancelled")]
     Cancelled,
     /// The parameter bytes are not this kernel's.
-    #[error("bad parameters: {reason}")]
+    #[error("invalid parameters: {reason}")]
     BadParams {
-        /// Description of the mistake.
+        /// What is wrong.
         reason: String,
     },
     /// The task's index is outside the plan.
-    #[error("no task {task}: the plan has {tasks}")]
+    #[error("no task {task}: the task count is {tasks}")]
     NoSuchTask {
-        /// The index asked for.
+        /// The requested index.
         task: u32,
         /// The number of tasks in the plan.
         tasks: u32,
@@ -265,19 +265,19 @@ pub enum ComputeError {
     /// The computation ended without a usable result.
     #[error("{reason}")]
     NoResult {
-        /// Sentence for people that says what happened, and what to change.
+        /// A message that explains what happened and how to fix it.
         reason: String,
     },
 }
 
-/// An option's value that can't be used: printed as one line with a hint.
+/// An invalid option value, printed as one line with a hint.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("--{option}: {reason}")]
 pub struct OptionError {
     /// Long name of the option, without dashes.
     pub option: String,
-    /// Description of the mistake.
+    /// What is wrong.
     pub reason: String,
-    /// Hint that says what to type instead.
+    /// How to fix the value.
     pub hint: Option<String>,
 }

@@ -1,21 +1,21 @@
 //! Pure compute that is built into titan and its agents: parameters in, bytes out, no I/O.
 //!
-//! A kernel has two lives. On the laptop it turns options into a [`Plan`] (how many tasks, what each of them is, which
+//! A kernel runs in two places. On the local machine it turns options into a [`Plan`] (how many tasks, what each of them is, which
 //! outputs) and its [`Sink`] turns results, in whatever order they arrive, into named outputs. On a host it turns the
 //! plan's parameter bytes into a [`Compute`] that computes one task at a time on one thread.
 //!
 //! # Layout
 //! - [`kernel`]: the traits of kernels, and the types in them.
-//! - [`mandelbrot`]: escape times of z ← z² + c, as pictures and films.
-//! - [`weather`]: an ensemble of shallow seas.
-//! - [`noop`]: tasks that do nothing, as many as one likes.
-//! - [`measure`]: measures how near the kernels come to the limit of the CPU.
-//! - [`Prepared`]: makes something once for all tasks of a host.
+//! - [`mandelbrot`]: escape times of z ← z² + c, as images and videos.
+//! - [`weather`]: a shallow-water ensemble simulation.
+//! - [`noop`]: empty tasks, for measuring scheduling overhead.
+//! - [`measure`]: measures kernel throughput against the CPU's peak.
+//! - [`Prepared`]: a value computed once and shared by all tasks on a host.
 //! - `simd`: chooses the instruction set.
 //! - `typed`: reads the values of options, in the same way for every kernel.
-//! - [`picture`]: writers for pictures of any kind: banded PNG and `.npy`.
+//! - [`picture`]: image writers: banded PNG and `.npy`.
 //!
-//! Another kernel is one file (or folder) and one line in [`KERNELS`].
+//! To add a kernel, write one module and list it in [`KERNELS`].
 
 #![deny(unsafe_code)]
 
@@ -36,10 +36,10 @@ pub use kernel::{
     Request, Results, Sink, SinkReport,
 };
 
-/// The version of all kernels: another one may compute other results.
+/// The version of all kernels. Results may differ between versions.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// Every kernel that this build knows.
+/// All built-in kernels.
 pub static KERNELS: &[&dyn Kernel] =
     &[&mandelbrot::Mandelbrot, &mandelbrot::zoom::Zoom, &weather::Weather, &noop::Noop];
 

@@ -46,7 +46,7 @@ pub const VIEWS: [View; 5] = [
     },
     View {
         name: "D",
-        about: "near a small copy",
+        about: "near a minibrot",
         center: (-1.768778833, 0.001738996),
         width: 1e-6,
         side: 2048,
@@ -54,7 +54,7 @@ pub const VIEWS: [View; 5] = [
     },
     View {
         name: "E",
-        about: "inside a small copy",
+        about: "inside a minibrot",
         center: (-1.7548776662, 0.0),
         width: 0.04,
         side: 1024,

@@ -28,12 +28,12 @@ impl Kernel for Noop {
     }
 
     fn about(&self) -> &'static str {
-        "tasks that do nothing, to see what a task costs"
+        "Run empty tasks to measure scheduling overhead"
     }
 
     fn examples(&self) -> &'static str {
-        "titan run noop\n    a hundred thousand tasks here; the last line tells how many a second\n\
-         titan run noop --tasks 1000000 -S alpha,beta\n    a million on two hosts"
+        "titan run noop\n    Run 100,000 tasks locally; the last line shows tasks per second\n\
+         titan run noop --tasks 1000000 -S alpha,beta\n    Run one million tasks on two hosts"
     }
 
     fn options(&self) -> &'static [OptionSpec] {
@@ -41,7 +41,7 @@ impl Kernel for Noop {
             name: TASKS,
             value: "N",
             default: Some("100000"),
-            help: "How many tasks; 1 to 100000000",
+            help: "Number of tasks, from 1 to 100000000",
             choices: &[],
         }]
     }
@@ -51,18 +51,18 @@ impl Kernel for Noop {
     }
 
     fn plan(&self, request: &Request) -> Result<Box<dyn Plan>, OptionError> {
-        let hint = "type a number from 1 to 100000000";
+        let hint = "expected an integer from 1 to 100000000";
         let tasks = given(request, TASKS, number, hint)?.unwrap_or(DEFAULT_TASKS);
         match (1..=100_000_000).contains(&tasks) {
             true => Ok(Box::new(Nothing { tasks })),
-            false => Err(refused(TASKS, format!("there can't be {tasks}"), hint)),
+            false => Err(refused(TASKS, format!("{tasks} is out of range"), hint)),
         }
     }
 
     fn load(&self, params: &[u8]) -> Result<Box<dyn Compute>, ComputeError> {
         match params.try_into() {
             Ok(tasks) => Ok(Box::new(Nothing { tasks: u32::from_le_bytes(tasks) })),
-            Err(_) => Err(ComputeError::BadParams { reason: format!("{} bytes", params.len()) }),
+            Err(_) => Err(ComputeError::BadParams { reason: format!("expected 4 bytes, got {}", params.len()) }),
         }
     }
 }
@@ -77,7 +77,7 @@ impl Plan for Nothing {
     }
 
     fn describe(&self, task: u32) -> String {
-        format!("{task}\tnothing")
+        format!("{task}\tno-op")
     }
 
     fn result_bytes(&self, _task: u32) -> u64 {
@@ -89,7 +89,7 @@ impl Plan for Nothing {
     }
 
     fn smaller_tasks_hint(&self) -> &'static str {
-        "they can't be smaller"
+        "noop tasks cannot be made smaller"
     }
 
     fn smaller_batch_hint(&self) -> &'static str {

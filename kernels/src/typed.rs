@@ -18,14 +18,14 @@ pub(crate) fn given<T>(
 
 /// Makes the error for a value that has another form than its option wants.
 pub(crate) fn unreadable(option: &str, text: &str, hint: &str) -> OptionError {
-    refused(option, format!("can't read '{text}'"), hint)
+    refused(option, format!("invalid value '{text}'"), hint)
 }
 
 /// Returns the place in `names` of the name that was given, or 0 if none was.
 pub(crate) fn named(request: &Request, option: &str, names: &[&str]) -> Result<usize, OptionError> {
     let Some(name) = request.options.get(option) else { return Ok(0) };
     let number = names.iter().position(|known| known == name);
-    number.ok_or_else(|| refused(option, format!("there is no {option} '{name}'"), &suggestion(name, names)))
+    number.ok_or_else(|| refused(option, format!("unknown {option} '{name}'"), &suggestion(name, names)))
 }
 
 /// Returns a hint with the name that was probably meant, or with all names.
@@ -33,7 +33,7 @@ fn suggestion(name: &str, names: &[&str]) -> String {
     let nearest = names.iter().min_by_key(|known| strsim::damerau_levenshtein(name, known));
     match nearest {
         Some(nearest) if strsim::damerau_levenshtein(name, nearest) <= 2 => format!("did you mean '{nearest}'?"),
-        _ => format!("choose one of {}", names.join(", ")),
+        _ => format!("expected one of {}", names.join(", ")),
     }
 }
 

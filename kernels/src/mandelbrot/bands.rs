@@ -69,7 +69,7 @@ fn write_some(
     for (number, entry) in (0..).zip(entries.as_chunks::<4>().0.as_chunks::<2>().0) {
         let [length, checksum] = entry.map(u32::from_le_bytes);
         if u64::from(length) > most_bytes(params.layout(tile), rect) {
-            return Err(io::Error::other("a band is longer than its tile"));
+            return Err(io::Error::other("a compressed band exceeds the size of its tile"));
         }
         let from = at;
         at += u64::from(length);

@@ -171,7 +171,9 @@ impl Look {
     /// There is no such palette.
     pub fn new(palette: &str, limit: u32, from_count: u32) -> Result<Self, OptionError> {
         let number = palettes::NAMES.iter().position(|name| *name == palette);
-        let unknown = || refused("palette", "there is none of that name".to_owned(), &palettes::NAMES.join(", "));
+        let unknown = || {
+            refused("palette", "unknown palette".to_owned(), &format!("expected one of {}", palettes::NAMES.join(", ")))
+        };
         let colours = Colours::Named(number.ok_or_else(unknown)?);
         let palette = Arc::new(Palette::new(&colours));
         Ok(Self { colours, palette, limit, from_count })

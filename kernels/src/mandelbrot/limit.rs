@@ -8,7 +8,7 @@ use super::shortcuts::never_escapes;
 use crate::Cancel;
 
 /// Words for a person who waits.
-pub(super) const SEARCHING: &str = "looks for a good limit of iterations; --iterations N saves that";
+pub(super) const SEARCHING: &str = "is choosing an iteration limit; pass --iterations N to skip this step";
 
 /// Points that are looked at, across and down.
 const LOOKS: (u32, u32) = (24, 14);

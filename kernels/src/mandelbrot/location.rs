@@ -83,13 +83,13 @@ impl Location {
         };
         let [re, im, zoom, iterations] = program.place;
         if !settings.iter().any(|(name, _)| [re, im, zoom].contains(&name.as_str())) {
-            let hint = "it needs lines such as Re: -1.25, Im: 0.02 and Zoom: 1e50, or location.real = \"-1.25\"";
-            return Err(refused("location", "the file names no place".to_owned(), hint));
+            let hint = "expected lines such as Re: -1.25, Im: 0.02 and Zoom: 1e50, or location.real = \"-1.25\"";
+            return Err(refused("location", "the file does not contain a location".to_owned(), hint));
         }
         for (name, neutral) in program.neutral {
             if let Some((_, value)) = settings.iter().find(|(known, value)| known == name && !is_same(value, neutral)) {
-                let hint = "delete it from the file to draw the place without it";
-                return Err(refused("location", format!("titan can't draw with {name} {value}"), hint));
+                let hint = "remove the setting from the file to render the location without it";
+                return Err(refused("location", format!("unsupported setting: {name} {value}"), hint));
             }
         }
         settings.extend(program.defaults.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())));
@@ -139,9 +139,10 @@ fn find<'s>(settings: &'s Settings, wanted: &str) -> Option<&'s str> {
 }
 
 fn read<T>(settings: &Settings, name: &str, parse: impl FnOnce(&str) -> Option<T>) -> Result<T, OptionError> {
-    let missing = || refused("location", format!("the file has no {name}"), "add it to the file");
+    let missing =
+        || refused("location", format!("the file does not set {name}"), "add the missing setting to the file");
     let text = find(settings, name).ok_or_else(missing)?;
-    parse(text).ok_or_else(|| refused("location", format!("can't read {name} {text}"), "it has to be a number"))
+    parse(text).ok_or_else(|| refused("location", format!("invalid value '{text}' for {name}"), "expected a number"))
 }
 
 /// True if both are the same word, or numbers that differ by no more than rounding.
@@ -200,26 +201,26 @@ mod tests {
         let kalles = "Re: 1\nIm: 2\nZoom: 3\n";
         let fraktaler = "location.real = '1'\n";
         for (file, said) in [
-            (format!("{kalles}FractalType: 1\n"), "titan can't draw with FractalType 1"),
-            (format!("{kalles}Power: 5\n"), "titan can't draw with Power 5"),
-            (format!("{kalles}RotateAngle: 90\n"), "titan can't draw with RotateAngle 90"),
+            (format!("{kalles}FractalType: 1\n"), "unsupported setting: FractalType 1"),
+            (format!("{kalles}Power: 5\n"), "unsupported setting: Power 5"),
+            (format!("{kalles}RotateAngle: 90\n"), "unsupported setting: RotateAngle 90"),
             (
                 format!("{fraktaler}transform.stretch_amount = 3.5\n"),
-                "titan can't draw with transform.stretch_amount 3.5",
+                "unsupported setting: transform.stretch_amount 3.5",
             ),
             (
                 format!("{fraktaler}[[formula]]\npower = 3\n[[formula]]\npower = 2\n"),
-                "titan can't draw with formula.power 3",
+                "unsupported setting: formula.power 3",
             ),
             (
                 format!("{fraktaler}formula = [\n{{opcodes = 'sqr add'}},\n]\n"),
-                "titan can't draw with formula.opcodes sqr add",
+                "unsupported setting: formula.opcodes sqr add",
             ),
-            ("Re: 1,5\nIm: 2\nZoom: 3\n".to_owned(), "can't read Re 1,5"),
-            ("Re: 1\nIm: 2\nZoom: 0\n".to_owned(), "can't read Zoom 0"),
-            ("Re: 1\nIm: 2\n".to_owned(), "the file has no Zoom"),
-            ("Power: 2\n".to_owned(), "the file names no place"),
-            ("a = 1\n".to_owned(), "the file names no place"),
+            ("Re: 1,5\nIm: 2\nZoom: 3\n".to_owned(), "invalid value '1,5' for Re"),
+            ("Re: 1\nIm: 2\nZoom: 0\n".to_owned(), "invalid value '0' for Zoom"),
+            ("Re: 1\nIm: 2\n".to_owned(), "the file does not set Zoom"),
+            ("Power: 2\n".to_owned(), "the file does not contain a location"),
+            ("a = 1\n".to_owned(), "the file does not contain a location"),
         ] {
             assert_eq!(read(&file), Err(format!("--location: {said}")));
         }

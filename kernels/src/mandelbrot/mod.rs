@@ -59,18 +59,18 @@ impl Kernel for Mandelbrot {
     }
 
     fn about(&self) -> &'static str {
-        "the Mandelbrot set, or any part of it, as a picture of any size"
+        "Render an image of the Mandelbrot set at any location and size"
     }
 
     fn examples(&self) -> &'static str {
-        "titan run mandelbrot\n    the whole set, 4096x4096, to mandelbrot.png\n\
-         titan run mandelbrot --view seahorse --palette fire -o seahorse.png\n    a place worth looking at\n\
+        "titan run mandelbrot\n    Render the whole set at 4096x4096 to mandelbrot.png\n\
+         titan run mandelbrot --view seahorse --palette fire -o seahorse.png\n    Render a preset location\n\
          titan run mandelbrot --center -0.746,0.102 --width 0.004 --size 16384x16384 -o big.png\n\
-         \x20   any place, any size\n\
-         titan run mandelbrot --view flake --size 1920x1080 --samples 4 -o flake.png\n    a place far deeper than 64-bit numbers go\n\
-         titan run mandelbrot --location place.kfr -o place.png\n    a place that another program has saved\n\
+         \x20   Render a custom location and size\n\
+         titan run mandelbrot --view flake --size 1920x1080 --samples 4 -o flake.png\n    Render a deep zoom, beyond 64-bit precision\n\
+         titan run mandelbrot --location place.kfr -o place.png\n    Render a location saved by Kalles Fraktaler\n\
          titan run mandelbrot --view titan --counts counts.npy --tiles-dir tiles\n\
-         \x20   the counts for NumPy, and every tile"
+         \x20   Also write the iteration counts for NumPy, and each tile as an image"
     }
 
     fn options(&self) -> &'static [OptionSpec] {

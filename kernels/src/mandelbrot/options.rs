@@ -29,77 +29,70 @@ pub(super) static OPTIONS: &[OptionSpec] = &[
         name: "view",
         value: "NAME",
         default: Some("full"),
-        help: "A place worth looking at. --center, --width and --iterations override what it says.",
+        help: "Preset location; --center, --width and --iterations override its settings",
         choices: views::NAMES,
     },
     OptionSpec {
         name: "location",
         value: "FILE",
         default: None,
-        help: "A place that Kalles Fraktaler (.kfr) or Fraktaler-3 (.toml) has saved, with its limit of iterations.",
+        help: "Read the location and iteration limit from a Kalles Fraktaler (.kfr) or Fraktaler-3 (.toml) file",
         choices: &[],
     },
     OptionSpec {
         name: "center",
         value: "RE,IM",
         default: None,
-        help: "The point in the middle of the picture, such as -0.746,0.102, with as many digits as you like.",
+        help: "Center of the image, such as -0.746,0.102, in arbitrary precision",
         choices: &[],
     },
     OptionSpec {
         name: "width",
         value: "W",
         default: None,
-        help: "How much of the real axis the picture spans, down to 1e-5000.",
+        help: "Width of the image along the real axis, down to 1e-5000",
         choices: &[],
     },
-    OptionSpec {
-        name: "size",
-        value: "WxH",
-        default: Some("4096x4096"),
-        help: "Pixels across and down.",
-        choices: &[],
-    },
+    OptionSpec { name: "size", value: "WxH", default: Some("4096x4096"), help: "Image size in pixels", choices: &[] },
     OptionSpec {
         name: "iterations",
         value: "N",
         default: None,
-        help: "Points that take more steps than this to escape count as inside. Each view has a good limit of its own, \
-               1000 for most. `auto` finds one, and is the default for other places deeper than 1e-13.",
+        help: "Iteration limit; points that have not escaped by then count as inside the set. `auto` chooses a limit \
+               [default: the view's limit (1000 for `full`), or `auto` for custom locations narrower than 1e-13]",
         choices: &[],
     },
     OptionSpec {
         name: "tiles",
         value: "COLSxROWS",
         default: Some("auto"),
-        help: "How many tiles the picture is cut into; each is one task. `auto` suits the picture and the hosts, which compress \
-               such tiles.",
+        help: "Tile grid, with one task per tile. `auto` picks a grid for the image size and slot count, and lets the \
+               hosts compress the tiles",
         choices: &[],
     },
     OptionSpec {
         name: "samples",
         value: "N",
         default: Some("1"),
-        help: "Points for each pixel, whose light is averaged: 4, 9 and 16 make edges cleaner, and take as many times as \
-               long. --counts has the least count of each pixel then.",
+        help: "Samples per pixel for antialiasing, such as 4, 9 or 16; render time grows in proportion. --counts \
+               records the lowest count among a pixel's samples",
         choices: &[],
     },
     OptionSpec {
         name: "from-count",
         value: "N",
         default: None,
-        help: "The count at which the colours begin: the same for several pictures gives each point one colour in all of them. \
-               [default: the least count of a deep picture, and 0 for others]",
+        help: "Iteration count at which the palette starts; use the same value to match colors across images \
+               [default: the lowest count in the image for deep zooms, otherwise 0]",
         choices: &[],
     },
     OptionSpec {
         name: "palette",
         value: "NAME|FILE",
         default: Some("ultra"),
-        help: "The colours: a name, or a file with a gradient: .map of Fractint, .ugr of Ultra Fractal (its first), .gpl of \
-               GIMP or .kfp of Kalles Fraktaler. `titan` is \
-               (5n, 13n, 23n) mod 256 for a count of n, the others are smooth. `ink` and `relief` darken what is near the \
-               set; --samples 9 suits them.",
+        help: "Built-in palette, or a gradient file: Fractint .map, Ultra Fractal .ugr (first gradient), GIMP .gpl or \
+               Kalles Fraktaler .kfp. `titan` maps iteration count n to RGB (5n, 13n, 23n) mod 256; the other \
+               palettes are smooth. `ink` and `relief` darken points near the set and look best with --samples 9",
         choices: palettes::NAMES,
     },
 ];
@@ -112,7 +105,7 @@ pub(super) static OUTPUTS: &[OutputSpec] = &[
         value: "FILE.png",
         default: Some("mandelbrot.png"),
         kind: OutputKind::File,
-        help: "The picture.",
+        help: "Output image",
     },
     OutputSpec {
         name: TILES_DIR,
@@ -120,7 +113,7 @@ pub(super) static OUTPUTS: &[OutputSpec] = &[
         value: "DIR",
         default: None,
         kind: OutputKind::Folder,
-        help: "Also write each tile as a picture of its own, tile-ROW-COL.png.",
+        help: "Also write each tile to this directory as tile-ROW-COL.png",
     },
     OutputSpec {
         name: COUNTS,
@@ -128,8 +121,8 @@ pub(super) static OUTPUTS: &[OutputSpec] = &[
         value: "FILE.npy",
         default: None,
         kind: OutputKind::File,
-        help: "Also write the escape counts as a NumPy array of shape (H, W) and type uint32; 2^32-1 where a tile is \
-               missing.",
+        help: "Also write the iteration counts as a uint32 NumPy array of shape (H, W); missing tiles are filled with \
+               2^32-1",
     },
 ];
 
@@ -137,19 +130,20 @@ pub(super) static OUTPUTS: &[OutputSpec] = &[
 pub(super) fn params(request: &Request) -> Result<Params, OptionError> {
     let view = view(request)?;
     let has_counts = request.outputs.contains(COUNTS);
-    let size = given(request, "size", pair, "give columns x rows, such as 4096x4096")?.unwrap_or((4096, 4096));
+    let size = given(request, "size", pair, "expected WIDTHxHEIGHT, such as 4096x4096")?.unwrap_or((4096, 4096));
     let location = location(request, size)?;
     let (center, width) = texts(request, view, location.as_ref());
     let mut params = Params {
-        center: point(center).ok_or_else(|| unreadable("center", center, "give RE,IM, such as -0.746,0.102"))?,
-        width: number(width).ok_or_else(|| unreadable("width", width, "3 shows the whole set"))?,
+        center: point(center).ok_or_else(|| unreadable("center", center, "expected RE,IM, such as -0.746,0.102"))?,
+        width: number(width)
+            .ok_or_else(|| unreadable("width", width, "expected a positive number; 3 shows the whole set"))?,
         tiling: Tiling::new(size, (1, 1)),
         iterations: view.iterations,
         colours: colours(request)?,
         has_counts,
         deep: None,
-        samples: given(request, "samples", side, "give a square number up to 256: 1, 4, 9, 16, …")?.unwrap_or(1),
-        from_count: given(request, "from-count", number, "give a whole number, such as 1000")?,
+        samples: given(request, "samples", side, "expected a square number up to 256: 1, 4, 9, 16, …")?.unwrap_or(1),
+        from_count: given(request, "from-count", number, "expected an integer, such as 1000")?,
     };
     params.tiling = tiling(request, &params)?;
     if params.is_too_narrow() {
@@ -159,11 +153,13 @@ pub(super) fn params(request: &Request) -> Result<Params, OptionError> {
     let limit = |text: &str| if text == "auto" { Some(None) } else { number(text).map(Some) };
     let of_location = || {
         let Some(text) = location.as_ref().and_then(|place| place.iterations.as_ref()) else { return Ok(None) };
-        let reason = || format!("its limit of {text} iterations is not between 1 and {}", u32::MAX - 1);
-        number(text).map(Some).ok_or_else(|| refused("location", reason(), "give another: --iterations auto finds one"))
+        let reason = || format!("the file's iteration limit {text} is not between 1 and {}", u32::MAX - 1);
+        number(text)
+            .map(Some)
+            .ok_or_else(|| refused("location", reason(), "override the limit with --iterations N or --iterations auto"))
     };
     let is_elsewhere = ["center", "width", "location"].iter().any(|name| request.options.contains_key(*name));
-    params.iterations = match given(request, "iterations", limit, "give a whole number, such as 1000, or auto")? {
+    params.iterations = match given(request, "iterations", limit, "expected an integer, such as 1000, or auto")? {
         Some(Some(iterations)) => iterations,
         Some(None) => limit::find(&params),
         None => match of_location()? {
@@ -186,8 +182,8 @@ fn colours(request: &Request) -> Result<Colours, OptionError> {
     match request.options.get("palette").filter(|text| text.contains('\n')) {
         None => named(request, "palette", palettes::NAMES).map(Colours::Named),
         Some(text) => palette_file::parse(text).map(Colours::Own).ok_or_else(|| {
-            let hint = "name a .map, .ugr, .gpl or .kfp file; a .map has lines such as 255 128 0";
-            refused("palette", "the file has no gradient".to_owned(), hint)
+            let hint = "use a .map, .ugr, .gpl or .kfp file; a .map file has lines such as 255 128 0";
+            refused("palette", "the file does not contain a gradient".to_owned(), hint)
         }),
     }
 }
@@ -197,19 +193,19 @@ pub(super) fn place(center: &str, text: &str, columns: u32) -> Result<Option<Pla
     let Some(width) = Decimal::parse(text).filter(Decimal::is_positive) else { return Ok(None) };
     let parts = center.split(',').map(|part| Decimal::parse(part.trim())).collect::<Option<Vec<_>>>();
     let Some([re, im]) = parts.as_deref() else {
-        let hint = "round it: the narrowest picture needs half as many";
-        return Err(refused("center", "it has more than 10000 digits".to_owned(), hint));
+        let hint = "round the coordinates; even the deepest zoom needs only about 5000 digits";
+        return Err(refused("center", "a coordinate has more than 10000 digits".to_owned(), hint));
     };
     let least = Decimal::parse(NARROWEST).expect("it is a number");
     let is_wide = width.octaves_above(&least).is_some_and(|octaves| octaves > -1e-9);
     let place = Place::of([re, im], &width, columns).filter(|_| is_wide);
     let reason = || format!("{text} is narrower than {NARROWEST}");
-    place.map(Some).ok_or_else(|| refused("width", reason(), "that is the least"))
+    place.map(Some).ok_or_else(|| refused("width", reason(), "use a width of at least 1e-5000"))
 }
 
 /// Returns the centre and the width that a person asked for, as they were typed.
 pub(super) fn typed_place(request: &Request) -> Result<(String, String), OptionError> {
-    let size = given(request, "size", pair, "give columns x rows, such as 4096x4096")?.unwrap_or((4096, 4096));
+    let size = given(request, "size", pair, "expected WIDTHxHEIGHT, such as 4096x4096")?.unwrap_or((4096, 4096));
     let location = location(request, size)?;
     let (center, width) = texts(request, view(request)?, location.as_ref());
     Ok((center.to_owned(), width.to_owned()))
@@ -227,7 +223,7 @@ fn view(request: &Request) -> Result<&'static View, OptionError> {
 
 /// Cuts the picture into tiles. `auto` is asked only about sizes that are within bounds.
 fn tiling(request: &Request, params: &Params) -> Result<Tiling, OptionError> {
-    let hint = "give columns x rows, such as 8x8, or auto";
+    let hint = "expected COLSxROWS, such as 8x8, or auto";
     let value = |text: &str| if text == "auto" { Some(None) } else { pair(text).map(Some) };
     if let Some(Some(tiles)) = given(request, "tiles", value, hint)? {
         return Ok(Tiling::new(params.tiling.size, tiles));
@@ -293,34 +289,31 @@ mod tests {
     #[test]
     fn what_cannot_be_read_is_shown_with_an_example() {
         let (error, hint) = refused("center", "1");
-        assert_eq!(error, "--center: can't read '1'");
-        assert_eq!(hint, "give RE,IM, such as -0.746,0.102");
-        assert_eq!(refused("iterations", "-5").0, "--iterations: can't read '-5'");
-        assert_eq!(refused("size", "12").1, "give columns x rows, such as 4096x4096");
-        assert_eq!(refused("tiles", "many").1, "give columns x rows, such as 8x8, or auto");
+        assert_eq!(error, "--center: invalid value '1'");
+        assert_eq!(hint, "expected RE,IM, such as -0.746,0.102");
+        assert_eq!(refused("iterations", "-5").0, "--iterations: invalid value '-5'");
+        assert_eq!(refused("size", "12").1, "expected WIDTHxHEIGHT, such as 4096x4096");
+        assert_eq!(refused("tiles", "many").1, "expected COLSxROWS, such as 8x8, or auto");
     }
 
     #[test]
     fn an_unknown_name_gets_a_suggestion() {
         let (error, hint) = refused("view", "seahorze");
-        assert_eq!(
-            (error.as_str(), hint.as_str()),
-            ("--view: there is no view 'seahorze'", "did you mean 'seahorse'?")
-        );
+        assert_eq!((error.as_str(), hint.as_str()), ("--view: unknown view 'seahorze'", "did you mean 'seahorse'?"));
         let (_, hint) = refused("palette", "vermillion");
-        assert!(hint.starts_with("choose one of ultra, titan, gray"), "{hint}");
+        assert!(hint.starts_with("expected one of ultra, titan, gray"), "{hint}");
     }
 
     #[test]
     fn values_outside_their_bounds_are_refused() {
-        assert!(refused("size", "0x10").0.starts_with("--size: a side"));
+        assert!(refused("size", "0x10").0.starts_with("--size: width and height"));
         assert!(refused("width", "nan").0.starts_with("--width: NaN"));
         assert!(refused("width", "0").0.starts_with("--width: 0 is not a positive number"));
         for width in ["1e-9000", "1e-5001", "0.99e-5000"] {
             assert_eq!(refused("width", width).0, format!("--width: {width} is narrower than 1e-5000"));
         }
         assert!(parsed(&[("width", "10e-5001"), ("iterations", "9")]).deep.is_some());
-        assert_eq!(refused("samples", "5").0, "--samples: can't read '5'");
+        assert_eq!(refused("samples", "5").0, "--samples: invalid value '5'");
         assert!(refused("iterations", "4294967295").0.starts_with("--iterations"));
         assert!(refused("tiles", "5000x1").0.starts_with("--tiles"));
     }
@@ -330,7 +323,7 @@ mod tests {
         let center = format!("-1.{},0", "7".repeat(12_000));
         assert_eq!(parsed(&[("center", &center)]).center.0, -1.777_777_777_777_777_7);
         let error = params(&request(&[("center", &center), ("width", "1e-20")])).unwrap_err();
-        assert_eq!(error.to_string(), "--center: it has more than 10000 digits");
+        assert_eq!(error.to_string(), "--center: a coordinate has more than 10000 digits");
     }
 
     #[test]
@@ -343,7 +336,7 @@ mod tests {
         assert_eq!(limit("Iterations: 77", &[]), Ok(77));
         assert_eq!(limit("Iterations: 77", &[("iterations", "78")]), Ok(78));
         assert_eq!(limit("", &[]), Ok(1000));
-        let refusal = "--location: its limit of 99999999999 iterations is not between 1 and 4294967294";
+        let refusal = "--location: the file's iteration limit 99999999999 is not between 1 and 4294967294";
         assert_eq!(limit("Iterations: 99999999999", &[]), Err(refusal.to_owned()));
         assert_eq!(limit("Iterations: 99999999999", &[("iterations", "78")]), Ok(78));
     }

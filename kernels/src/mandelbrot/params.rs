@@ -110,13 +110,14 @@ impl Params {
         let (columns, rows) = self.tiling.size;
         let side = |pixels: u32| (1..=MOST_SIDE_PIXELS).contains(&pixels);
         if !side(columns) || !side(rows) {
-            let reason = format!("a side has to have 1 to {MOST_SIDE_PIXELS} pixels, not {columns}x{rows}");
-            return Err(refused("size", reason, "give columns x rows, such as 4096x4096"));
+            let reason =
+                format!("width and height must be between 1 and {MOST_SIDE_PIXELS} pixels, got {columns}x{rows}");
+            return Err(refused("size", reason, "expected WIDTHxHEIGHT, such as 4096x4096"));
         }
         let pixels = u64::from(columns) * u64::from(rows);
         if pixels > MOST_PIXELS {
-            let reason = format!("{columns}x{rows} is {pixels} pixels, and {MOST_PIXELS} are the most");
-            return Err(refused("size", reason, "131072x131072 is the largest square"));
+            let reason = format!("{columns}x{rows} is {pixels} pixels, but the maximum is {MOST_PIXELS}");
+            return Err(refused("size", reason, "use a smaller size; the largest square is 131072x131072"));
         }
         Ok(())
     }
@@ -125,15 +126,15 @@ impl Params {
         let (re, im) = self.center;
         let in_plane = |value: f64| value.abs() <= LARGEST_COORDINATE;
         if !in_plane(re) || !in_plane(im) {
-            let reason = format!("{re},{im} is not a point within {LARGEST_COORDINATE} of 0");
-            return Err(refused("center", reason, "give RE,IM, such as -0.746,0.102"));
+            let reason = format!("{re},{im} is out of range: each coordinate must be within {LARGEST_COORDINATE} of 0");
+            return Err(refused("center", reason, "expected RE,IM, such as -0.746,0.102"));
         }
         if self.deep.is_some() {
             return Ok(());
         }
         if !(self.width > 0.0 && self.width <= LARGEST_COORDINATE) {
             let reason = format!("{} is not a positive number of at most {LARGEST_COORDINATE}", self.width);
-            return Err(refused("width", reason, "3 shows the whole set"));
+            return Err(refused("width", reason, "use --width 3 to show the whole set"));
         }
         self.check_resolution()
     }
@@ -145,8 +146,9 @@ impl Params {
         if !self.is_too_narrow() {
             return Ok(());
         }
-        let reason = format!("{:e} is too narrow: 64-bit numbers can't tell {columns} columns apart there", self.width);
-        Err(refused("width", reason, "give --center and --width as decimal numbers"))
+        let reason =
+            format!("{:e} is too narrow: 64-bit floats cannot resolve {columns} columns at this location", self.width);
+        Err(refused("width", reason, "specify --center and --width as decimal numbers"))
     }
 
     /// True if 64-bit numbers can't tell the picture's pixels apart.
@@ -163,21 +165,21 @@ impl Params {
             return Ok(());
         }
         let reason = format!("{} is not between 1 and {}", self.iterations, u32::MAX - 1);
-        Err(refused("iterations", reason, "1000 shows the whole set well"))
+        Err(refused("iterations", reason, "use a limit in that range; 1000 is enough for the whole set"))
     }
 
     fn check_tiles(&self) -> Result<(), OptionError> {
         let ((columns, rows), (width, height)) = (self.tiling.tiles, self.tiling.size);
         let problem = if columns == 0 || rows == 0 {
-            format!("{columns}x{rows} is no tile at all")
+            format!("{columns}x{rows} must have at least one column and one row")
         } else if columns > width || rows > height {
-            format!("{columns}x{rows} tiles are more than {width}x{height} pixels allow")
+            format!("{columns}x{rows} tiles do not fit in {width}x{height} pixels")
         } else if self.tiling.has_bands && (columns > 1 || rows > self.tiling.units()) {
-            format!("{columns}x{rows} tiles can't all have whole bands")
+            format!("{columns}x{rows} tiles do not align with the image's compression bands")
         } else if u64::from(columns) * u64::from(rows) > MOST_TILES {
-            format!("{columns}x{rows} are more than {MOST_TILES} tiles")
+            format!("{columns}x{rows} exceeds the maximum of {MOST_TILES} tiles")
         } else if self.longest_result() > MOST_TILE_BYTES {
-            format!("with {columns}x{rows} tiles one tile's result has {} bytes", self.longest_result())
+            format!("with {columns}x{rows} tiles, one tile's result is too large ({} bytes)", self.longest_result())
         } else {
             return Ok(());
         };
@@ -224,11 +226,11 @@ impl Params {
     /// # Errors
     /// The bytes, or the values in them, are wrong. The text says how.
     pub fn decode(bytes: &[u8]) -> Result<Self, String> {
-        let length = || format!("{} bytes, and not {ENCODED_BYTES}", bytes.len());
+        let length = || format!("expected at least {ENCODED_BYTES} bytes, got {}", bytes.len());
         let (bytes, mut place) = bytes.split_first_chunk::<ENCODED_BYTES>().ok_or_else(length)?;
         let magic = field(bytes, 0);
         let colours = match magic == GRADIENT_MAGIC {
-            true => Colours::Own(split_stops(&mut place).ok_or("its gradient isn't one")?),
+            true => Colours::Own(split_stops(&mut place).ok_or("invalid gradient")?),
             false => Colours::Named(known(bytes[48], palettes::NAMES.len(), "palette")?),
         };
         let flags = known(bytes[49], 8, "flag")? as u8;
@@ -237,17 +239,17 @@ impl Params {
             (MAGIC, None) if place.is_empty() && flags & HAS_FROM_COUNT == 0 => (1, None),
             (LONG_MAGIC | GRADIENT_MAGIC, Some((samples, mut place))) => {
                 if flags & HAS_FROM_COUNT > 0 {
-                    let (count, rest) = place.split_first_chunk().ok_or("they end too early")?;
+                    let (count, rest) = place.split_first_chunk().ok_or("unexpected end of data")?;
                     (from_count, place) = (Some(u32::from_le_bytes(*count)), rest);
                 }
                 let place = Some(place).filter(|place| !place.is_empty());
-                let place = place.map(|place| Place::decode(place).ok_or("its place isn't one")).transpose()?;
+                let place = place.map(|place| Place::decode(place).ok_or("invalid location")).transpose()?;
                 (u32::from_le_bytes(*samples), place)
             }
-            _ => return Err("they are not a mandelbrot picture's, or another version's".to_owned()),
+            _ => return Err("not mandelbrot parameters, or written by an incompatible version".to_owned()),
         };
         if !(1..=MOST_ACROSS).contains(&samples) {
-            return Err(format!("{samples} points of a pixel"));
+            return Err(format!("invalid sample grid size {samples}"));
         }
         let float = |i: usize| f64::from_le_bytes(field(bytes, 4 + 8 * i));
         let int = |i: usize| u32::from_le_bytes(field(bytes, 28 + 4 * i));
@@ -290,7 +292,7 @@ fn field<const LENGTH: usize>(bytes: &[u8; ENCODED_BYTES], at: usize) -> [u8; LE
 
 fn known(value: u8, values: usize, what: &str) -> Result<usize, String> {
     let value = usize::from(value);
-    if value < values { Ok(value) } else { Err(format!("{value} is not a {what}")) }
+    if value < values { Ok(value) } else { Err(format!("unknown {what} {value}")) }
 }
 
 #[cfg(test)]
@@ -329,13 +331,13 @@ pub(super) mod tests {
         assert!(problem(|p| p.width = f64::INFINITY).starts_with("--width: inf"));
         assert!(problem(|p| p.width = 1e-15).starts_with("--width: 1e-15 is too narrow"), "without an exact place");
         assert!(problem(|p| p.center.1 = f64::NAN).starts_with("--center: -0.5,NaN"));
-        assert!(problem(|p| p.tiling.size.1 = 0).starts_with("--size: a side"));
-        assert!(problem(|p| p.tiling.size.0 = (1 << 20) + 1).starts_with("--size: a side"));
-        assert!(problem(|p| p.tiling.size = (1 << 20, 1 << 20)).contains("pixels, and"));
+        assert!(problem(|p| p.tiling.size.1 = 0).starts_with("--size: width and height"));
+        assert!(problem(|p| p.tiling.size.0 = (1 << 20) + 1).starts_with("--size: width and height"));
+        assert!(problem(|p| p.tiling.size = (1 << 20, 1 << 20)).contains("pixels, but the maximum is"));
         assert!(problem(|p| p.iterations = 0).starts_with("--iterations: 0"));
         assert!(problem(|p| p.iterations = u32::MAX).starts_with("--iterations: 4294967295"));
         assert!(problem(|p| p.tiling.tiles.0 = 0).starts_with("--tiles: 0x2"));
-        assert!(problem(|p| p.tiling.tiles.1 = 31).starts_with("--tiles: 3x31 tiles are more"));
+        assert!(problem(|p| p.tiling.tiles.1 = 31).starts_with("--tiles: 3x31 tiles do not fit"));
     }
 
     #[test]

@@ -34,7 +34,7 @@ pub(crate) fn most_bytes(rows: u64, row_bytes: u64) -> u64 {
 pub(crate) fn read(file: &[u8], bytes: u64) -> io::Result<Vec<u8>> {
     let mut reader = png::Decoder::new(io::Cursor::new(file)).read_info().map_err(io::Error::other)?;
     if reader.output_buffer_size().is_none_or(|size| size as u64 != bytes) {
-        return Err(io::Error::other("a picture has another size"));
+        return Err(io::Error::other("the image has an unexpected size"));
     }
     let mut pixels = vec![0; bytes as usize];
     reader.next_frame(&mut pixels).map_err(io::Error::other)?;

@@ -36,14 +36,14 @@ impl Kernel for Weather {
     }
 
     fn about(&self) -> &'static str {
-        "an ensemble of shallow seas whose starts differ a little: their mean and their spread"
+        "Simulate a shallow-water ensemble and compute its mean and spread"
     }
 
     fn examples(&self) -> &'static str {
-        "titan run weather\n    20 members, 256x256 cells, 1000 steps; four files in the folder weather\n\
+        "titan run weather\n    Simulate 20 members on 256x256 cells for 1000 steps; write four files to weather/\n\
          titan run weather --members 100 --seed 7 --perturb 0.05 -o ensemble\n\
-         \x20   more members of another weather that differ more\n\
-         titan run weather --grid 512x256 --steps 3000 -o wide\n    a sea twice as long as it is wide"
+         \x20   Use more members, a different initial state and larger perturbations\n\
+         titan run weather --grid 512x256 --steps 3000 -o wide\n    Simulate a domain with a 2:1 aspect ratio"
     }
 
     fn options(&self) -> &'static [OptionSpec] {
@@ -96,8 +96,8 @@ fn check(model: &Model, member: u32, steps: u32) -> Result<(), ComputeError> {
         return Ok(());
     }
     let reason = format!(
-        "after {steps} steps member {member} has depths that are no positive number: its start is too wild, use a \
-         smaller --perturb"
+        "member {member} became unstable after {steps} steps (a water depth is not a positive number); use a smaller \
+         --perturb"
     );
     Err(ComputeError::NoResult { reason })
 }

@@ -13,35 +13,35 @@ pub(super) static OPTIONS: &[OptionSpec] = &[
         name: "members",
         value: "N",
         default: Some("20"),
-        help: "How many members the ensemble has, 1 to 10000; each is one task.",
+        help: "Number of ensemble members, from 1 to 10000, with one task per member",
         choices: &[],
     },
     OptionSpec {
         name: "grid",
         value: "WxH",
         default: Some("256x256"),
-        help: "Cells across and down, 8 to 4096. They are squares: a longer side is a longer sea.",
+        help: "Grid size in cells, from 8 to 4096 per side. Cells are square, so the grid sets the domain's shape",
         choices: &[],
     },
     OptionSpec {
         name: "steps",
         value: "N",
         default: Some("1000"),
-        help: "Steps of time, at most 1000000. On a finer grid each is shorter.",
+        help: "Number of time steps, at most 1000000. A finer grid uses shorter time steps",
         choices: &[],
     },
     OptionSpec {
         name: "seed",
         value: "N",
         default: Some("1"),
-        help: "What the start and its perturbations are drawn from: another seed is another weather.",
+        help: "Random seed for the initial state and its perturbations",
         choices: &[],
     },
     OptionSpec {
         name: "perturb",
         value: "P",
         default: Some("0.01"),
-        help: "The most that a member's start differs from the common one, in mean depths, 0 to 1.",
+        help: "Maximum perturbation of each member's initial state, as a fraction of the mean depth, from 0 to 1",
         choices: &[],
     },
 ];
@@ -53,19 +53,19 @@ pub(super) static OUTPUTS: &[OutputSpec] = &[OutputSpec {
     value: "DIR",
     default: Some("weather"),
     kind: OutputKind::Folder,
-    help: "The folder for mean.png, spread.png and, as NumPy arrays of shape (H, W) and type float64, mean.npy and \
-           spread.npy: mean and standard deviation of the surface's height over all members that came to their end.",
+    help: "Output directory for the mean and standard deviation of the surface height over all completed members: \
+           mean.png, spread.png, mean.npy and spread.npy (float64 NumPy arrays of shape (H, W))",
 }];
 
 /// Reads the ensemble that a person asked for.
 pub(super) fn params(request: &Request) -> Result<Params, OptionError> {
-    let whole = "give a whole number";
+    let whole = "expected an integer";
     let params = Params {
         members: given(request, "members", number, &format!("{whole}, such as 20"))?.unwrap_or(20),
-        grid: given(request, "grid", pair, "give columns x rows, such as 256x256")?.unwrap_or((256, 256)),
+        grid: given(request, "grid", pair, "expected WIDTHxHEIGHT, such as 256x256")?.unwrap_or((256, 256)),
         steps: given(request, "steps", number, &format!("{whole}, such as 1000"))?.unwrap_or(1000),
         seed: given(request, "seed", number, &format!("{whole} from 0 to {}", u64::MAX))?.unwrap_or(1),
-        perturb: given(request, "perturb", number, "give a number from 0 to 1, such as 0.01")?.unwrap_or(0.01),
+        perturb: given(request, "perturb", number, "expected a number from 0 to 1, such as 0.01")?.unwrap_or(0.01),
     };
     params.check()?;
     Ok(params)
@@ -105,17 +105,17 @@ mod tests {
     #[test]
     fn what_cannot_be_read_is_shown_with_an_example() {
         let (error, hint) = refused("grid", "64");
-        assert_eq!(error, "--grid: can't read '64'");
-        assert_eq!(hint, "give columns x rows, such as 256x256");
-        assert_eq!(refused("seed", "-1").1, "give a whole number from 0 to 18446744073709551615");
-        assert_eq!(refused("members", "1.5").0, "--members: can't read '1.5'");
-        assert_eq!(refused("perturb", "much").0, "--perturb: can't read 'much'");
+        assert_eq!(error, "--grid: invalid value '64'");
+        assert_eq!(hint, "expected WIDTHxHEIGHT, such as 256x256");
+        assert_eq!(refused("seed", "-1").1, "expected an integer from 0 to 18446744073709551615");
+        assert_eq!(refused("members", "1.5").0, "--members: invalid value '1.5'");
+        assert_eq!(refused("perturb", "much").0, "--perturb: invalid value 'much'");
     }
 
     #[test]
     fn values_outside_their_bounds_are_refused() {
         assert!(refused("members", "0").0.starts_with("--members: 0"));
-        assert!(refused("grid", "8x4").0.starts_with("--grid: a side"));
+        assert!(refused("grid", "8x4").0.starts_with("--grid: width and height"));
         assert!(refused("steps", "1000001").0.starts_with("--steps"));
         assert!(refused("perturb", "nan").0.starts_with("--perturb: NaN"));
     }

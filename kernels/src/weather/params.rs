@@ -56,20 +56,24 @@ impl Params {
         let Self { members, grid: (columns, rows), steps, perturb, .. } = *self;
         if !MEMBERS.contains(&members) {
             let reason = format!("{members} is not between {} and {}", MEMBERS.start(), MEMBERS.end());
-            return Err(refused("members", reason, "20 members show the spread well"));
+            return Err(refused(
+                "members",
+                reason,
+                "use a number in that range; 20 members are enough to show the spread",
+            ));
         }
         if !SIDE_CELLS.contains(&columns) || !SIDE_CELLS.contains(&rows) {
             let (least, most) = (SIDE_CELLS.start(), SIDE_CELLS.end());
-            let reason = format!("a side has to have {least} to {most} cells, not {columns}x{rows}");
-            return Err(refused("grid", reason, "give columns x rows, such as 256x256"));
+            let reason = format!("width and height must be between {least} and {most} cells, got {columns}x{rows}");
+            return Err(refused("grid", reason, "expected WIDTHxHEIGHT, such as 256x256"));
         }
         if steps > MOST_STEPS {
-            let reason = format!("{steps} is more than {MOST_STEPS}");
-            return Err(refused("steps", reason, "give a whole number, such as 1000"));
+            let reason = format!("{steps} exceeds the maximum of {MOST_STEPS}");
+            return Err(refused("steps", reason, "use fewer steps, such as 1000"));
         }
         if !(0.0..=1.0).contains(&perturb) {
             let reason = format!("{perturb} is not between 0 and 1");
-            return Err(refused("perturb", reason, "0.01 differs little, 0 not at all"));
+            return Err(refused("perturb", reason, "use 0.01 for a small perturbation, or 0 for none"));
         }
         Ok(())
     }
@@ -92,9 +96,9 @@ impl Params {
     /// The bytes, or the values in them, are wrong. The text says how.
     pub fn decode(bytes: &[u8]) -> Result<Self, String> {
         let bytes: &[u8; ENCODED_BYTES] =
-            bytes.try_into().map_err(|_| format!("{} bytes, and not {ENCODED_BYTES}", bytes.len()))?;
+            bytes.try_into().map_err(|_| format!("expected {ENCODED_BYTES} bytes, got {}", bytes.len()))?;
         if bytes[..4] != MAGIC {
-            return Err("they are not a weather ensemble's, or another version's".to_owned());
+            return Err("not weather parameters, or written by an incompatible version".to_owned());
         }
         let int = |i: usize| u32::from_le_bytes(field(bytes, 4 + 4 * i));
         let params = Self {
@@ -136,9 +140,9 @@ pub(super) mod tests {
     fn values_outside_their_bounds_are_refused_by_name() {
         assert_eq!(problem(|p| p.members = 0), "--members: 0 is not between 1 and 10000");
         assert!(problem(|p| p.members = 10_001).starts_with("--members: 10001"));
-        assert_eq!(problem(|p| p.grid.0 = 7), "--grid: a side has to have 8 to 4096 cells, not 7x16");
-        assert!(problem(|p| p.grid.1 = 4097).starts_with("--grid: a side"));
-        assert_eq!(problem(|p| p.steps = 1_000_001), "--steps: 1000001 is more than 1000000");
+        assert_eq!(problem(|p| p.grid.0 = 7), "--grid: width and height must be between 8 and 4096 cells, got 7x16");
+        assert!(problem(|p| p.grid.1 = 4097).starts_with("--grid: width and height"));
+        assert_eq!(problem(|p| p.steps = 1_000_001), "--steps: 1000001 exceeds the maximum of 1000000");
         assert_eq!(problem(|p| p.perturb = 1.5), "--perturb: 1.5 is not between 0 and 1");
         assert!(problem(|p| p.perturb = f64::NAN).starts_with("--perturb: NaN"));
         assert!(problem(|p| p.perturb = -1e-9).starts_with("--perturb: -"));

@@ -136,7 +136,7 @@ fn a_sea_that_is_none_any_more_fails_with_a_sentence() {
     let error = check(&model, 2, 7).unwrap_err().to_string();
     assert_eq!(
         error,
-        "after 7 steps member 2 has depths that are no positive number: its start is too wild, use a smaller --perturb"
+        "member 2 became unstable after 7 steps (a water depth is not a positive number); use a smaller --perturb"
     );
 }
 

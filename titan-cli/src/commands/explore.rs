@@ -10,24 +10,48 @@ use crate::explore::{self, Options};
 use crate::place::{DEFAULT, Place, PlaceOptions};
 use crate::tell::to_stderr;
 
-/// Fly through the Mandelbrot set in your browser, drawn by your machines
+/// Explore the Mandelbrot set in a browser, rendered by your hosts
 #[derive(Debug, Args)]
-#[command(
-    after_help = "Examples:\n  titan explore                        drawn by this machine\n  titan explore --hosts render1,render2  by these two"
-)]
+#[command(after_help = "Examples:\n  titan explore                          Render on the default hosts\n  \
+                  titan explore --hosts render1,render2  Render on two remote hosts")]
 pub(crate) struct ExploreArgs {
     #[command(flatten)]
     place: PlaceOptions,
-    /// Only print the address of the page
+    /// Print the URL without opening a browser
     #[arg(long)]
     no_open: bool,
-    /// How long titan stays after the page was closed
-    #[arg(long, value_name = "TIME", value_parser = parse_duration, default_value = "1m")]
-    stay: Duration,
+    /// Time to wait before exiting after the last browser tab is closed
+    #[arg(long, alias = "stay", value_name = "TIME", value_parser = parse_duration, default_value = "1m")]
+    idle_timeout: Duration,
 }
 
 pub(super) fn run(args: &ExploreArgs) -> Result<u8, Failure> {
     let Place { source, cluster, .. } = Place::of(&args.place)?;
     to_stderr(&format!("titan: {}", source.as_deref().unwrap_or(DEFAULT)));
-    explore::run(Options { cluster, place: args.place.words(), opens: !args.no_open, stays: args.stay })
+    explore::run(Options { cluster, place: args.place.words(), opens: !args.no_open, stays: args.idle_timeout })
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::{Command, FromArgMatches};
+
+    use super::*;
+
+    fn command() -> Command {
+        ExploreArgs::augment_args(Command::new("explore"))
+    }
+
+    fn idle_timeout(arguments: &[&str]) -> Duration {
+        let matches = command().no_binary_name(true).try_get_matches_from(arguments).unwrap();
+        ExploreArgs::from_arg_matches(&matches).unwrap().idle_timeout
+    }
+
+    #[test]
+    fn stay_is_a_hidden_alias_of_idle_timeout() {
+        assert_eq!(idle_timeout(&[]), Duration::from_secs(60));
+        assert_eq!(idle_timeout(&["--idle-timeout", "5s"]), Duration::from_secs(5));
+        assert_eq!(idle_timeout(&["--stay", "5s"]), Duration::from_secs(5));
+        let help = command().render_long_help().to_string();
+        assert!(help.contains("--idle-timeout") && !help.contains("--stay"), "{help}");
+    }
 }

@@ -131,7 +131,7 @@ impl Atlas {
         let Some(want) = self.under_way.remove(&number) else { return };
         let heights = result.and_then(|bytes| {
             let heights = Heights::decode(&bytes, want.key.grain.points, want.limit);
-            heights.ok_or_else(|| "a host has sent no tile".to_owned())
+            heights.ok_or_else(|| "a host returned an invalid tile".to_owned())
         });
         for (view, wants) in &mut self.wanted {
             let before = wants.len();

@@ -15,7 +15,10 @@ const OPENER: &str = "xdg-open";
 /// Opens the page if it may and can. Over ssh the browser is on another machine, and needs a way here.
 pub(super) fn show(port: u16, site: &Site, may_open: bool) {
     if let Ok(connection) = env::var("SSH_CONNECTION") {
-        to_stderr(&format!("titan: your browser gets here with: {}", way_here(port, &connection)));
+        to_stderr(&format!(
+            "titan: to open the page, forward the port from the machine that runs your browser: {}",
+            way_here(port, &connection)
+        ));
     } else if may_open && has_screen() && is_program(OPENER) {
         let mut command = detached(OPENER);
         command.arg(format!("http://127.0.0.1:{port}{}", site.path_for_once()));
@@ -25,7 +28,7 @@ pub(super) fn show(port: u16, site: &Site, may_open: bool) {
             let _ = thread::Builder::new().name("browser".to_owned()).spawn(move || drop(child.wait()));
         }
     }
-    to_stderr("titan: Ctrl-C ends it, and so does closing the page");
+    to_stderr("titan: press Ctrl-C or close the page to exit");
 }
 
 fn has_screen() -> bool {

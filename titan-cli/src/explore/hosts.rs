@@ -39,7 +39,8 @@ impl Hosts {
     /// Tells a page of the hosts until it is closed.
     pub(super) fn tell(&self, studio: &Studio, stream: &mut TcpStream) -> io::Result<()> {
         if self.lock().open >= MOST_PAGES {
-            let problem = format!("The map is open in {MOST_PAGES} other tabs: close one of them.");
+            let problem =
+                format!("The explorer is already open in {MOST_PAGES} other tabs. Close one and reload this page.");
             return http::answer(stream, Answer::refusal("503 Service Unavailable"), problem.as_bytes());
         }
         self.lock().open += 1;

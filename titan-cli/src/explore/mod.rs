@@ -57,7 +57,8 @@ pub(crate) struct Options {
 /// Shows the map until the page is closed, or a signal comes.
 pub(crate) fn run(options: Options) -> Result<u8, Failure> {
     let studio = Arc::new(Studio::start(&with_haste(options.cluster))?);
-    let cannot = |error: std::io::Error| Failure::plain(exit::CANNOT_WRITE, format!("cannot open a page: {error}"));
+    let cannot =
+        |error: std::io::Error| Failure::plain(exit::CANNOT_WRITE, format!("cannot start the web server: {error}"));
     let tiles = studio.begin().map_err(titan::Error::from)?;
     let door = Door::open().map_err(cannot)?;
     let site = Arc::new(Site::new(Arc::clone(&studio), options.place).map_err(cannot)?);
@@ -77,7 +78,7 @@ pub(crate) fn run(options: Options) -> Result<u8, Failure> {
                 return Err(failure.into());
             }
             if site.hosts.is_left_for(options.stays) {
-                to_stderr("titan: the page was closed");
+                to_stderr("titan: exiting because the page was closed");
                 return Ok(exit::SUCCESS);
             }
         }

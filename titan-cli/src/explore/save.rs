@@ -48,7 +48,7 @@ pub(super) struct Saver(Mutex<Option<Pid>>);
 impl Wanted {
     /// Reads what a page asks for. The error is a sentence for the person who looks at the page.
     pub(super) fn read(bytes: &[u8]) -> Result<Self, String> {
-        let wanted: Self = serde_json::from_slice(bytes).map_err(|error| format!("this is no file: {error}"))?;
+        let wanted: Self = serde_json::from_slice(bytes).map_err(|error| format!("invalid save request: {error}"))?;
         wanted.view.check()?;
         Ok(wanted)
     }
@@ -112,7 +112,7 @@ impl Saver {
     fn start(&self, words: &[String], file: &Path) -> io::Result<Child> {
         let mut running = self.lock();
         if running.is_some() {
-            return Err(io::Error::other("another file is being made: wait for it"));
+            return Err(io::Error::other("another file is being rendered; wait for it to finish"));
         }
         // Not current_exe(): the file may have been replaced since titan started.
         let mut command = Command::new("/proc/self/exe");

@@ -134,7 +134,7 @@ impl Seat<'_> {
         let mut inner = self.studio.lock();
         loop {
             if !self.is_newest(&inner) {
-                return Err("the page looks at something else".to_owned());
+                return Err("the request was superseded by a newer view".to_owned());
             }
             if let Some(problem) = inner.atlas.problem(self.number) {
                 return Err(problem.clone());

@@ -50,7 +50,7 @@ pub(super) struct Place {
 impl View {
     /// Reads a view. The error is a sentence for the person who looks at the page.
     pub(super) fn read(bytes: &[u8]) -> Result<Self, String> {
-        let view: Self = serde_json::from_slice(bytes).map_err(|error| format!("this is no view: {error}"))?;
+        let view: Self = serde_json::from_slice(bytes).map_err(|error| format!("invalid view request: {error}"))?;
         view.check()?;
         Ok(view)
     }
@@ -59,16 +59,16 @@ impl View {
     pub(super) fn check(&self) -> Result<(), String> {
         let is_inside = |at: u32, size: u32| size > 0 && at.checked_add(size).is_some_and(|end| end <= SIDE);
         if !is_inside(self.at.0, self.size.0) || !is_inside(self.at.1, self.size.1) {
-            return Err("the view is outside its sheet".to_owned());
+            return Err("the view is outside the tile grid".to_owned());
         }
         if u64::from(self.size.0) * u64::from(self.size.1) * u64::from(self.samples.max(1)) > MOST_PIXELS * 4 {
-            return Err("the view has too many points: choose fewer samples".to_owned());
+            return Err("the view is too large; choose fewer samples per pixel".to_owned());
         }
         if !(1..=MOST_ITERATIONS).contains(&self.iterations) {
-            return Err(format!("the limit isn't between 1 and {MOST_ITERATIONS}"));
+            return Err(format!("the iteration limit must be between 1 and {MOST_ITERATIONS}"));
         }
         if !matches!(self.samples, 1 | 4 | 9 | 16) {
-            return Err("a pixel has 1, 4, 9 or 16 points".to_owned());
+            return Err("samples per pixel must be 1, 4, 9 or 16".to_owned());
         }
         self.sheet(self.iterations).map_err(|error| error.to_string())?;
         Look::new(&self.palette, 1, 0).map_err(|error| error.to_string())?;

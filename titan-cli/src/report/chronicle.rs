@@ -32,9 +32,9 @@ impl Chronicle {
     pub(super) fn add(&mut self, aside: Aside, at_ms: u64) {
         match aside {
             Aside::Waits(why) => self.waits.push((at_ms, why)),
-            Aside::Away(host) => drop(self.out.insert(host, ("couldn't be reached", at_ms))),
+            Aside::Away(host) => drop(self.out.insert(host, ("was disconnected", at_ms))),
             Aside::Quarantined(host) => {
-                self.out.insert(host, ("got no tasks, since it had failed too often", at_ms));
+                self.out.insert(host, ("was quarantined", at_ms));
             }
             Aside::Back(host) => {
                 let ended = self.out.remove(&host);

@@ -106,18 +106,18 @@ impl Findings {
         let whole = self.whole();
         let [used, in_vain] = whole.percents(story);
         let mut parts = vec![match self.hosts.iter().any(|host| host.lanes > 0) {
-            true => format!("{used:.0} % of the time of {} was used", counted(whole.slots as u64, "slot")),
+            true => format!("Utilization was {used:.0}% across {}", counted(whole.slots as u64, "slot")),
             false if self.hosts.iter().any(|host| host.service_lanes > 0) => "Only services ran".to_owned(),
-            false => return "No task has begun yet.".to_owned(),
+            false => return "No tasks have started yet.".to_owned(),
         }];
         if in_vain >= 1.0 {
-            parts.push(format!("{in_vain:.0} % went into work that was lost or stopped"));
+            parts.push(format!("{in_vain:.0}% of slot time was wasted on lost or stopped attempts"));
         }
         let longest = self.spreads.iter().filter(|spread| !spread.long.is_empty()).max_by_key(|spread| gap_ms(spread));
         if let Some(spread) = longest {
-            let job = if story.jobs.len() > 1 { format!(" of {}", story.job(spread.job)) } else { String::new() };
+            let job = if story.jobs.len() > 1 { format!(" in job {}", story.job(spread.job)) } else { String::new() };
             let tasks = counted(spread.long.len() as u64, "task");
-            parts.push(format!("{tasks}{job} took {} longer than all others", human_duration(ms(gap_ms(spread)))));
+            parts.push(format!("{tasks}{job} took up to {} longer than the rest", human_duration(ms(gap_ms(spread)))));
         }
         let bad: usize = self.failures.iter().filter(|kind| kind.state == "FAILED").map(|kind| kind.count).sum();
         if bad > 0 {
@@ -136,8 +136,8 @@ impl Findings {
         let whole = self.whole();
         let tasks = story.attempts.iter().filter(|attempt| !story.is_service(attempt)).count();
         match whole.percents(story).iter().sum::<f64>() {
-            busy if busy > 85.0 && tasks > whole.slots * 4 => " More hosts would have made it shorter.",
-            busy if busy < 50.0 && tasks > whole.slots => " More hosts would hardly have made it shorter.",
+            busy if busy > 85.0 && tasks > whole.slots * 4 => " The batch would finish sooner with more hosts.",
+            busy if busy < 50.0 && tasks > whole.slots => " Adding hosts is unlikely to speed up the batch.",
             _ => "",
         }
     }

@@ -71,11 +71,11 @@ impl Metrics {
         }
         figures.add_totals(&self.with_before(&live.workers));
         let start = [(String::new(), self.began_ms as f64 / 1e3)];
-        figures.add("titan_batch_start_time_seconds", "gauge", "When the batch was begun, since 1970.", start);
+        figures.add("titan_batch_start_time_seconds", "gauge", "Unix time when the batch started.", start);
         if let Some(End { exit_code, at_ms }) = end {
             let [at, code] = [at_ms as f64 / 1e3, f64::from(exit_code)].map(|value| [(String::new(), value)]);
-            figures.add("titan_batch_end_time_seconds", "gauge", "When titan ended, since 1970.", at);
-            figures.add("titan_batch_exit_code", "gauge", "Exit code of titan: 0 if all went well.", code);
+            figures.add("titan_batch_end_time_seconds", "gauge", "Unix time when titan exited.", at);
+            figures.add("titan_batch_exit_code", "gauge", "Exit code of titan (0 on success).", code);
         }
         figures.text
     }
@@ -136,17 +136,17 @@ impl Figures {
             ("cancelled", cancelled),
         ];
         let states = states.map(|(state, count)| (format!("state=\"{state}\""), count as f64));
-        self.add("titan_tasks", "gauge", "Tasks of the batch by state.", states);
+        self.add("titan_tasks", "gauge", "Number of tasks in the batch, by state.", states);
         let retries = [(String::new(), (retries_before + live.retries) as f64)];
-        self.add("titan_task_retries_total", "counter", "Tries that were followed by another.", retries);
+        self.add("titan_task_retries_total", "counter", "Total number of task retries.", retries);
     }
 
     /// Adds what is only known while titan runs.
     fn add_present(&mut self, workers: &[LiveWorker]) {
         let is_up = |worker: &LiveWorker| HostState::of_word(&worker.state).0 == HostState::Healthy;
-        let (name, help) = ("titan_host_up", "1 if the host takes part, 0 if it can't be reached.");
+        let (name, help) = ("titan_host_up", "Whether the host is healthy (1) or not (0).");
         self.add_of_hosts(name, "gauge", help, workers, |worker| f64::from(u8::from(is_up(worker))));
-        let (name, help) = ("titan_host_tasks_running", "Tasks that run on the host.");
+        let (name, help) = ("titan_host_tasks_running", "Number of tasks running on the host.");
         self.add_of_hosts(name, "gauge", help, workers, |worker| worker.running.len() as f64);
     }
 
@@ -154,11 +154,13 @@ impl Figures {
         let mut add = |name: &str, help: &str, value: &dyn Fn(&LiveWorker) -> u64| {
             self.add_of_hosts(name, "counter", help, workers, |worker| value(worker) as f64);
         };
-        add("titan_host_tasks_completed_total", "Tasks that the host has completed.", &|worker| worker.completed);
-        add("titan_host_faults_total", "Faults of the host that were no task's own.", &|worker| worker.faults);
-        add("titan_host_sent_bytes_total", "Bytes that went to the host.", &|worker| worker.traffic.sent_bytes);
+        add("titan_host_tasks_completed_total", "Total tasks completed by the host.", &|worker| worker.completed);
+        add("titan_host_faults_total", "Total host failures, excluding failures caused by tasks.", &|worker| {
+            worker.faults
+        });
+        add("titan_host_sent_bytes_total", "Total bytes uploaded to the host.", &|worker| worker.traffic.sent_bytes);
         let received = |worker: &LiveWorker| worker.traffic.received_bytes;
-        add("titan_host_received_bytes_total", "Bytes that came from the host.", &received);
+        add("titan_host_received_bytes_total", "Total bytes downloaded from the host.", &received);
     }
 }
 

@@ -69,7 +69,7 @@ pub(crate) fn check(Printing { report, metrics, .. }: &Printing, folder: &Path) 
         let problem = match outputs::check(&Target::File(file.clone()), folder) {
             Ok(()) if metrics.as_ref() == Some(file) && is_stream(&folder.join(file)) => {
                 format!(
-                    "--metrics {}: that is a pipe, and the figures are written again and again: name a file",
+                    "--metrics {}: cannot use a pipe because the file is rewritten periodically; use a regular file",
                     file.display()
                 )
             }

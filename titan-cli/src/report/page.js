@@ -9,11 +9,11 @@
   const outcomes = [
     ['COMPLETED', 'job'],
     ['FAILED', 'var(--ink)'],
-    ['failed, then tried again', 'url(#failed)'],
-    ['runs', 'job'],
-    ['lost with its host', 'url(#lost)'],
+    ['failed and retried', 'url(#failed)'],
+    ['RUNNING', 'job'],
+    ['lost in a host failure', 'url(#lost)'],
     ['stopped', 'var(--paper)'],
-    ['stopped, since another try was faster', 'var(--paper)'],
+    ['stopped (another attempt finished first)', 'var(--paper)'],
   ];
   // Sizes in pixels: names of hosts, space at the right, a lane, the lanes of a host that are summed.
   const left = 110, right = 8, row = data.hosts.reduce((sum, host) => sum + host[1], 0) > 40 ? 9 : 14, summed = 30;
@@ -85,10 +85,10 @@
     const box = attributes => svg => make('rect', { x: 1, y: 1, width: 18, height: 10, ...attributes }, svg);
     if (data.jobs.length > 1 && data.jobs.length <= colours.length) data.jobs.forEach((job, number) => add(job, box({ fill: colours[number] })));
     present.filter(number => number).forEach(number => add(outcomes[number][0], box({ fill: fill(0, number), ...outline })));
-    if (data.faults.length) add('fault of the host', svg => marks.fault(10, 6, svg));
-    if (data.helps.length) add('second try of a slow task', svg => marks.help(10, 6, svg));
-    if (data.out.length) add('host was away, or got no tasks', box(outage));
-    if (data.waits.some(wait => wait[1].length)) add('tasks waited', box({ y: 4, height: 4, fill: 'var(--ink)' }));
+    if (data.faults.length) add('host failure', svg => marks.fault(10, 6, svg));
+    if (data.helps.length) add('speculative execution', svg => marks.help(10, 6, svg));
+    if (data.out.length) add('host disconnected or quarantined', box(outage));
+    if (data.waits.some(wait => wait[1].length)) add('tasks waiting', box({ y: 4, height: 4, fill: 'var(--ink)' }));
   };
 
   const drawTimes = (svg, height, hasNames) => {
@@ -102,7 +102,7 @@
 
   const drawUse = () => {
     const height = 90, slots = Math.max(1, data.hosts.reduce((sum, host) => sum + host[2], 0)), pieces = data.running.length;
-    const svg = make('svg', { width: width(), height, role: 'img', 'aria-label': 'Number of tasks that ran at once' });
+    const svg = make('svg', { width: width(), height, role: 'img', 'aria-label': 'Number of running tasks over time' });
     drawTimes(svg, height, true);
     const y = value => height - 2 - (height - 20) * value / slots;
     const points = data.running.flatMap((value, piece) => {
@@ -114,13 +114,13 @@
       const end = number + 1 < data.waits.length ? data.waits[number + 1][0] : data.span;
       if (!why.length || !isSeen(start, end)) return;
       const line = make('rect', { x: place(start), y: height - 6, width: Math.max(2, place(end) - place(start)), height: 4, fill: 'var(--ink)' }, svg);
-      explain(line, `${why.join('; ')}, for ${span(end - start)}`);
+      explain(line, `${why.join('; ')} (${span(end - start)})`);
     });
-    text('ran at once', 0, 30, svg);
-    text(`of ${slots} slot${slots === 1 ? '' : 's'}`, 0, 44, svg);
+    text('running tasks', 0, 30, svg);
+    text(`(${slots} slot${slots === 1 ? '' : 's'})`, 0, 44, svg);
     data.began.slice(1).filter(at => isSeen(at, at)).forEach(at => {
       make('line', { x1: place(at), x2: place(at), y1: 14, y2: height, stroke: 'var(--ink)', 'stroke-dasharray': '3 3' }, svg);
-      text('titan went on', place(at) + 3, 26, svg);
+      text('resumed', place(at) + 3, 26, svg);
     });
     use.replaceChildren(svg);
   };
@@ -166,12 +166,12 @@
     for (const [host, why, start, end] of data.out) {
       if (!top.has(host) || !isSeen(start, end)) continue;
       const size = { width: Math.max(2, place(end) - place(start)), height: heightOf(host) + 2 };
-      explain(make('rect', { x: place(start), y: top.get(host) - 2, ...size, ...outage }, svg), `${data.hosts[host][0]} ${why}, for ${span(end - start)}`);
+      explain(make('rect', { x: place(start), y: top.get(host) - 2, ...size, ...outage }, svg), `${data.hosts[host][0]} ${why} for ${span(end - start)}`);
     }
     [shown, current] = [[], -1];
     data.bars.forEach((_, number) => drawTask(svg, top, number));
     drawSums(svg, top);
-    for (const [kind, all, words] of [['help', data.helps, 'tries a task that takes long elsewhere'], ['fault', data.faults, 'a fault of the host']]) {
+    for (const [kind, all, words] of [['help', data.helps, 'speculative execution of a task that is slow on another host'], ['fault', data.faults, 'host failure']]) {
       all.filter(([host, at]) => top.has(host) && isSeen(at, at))
         .forEach(([host, at]) => explain(marks[kind](place(at), top.get(host) - 4, svg), words));
     }
@@ -186,8 +186,8 @@
     node.classList.add('at');
     const name = data.jobs.length > 1 ? label : 'task ' + label;
     const wait = data.waits.filter(wait => wait[0] <= start + 1500).pop();
-    const why = wait && wait[1].length ? '; meanwhile: ' + wait[1].join('; ') : '';
-    told.textContent = `${name}: ${outcomes[outcome][0]} on ${data.hosts[host][0]}, ${span(length)}, begun after ${span(start)}${why}`;
+    const why = wait && wait[1].length ? '; waiting at the time: ' + wait[1].join('; ') : '';
+    told.textContent = `${name} on ${data.hosts[host][0]}: ${outcomes[outcome][0]}, duration ${span(length)}, started at ${span(start)}${why}`;
   };
 
   const draw = () => { drawUse(); drawLanes(); };
@@ -214,7 +214,7 @@
   });
   addEventListener('resize', draw);
   addEventListener('beforeprint', draw);
-  if (isSummed) told.textContent = 'There are too many tasks to draw each: heights tell how many ran at once. + and − zoom.';
+  if (isSummed) told.textContent = 'Too many tasks to show individually. Bar height shows the number of running tasks. Press + or − to zoom.';
   addLegend();
   draw();
 })();

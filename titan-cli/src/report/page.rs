@@ -33,8 +33,7 @@ pub(super) fn write(batch: &Stored, view: &View, story: &Story, findings: &Findi
          <header><h1>{title}</h1>\n<p class=\"command\"><code>{}</code></p>\n\
          <p class=\"finding\">{}</p>\n<p>{}</p></header>\n<main>\n{TIMELINE}",
         escape(&heading.shown),
-        // A number and its sign stay in one line.
-        escape(&findings.sentence(story).replace(" %", "\u{a0}%")),
+        escape(&findings.sentence(story)),
         escape(&state(view, story)),
     );
     failures(&mut page, &findings.failures);
@@ -43,8 +42,8 @@ pub(super) fn write(batch: &Stored, view: &View, story: &Story, findings: &Findi
     hosts(&mut page, story, findings);
     if is_early {
         page.push_str(
-            "<p class=\"note\">Titan 0.1.0 began this batch. It noted neither why tasks waited and when hosts were away, nor what was lost with \
-             them or was sent there.</p>\n",
+            "<p class=\"note\">This batch was started by Titan 0.1.0, which did not record wait reasons, host outages, \
+             lost attempts or uploaded bytes.</p>\n",
         );
     }
     let _ = write!(
@@ -65,11 +64,13 @@ fn state(view: &View, story: &Story) -> String {
     };
     let lives = match story.began_ms.len() {
         0 | 1 => String::new(),
-        lives => format!(", in {lives} runs of titan"),
+        lives => format!(" across {lives} runs"),
     };
     let cancelled = if live.cancelled > 0 { format!(", {} CANCELLED", live.cancelled) } else { String::new() };
     let (completed, failed) = (live.completed, live.failed);
-    format!("{at}: {completed} of {total} tasks COMPLETED, {failed} FAILED{cancelled}. Begun {begun}; {span}{lives}.")
+    format!(
+        "{at}: {completed} of {total} tasks COMPLETED, {failed} FAILED{cancelled}. Started {begun}; elapsed time {span}{lives}."
+    )
 }
 
 fn time(at_ms: u64) -> String {

@@ -397,7 +397,9 @@ mod tests {
         assert_eq!(findings.hosts[0].percents(&story), [25.0, 12.5]);
         let told = findings.sentence(&story);
         assert!(
-            told.starts_with("25 % of the time of 4 slots was used; 12 % went into work that was lost or stopped"),
+            told.starts_with(
+                "Utilization was 25% across 4 slots; 12% of slot time was wasted on lost or stopped attempts"
+            ),
             "{told}"
         );
     }
@@ -424,7 +426,7 @@ mod tests {
         story.attempts.sort_unstable_by_key(|attempt| (attempt.start_ms, attempt.end_ms));
         let findings = Findings::of(&story, Path::new("/nowhere"));
         let told = findings.sentence(&story);
-        assert!(told.starts_with("50 % of the time of 2 slots was used."), "{told}");
+        assert!(told.starts_with("Utilization was 50% across 2 slots."), "{told}");
         assert_eq!((findings.lanes, findings.hosts[0].lanes), (vec![0, 1, 0], 1));
         let path: Vec<u32> = findings.path.iter().map(|step| step.attempt.task.job.0).collect();
         assert_eq!(path, [1, 2]);

@@ -16,7 +16,7 @@ pub(super) fn failures(page: &mut String, failures: &[FailureKind]) {
     if failures.is_empty() {
         return;
     }
-    page.push_str("<section><h2>What failed</h2>\n");
+    page.push_str("<section><h2>Failures</h2>\n");
     for kind in failures {
         let hosts = if kind.hosts.is_empty() { String::new() } else { format!(" on {}", kind.hosts.join(", ")) };
         let _ = write!(
@@ -33,8 +33,8 @@ pub(super) fn failures(page: &mut String, failures: &[FailureKind]) {
             let _ = writeln!(page, "<pre>{}</pre>", escape(&lines(&kind.stderr)));
         }
         if let Some(alone) = &kind.alone {
-            let which = if kind.count == 1 { "it" } else { "one of them" };
-            let _ = writeln!(page, "<p>Run {which} alone: <code>{}</code></p>", escape(&lines(alone)));
+            let which = if kind.count == 1 { "this task" } else { "one of these tasks" };
+            let _ = writeln!(page, "<p>To rerun {which}: <code>{}</code></p>", escape(&lines(alone)));
         }
         page.push_str("</article>\n");
     }
@@ -46,11 +46,11 @@ pub(super) fn path(page: &mut String, story: &Story, findings: &Findings) {
         return;
     }
     page.push_str(
-        "<section><h2>What decided how long it took</h2>\n<p>Each of these began when the one before it had ended.</p>\n<ol>\n",
+        "<section><h2>Critical path</h2>\n<p>Each step started after the previous step finished.</p>\n<ol>\n",
     );
     for step in &findings.path {
         let idle = if step.idle_ms > 1_000 {
-            format!(", after a wait of {}", human_duration(ms(step.idle_ms)))
+            format!(", after waiting {}", human_duration(ms(step.idle_ms)))
         } else {
             String::new()
         };
@@ -59,7 +59,7 @@ pub(super) fn path(page: &mut String, story: &Story, findings: &Findings) {
             "<li>{}: {} on {}{}</li>",
             escape(&match step.tasks {
                 1 => task(story, step.attempt.task),
-                tasks => format!("{tasks} tasks of {}, one after another", story.job(step.attempt.task.job)),
+                tasks => format!("{tasks} consecutive tasks in job {}", story.job(step.attempt.task.job)),
             }),
             human_duration(ms(step.span_ms)),
             escape(story.host(step.attempt.host)),
@@ -91,17 +91,8 @@ pub(super) fn jobs(page: &mut String, story: &Story, spreads: &[Spread]) {
     if spreads.is_empty() {
         return;
     }
-    page.push_str("<section><h2>How long tasks took</h2>\n");
-    let heads = [
-        "job",
-        "tasks",
-        "median",
-        "95 of 100 at most",
-        "longest",
-        "memory, median",
-        "most memory",
-        "how many took how long",
-    ];
+    page.push_str("<section><h2>Task duration and memory</h2>\n");
+    let heads = ["job", "tasks", "median", "p95", "max", "median memory", "max memory", "duration histogram"];
     let row = |spread: &Spread| {
         // The smallest value that so many of all don't exceed.
         let at = |values: &[u64], share: f64| {
@@ -121,7 +112,7 @@ pub(super) fn jobs(page: &mut String, story: &Story, spreads: &[Spread]) {
             format!("{task} ({} on {host})", human_duration(ms(attempt.span_ms())))
         });
         let named: Vec<String> = named.collect();
-        let _ = writeln!(page, "<p>Far longer than all others: {}</p>", escape(&named.join(", ")));
+        let _ = writeln!(page, "<p>Stragglers: {}</p>", escape(&named.join(", ")));
     }
     page.push_str("</section>\n");
 }
@@ -134,7 +125,7 @@ fn histogram(times_ms: &[u64]) -> String {
     times_ms.iter().for_each(|time| bins[((time - least) / width) as usize] += 1);
     let highest = bins.iter().copied().max().unwrap_or(1).max(1);
     let mut drawing = format!(
-        "<svg class=\"bins\" viewBox=\"0 0 {} 24\" role=\"img\" aria-label=\"from {} to {}\">",
+        "<svg class=\"bins\" viewBox=\"0 0 {} 24\" role=\"img\" aria-label=\"Histogram of task durations from {} to {}\">",
         (BINS + 1) * 4,
         human_duration(ms(least)),
         human_duration(ms(most))
@@ -156,16 +147,16 @@ pub(super) fn hosts(page: &mut String, story: &Story, findings: &Findings) {
     let heads = [
         "host",
         "slots",
-        "used",
-        "used in vain",
+        "utilization",
+        "wasted",
         "COMPLETED",
-        "failed tries",
-        "faults of its own",
-        "sent there",
-        "came from there",
+        "failed attempts",
+        "host failures",
+        "uploaded",
+        "downloaded",
     ];
     let row = |(host, number): (&HostUse, u32)| {
-        let percents = host.percents(story).map(|percent| format!("{percent:.0} %"));
+        let percents = host.percents(story).map(|percent| format!("{percent:.0}%"));
         let [used, in_vain] = if host.lanes > 0 { percents } else { ["–", "–"].map(str::to_owned) };
         let counts = [host.completed, host.failed, host.faults].map(|count| count.to_string());
         let sent = story.traffics.sent_bytes(number).map_or("unknown".to_owned(), human_size);

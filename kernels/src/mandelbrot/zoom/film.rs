@@ -40,10 +40,11 @@ pub(super) struct Middle {
 impl Middle {
     /// Returns the place of a picture with this many columns. Its width is the first one, halved so many times, and of that a part.
     fn place(&self, columns: u32, narrower: (u32, f64)) -> Result<Place, String> {
-        let (re, im) = self.center.split_once(',').ok_or("a centre has two parts")?;
+        let (re, im) = self.center.split_once(',').ok_or("the center must have the form RE,IM")?;
         let [re, im, from] =
-            [re, im, &self.from].map(|text| Decimal::parse(text.trim()).ok_or("a part of the place is no number"));
-        Place::nearer([&re?, &im?], &from?, columns, narrower).ok_or_else(|| "it is narrower than 1e-5000".to_owned())
+            [re, im, &self.from].map(|text| Decimal::parse(text.trim()).ok_or("the center or width is not a number"));
+        Place::nearer([&re?, &im?], &from?, columns, narrower)
+            .ok_or_else(|| "the last frame is narrower than 1e-5000".to_owned())
     }
 
     /// Returns the place of the last frame, which is so many octaves deeper than the first.
@@ -155,7 +156,7 @@ impl Film {
         results.read_at(task, *at, &mut length)?;
         let length = u32::from_le_bytes(length);
         if u64::from(length) > self.frame_bytes() {
-            return Err(io::Error::other("a frame is too long"));
+            return Err(io::Error::other("a frame exceeds its maximum size in bytes"));
         }
         let mut picture = vec![0; length as usize];
         results.read_at(task, *at + LENGTH_BYTES as u64, &mut picture)?;
@@ -253,7 +254,8 @@ impl Film {
                 &bytes[end + 1..],
             ))
         };
-        let (course, fps, middle, has, last) = parts().ok_or("they are not a film's, or another version's")?;
+        let (course, fps, middle, has, last) =
+            parts().ok_or("not zoom parameters, or written by an incompatible version")?;
         Ok(Self::new(Params::decode(last)?, course, fps, middle, has))
     }
 }
@@ -270,7 +272,7 @@ impl Plan for Film {
     fn describe(&self, task: u32) -> String {
         let frames = self.frames(task);
         let (half, _) = self.course.place(frames.start);
-        format!("{task}\tframes {} to {}\t{} octaves deep", frames.start + 1, frames.end, f64::from(half) / 2.0)
+        format!("{task}\tframes {} to {}\tzoom 2^{}", frames.start + 1, frames.end, f64::from(half) / 2.0)
     }
 
     fn result_bytes(&self, task: u32) -> u64 {
@@ -290,7 +292,7 @@ impl Plan for Film {
     }
 
     fn smaller_batch_hint(&self) -> &'static str {
-        "a smaller --size, or fewer --seconds"
+        "a smaller --size or fewer --seconds"
     }
 
     fn output_bytes(&self) -> Vec<(&'static str, u64)> {

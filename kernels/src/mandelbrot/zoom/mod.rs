@@ -55,80 +55,83 @@ static OPTIONS: &[OptionSpec] = &[
         name: "view",
         value: "NAME",
         default: Some("flake"),
-        help: "The place where the film ends. --center, --to and --iterations override what it says.",
+        help: "Preset location where the zoom ends; --center, --to and --iterations override its settings",
         choices: views::NAMES,
     },
     OptionSpec {
         name: "location",
         value: "FILE",
         default: None,
-        help: "A place that Kalles Fraktaler (.kfr) or Fraktaler-3 (.toml) has saved.",
+        help: "Read the final location from a Kalles Fraktaler (.kfr) or Fraktaler-3 (.toml) file",
         choices: &[],
     },
     OptionSpec {
         name: "center",
         value: "RE,IM",
         default: None,
-        help: "The point in the middle of every frame, with as many digits as you like.",
+        help: "Center of every frame, in arbitrary precision",
         choices: &[],
     },
     OptionSpec {
         name: "from",
         value: "W",
         default: Some("3"),
-        help: "How much of the real axis the first frame spans; 3 is the whole set.",
+        help: "Width of the first frame along the real axis; 3 shows the whole set",
         choices: &[],
     },
     OptionSpec {
         name: "to",
         value: "W",
         default: None,
-        help: "The same of the last frame, down to 1e-5000.",
+        help: "Width of the last frame along the real axis, down to 1e-5000",
         choices: &[],
     },
-    OptionSpec { name: "seconds", value: "T", default: Some("30"), help: "How long the film is.", choices: &[] },
-    OptionSpec { name: "fps", value: "N", default: Some("30"), help: "Frames in a second.", choices: &[] },
+    OptionSpec { name: "seconds", value: "T", default: Some("30"), help: "Video duration in seconds", choices: &[] },
+    OptionSpec { name: "fps", value: "N", default: Some("30"), help: "Frames per second", choices: &[] },
     OptionSpec {
         name: "speed",
-        value: "HOW",
-        default: Some("soft"),
-        help: "`soft` begins and ends slowly, `even` goes deeper by the same factor in each second.",
-        choices: &["soft", "even"],
+        value: "smooth|constant",
+        default: Some("smooth"),
+        help: "Zoom speed: `smooth` eases in and out; `constant` zooms by the same factor every second",
+        // Validated by `is_smooth`: the command line would reject the aliases if the choices were listed.
+        choices: &[],
     },
     OptionSpec {
         name: "size",
         value: "WxH",
         default: Some("1280x720"),
-        help: "Pixels across and down, both even.",
+        help: "Frame size in pixels; width and height must be even",
         choices: &[],
     },
     OptionSpec {
         name: "preview",
         value: "",
         default: None,
-        help: "Make a small film with few frames first, to see what it will be like.",
+        help: "Render a quick preview at a lower resolution and frame rate",
         choices: &[],
     },
     OptionSpec {
         name: "iterations",
         value: "N",
         default: None,
-        help: "Points that take more steps than this to escape count as inside, in all frames. `auto` suits the last one.",
+        help: "Iteration limit for all frames; points that have not escaped by then count as inside the set. `auto` \
+               chooses a limit for the last frame",
         choices: &[],
     },
     OptionSpec {
         name: "samples",
         value: "N",
         default: Some("1"),
-        help: "Points for each pixel beyond the one or two that every frame has: 4 or 9 calm fine detail.",
+        help: "Supersampling factor, on top of the one or two samples per pixel in every frame; 4 or 9 reduces \
+               flicker in fine detail",
         choices: &[],
     },
     OptionSpec {
         name: "palette",
         value: "NAME|FILE",
         default: Some("ultra"),
-        help: "The colours: a name, or a file with a gradient, as `titan run mandelbrot` reads it. A point keeps its colour throughout \
-               the film.",
+        help: "Built-in palette or gradient file, as for `titan run mandelbrot`. Each point keeps its color throughout \
+               the video",
         choices: super::palettes::NAMES_FOR_FILMS,
     },
 ];
@@ -140,8 +143,8 @@ static OUTPUTS: &[OutputSpec] = &[
         value: "FILE",
         default: Some("zoom.mp4"),
         kind: OutputKind::Film { frames: FRAMES },
-        help: "The film, which ffmpeg encodes by its name's end: .mp4, .mkv, .webm, .mov. .y4m needs no ffmpeg, and a lot of \
-               room.",
+        help: "Output video. The extension selects the format: .mp4, .mkv, .webm or .mov (encoded by ffmpeg), or .y4m \
+               (uncompressed and large; does not need ffmpeg)",
     },
     OutputSpec {
         name: FRAMES,
@@ -149,7 +152,7 @@ static OUTPUTS: &[OutputSpec] = &[
         value: "DIR",
         default: None,
         kind: OutputKind::Folder,
-        help: "Also write each frame as a picture, 00001.png and so on.",
+        help: "Also write each frame to this directory as 00001.png, 00002.png and so on",
     },
 ];
 
@@ -159,14 +162,15 @@ impl Kernel for Zoom {
     }
 
     fn about(&self) -> &'static str {
-        "a film that goes into the Mandelbrot set, as deep as you like"
+        "Render a video that zooms into the Mandelbrot set"
     }
 
     fn examples(&self) -> &'static str {
-        "titan run zoom --preview\n    a quick look at a zoom from the whole set to 1e-157\n\
-         titan run zoom --view amulet --seconds 60 --size 1920x1080 -o amulet.mp4\n    a minute in full HD\n\
-         titan run zoom --center -0.77468061063,-0.1374168856 --to 1e-9 --seconds 20 --samples 4\n    any place\n\
-         titan run zoom --location place.kfr --frames frames -o place.webm\n    a place that another program has saved, and its frames"
+        "titan run zoom --preview\n    Preview a zoom from the whole set to 1e-157\n\
+         titan run zoom --view amulet --seconds 60 --size 1920x1080 -o amulet.mp4\n    Render one minute in full HD\n\
+         titan run zoom --center -0.77468061063,-0.1374168856 --to 1e-9 --seconds 20 --samples 4\n    Zoom to a custom location\n\
+         titan run zoom --location place.kfr --frames frames -o place.webm\n\
+         \x20   Zoom to a location saved by Kalles Fraktaler, and also write the frames"
     }
 
     fn options(&self) -> &'static [OptionSpec] {
@@ -182,12 +186,21 @@ impl Kernel for Zoom {
     }
 
     fn planning(&self) -> &'static str {
-        "looks along the way for a good limit and for colours that suit all frames"
+        "is sampling the zoom path to choose an iteration limit and colors for all frames"
     }
 
     fn load(&self, params: &[u8]) -> Result<Box<dyn Compute>, ComputeError> {
         let film = Film::decode(params).map_err(|reason| ComputeError::BadParams { reason })?;
         Ok(Box::new(Frames::new(film)))
+    }
+}
+
+/// Reads `--speed`. The aliases `soft` and `even` occur in scripts and stored batches, but are never suggested.
+fn is_smooth(request: &Request) -> Result<bool, OptionError> {
+    match request.options.get("speed").map(String::as_str) {
+        Some("soft") => Ok(true),
+        Some("even") => Ok(false),
+        _ => Ok(named(request, "speed", &["smooth", "constant"])? == 0),
     }
 }
 
@@ -209,13 +222,14 @@ fn film(request: &Request) -> Result<Film, OptionError> {
     let mut params = of_picture::params(&last).map_err(in_words)?;
     if params.colours.are_shaded() {
         let names = super::palettes::NAMES_FOR_FILMS.join(", ");
-        let reason = "it follows the distance in pixels, which changes from frame to frame".to_owned();
-        return Err(refused("palette", reason, &format!("films have {names}")));
+        let reason =
+            "shaded palettes are not supported in videos: the shading would change from frame to frame".to_owned();
+        return Err(refused("palette", reason, &format!("use one of {names}")));
     }
     let (columns, rows) = params.tiling.size;
     if columns % 2 + rows % 2 > 0 {
-        let hint = format!("{}x{}", columns.next_multiple_of(2), rows.next_multiple_of(2));
-        return Err(refused("size", "films have an even number of pixels on each side".to_owned(), &hint));
+        let hint = format!("use --size {}x{}", columns.next_multiple_of(2), rows.next_multiple_of(2));
+        return Err(refused("size", "the width and height of a video must be even".to_owned(), &hint));
     }
     if is_preview {
         let small = |pixels: u32| (pixels / PREVIEW).next_multiple_of(2).max(2);
@@ -224,36 +238,72 @@ fn film(request: &Request) -> Result<Film, OptionError> {
     let (center, to) = of_picture::typed_place(&last)?;
     let from = request.options.get("from").map_or("3", |from| from.trim());
     let is_wide = |from: f64| (1e-300..=1000.0).contains(&from);
-    number(from).filter(|from| is_wide(*from)).ok_or_else(|| unreadable("from", from, "3 shows the whole set"))?;
+    number(from)
+        .filter(|from| is_wide(*from))
+        .ok_or_else(|| unreadable("from", from, "expected a number from 1e-300 to 1000; 3 shows the whole set"))?;
     let octaves = |to: &str| Decimal::parse(from)?.octaves_above(&Decimal::parse(to)?);
     let octaves = octaves(&to).filter(|octaves| *octaves > 0.0).ok_or_else(|| {
         refused(
             "to",
-            format!("{to} isn't narrower than the first frame, {from}"),
-            "a film goes in: --from 3 --to 1e-20",
+            format!("{to} is not narrower than the first frame ({from})"),
+            "make --to smaller than --from, such as --from 3 --to 1e-20",
         )
     })?;
-    let seconds: f64 = given(request, "seconds", number, "give a number, such as 60")?.unwrap_or(30.0);
-    let fps = given(request, "fps", |text| number(text).filter(|fps| (1..=240).contains(fps)), "give 1 to 240")?;
+    let seconds: f64 = given(request, "seconds", number, "expected a number, such as 60")?.unwrap_or(30.0);
+    let fps = given(
+        request,
+        "fps",
+        |text| number(text).filter(|fps| (1..=240).contains(fps)),
+        "expected an integer from 1 to 240",
+    )?;
     let most = if is_preview { (PREVIEW_STEPS / params.iterations).clamp(1, PREVIEW_FPS) } else { u32::MAX };
     let fps = fps.unwrap_or(30).min(most);
     let frames = seconds * f64::from(fps);
     if !(1.0..=MOST_FRAMES).contains(&frames) {
-        let reason = format!("{seconds} seconds are {frames} frames, not 1 to {MOST_FRAMES}");
-        return Err(refused("seconds", reason, "give 60 for a minute"));
+        let reason = format!("{seconds} seconds is {frames} frames, but a video must have 1 to {MOST_FRAMES} frames");
+        return Err(refused("seconds", reason, "specify the duration in seconds, such as 60"));
     }
-    let course = Course { octaves, frames: frames as u32, is_soft: named(request, "speed", &["soft", "even"])? == 0 };
+    let course = Course { octaves, frames: frames as u32, is_soft: is_smooth(request)? };
     let middle = Middle { from: from.to_owned(), center };
     let known = request.options.get(SPREAD).and_then(|ramp| ramp.parse().ok());
     let format = match known {
         Some(ramp) => Format::V3(ramp),
         None if request.options.contains_key(FORMAT_2) => Format::V2,
         None => {
-            let end =
-                middle.end(params.tiling.size, octaves).map_err(|reason| refused("to", reason, "that is the least"))?;
+            let end = middle
+                .end(params.tiling.size, octaves)
+                .map_err(|reason| refused("to", reason, "use a width of at least 1e-5000"))?;
             Format::V3(spread::spread(&end, (params.tiling.size, octaves), params.iterations))
         }
     };
     let has = |name: &str| request.outputs.contains(name);
     Ok(Film::new(params, (course, format), fps, middle, (has(FILM), has(FRAMES))))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn params(speed: Option<&str>) -> Result<Vec<u8>, OptionError> {
+        let options = [("view", "titan"), ("size", "32x18"), ("seconds", "1"), ("iterations", "50")];
+        let options = options.into_iter().chain(speed.map(|speed| ("speed", speed)));
+        let options = options.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
+        Zoom.plan(&Request { options, outputs: [FILM.to_owned()].into(), slots: 1 }).map(|plan| plan.params())
+    }
+
+    #[test]
+    fn speed_aliases_produce_identical_parameters() {
+        let [smooth, constant] = ["smooth", "constant"].map(|speed| params(Some(speed)).unwrap());
+        assert_ne!(smooth, constant);
+        assert_eq!(params(None).unwrap(), smooth);
+        assert_eq!(params(Some("soft")).unwrap(), smooth);
+        assert_eq!(params(Some("even")).unwrap(), constant);
+    }
+
+    #[test]
+    fn speed_aliases_are_not_suggested() {
+        let error = params(Some("sofd")).unwrap_err();
+        assert_eq!(error.to_string(), "--speed: unknown speed 'sofd'");
+        assert_eq!(error.hint.as_deref(), Some("expected one of smooth, constant"));
+    }
 }

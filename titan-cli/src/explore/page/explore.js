@@ -357,7 +357,7 @@ async function showCommand() {
 async function copy(text = command) {
   try {
     await navigator.clipboard.writeText(text);
-    tell('Copied: it draws the same in a terminal.');
+    tell('Command copied to the clipboard.');
   } catch {
     tell(text);
   }
@@ -366,7 +366,7 @@ async function copy(text = command) {
 async function save() {
   const file = wanted();
   byId('save').disabled = true;
-  tell(file.seconds ? 'Your machines make the film …' : 'Your machines draw it …', Infinity);
+  tell(file.seconds ? 'Rendering the video…' : 'Rendering the image…', Infinity);
   try {
     const answer = await fetch('save', { method: 'POST', body: JSON.stringify(file) });
     if (!answer.ok) throw new Error(await answer.text());

@@ -29,9 +29,9 @@ function showHosts(states) {
     host.pace = 0.7 * (host.pace ?? 0) + 0.3 * tiles * 2;
     host.tiles = state.tiles;
     host.item.className = [!state.is_up && 'is-away', state.running > 0 && 'is-busy'].filter(Boolean).join(' ');
-    host.item.title = state.trouble ?? `${state.tiles} tiles in ${state.seconds.toFixed(1)} s of computing`;
+    host.item.title = state.trouble ?? `${state.tiles} tiles, ${state.seconds.toFixed(1)} s of compute time`;
     const doing = host.pace >= 1 ? `${Math.round(host.pace)} tiles/s` : `${state.running}/${state.slots}`;
-    host.item.lastChild.textContent = state.is_up ? doing : state.trouble ? 'away' : 'starting';
+    host.item.lastChild.textContent = state.is_up ? doing : state.trouble ? 'disconnected' : 'starting';
   }
 }
 
@@ -61,9 +61,9 @@ export async function listen(tell) {
       rest = lines.pop();
       if (lines.length) showHosts(JSON.parse(lines.at(-1)).hosts);
     }
-    tell('titan has ended. Start it again for a new map.', Infinity);
+    tell('Titan has exited. Run titan explore again to continue.', Infinity);
   } catch (error) {
-    tell(error instanceof TypeError ? 'titan has ended. Start it again for a new map.' : error.message, Infinity);
+    tell(error instanceof TypeError ? 'Titan has exited. Run titan explore again to continue.' : error.message, Infinity);
   }
 }
 
