@@ -118,7 +118,7 @@ pub trait Plan: Send {
     /// Hint for when a task needs more memory than a slot has: `use --tiles auto`.
     fn smaller_tasks_hint(&self) -> &'static str;
 
-    /// Hint for when the results and outputs exceed the free disk space: `a smaller --size`.
+    /// Hint for when the results and outputs exceed the free disk space: `use a smaller --size`.
     fn smaller_batch_hint(&self) -> &'static str;
 
     /// An upper estimate of the disk space that the requested outputs need: (option name, bytes).

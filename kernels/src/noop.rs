@@ -93,7 +93,7 @@ impl Plan for Nothing {
     }
 
     fn smaller_batch_hint(&self) -> &'static str {
-        "a smaller --tasks"
+        "use a smaller --tasks"
     }
 
     fn output_bytes(&self) -> Vec<(&'static str, u64)> {

@@ -64,7 +64,7 @@ impl Plan for Picture {
     }
 
     fn smaller_batch_hint(&self) -> &'static str {
-        "a smaller --size"
+        "use a smaller --size"
     }
 
     fn output_bytes(&self) -> Vec<(&'static str, u64)> {

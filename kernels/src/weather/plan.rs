@@ -50,7 +50,7 @@ impl Plan for Ensemble {
     }
 
     fn smaller_batch_hint(&self) -> &'static str {
-        "fewer --members or a smaller --grid"
+        "use fewer --members or a smaller --grid"
     }
 
     fn output_bytes(&self) -> Vec<(&'static str, u64)> {

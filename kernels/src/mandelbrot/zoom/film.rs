@@ -292,7 +292,7 @@ impl Plan for Film {
     }
 
     fn smaller_batch_hint(&self) -> &'static str {
-        "a smaller --size or fewer --seconds"
+        "use a smaller --size or fewer --seconds"
     }
 
     fn output_bytes(&self) -> Vec<(&'static str, u64)> {
