@@ -1,4 +1,4 @@
-//! The command line of titan: what people type and see.
+//! Titan's command-line interface.
 
 #![forbid(unsafe_code)]
 
@@ -29,7 +29,7 @@ use clap::Parser;
 use commands::Cli;
 use exit::Failure;
 
-/// Runs titan with this process's arguments.
+/// Runs `titan` with the arguments of the current process.
 pub fn main() -> ExitCode {
     // Before anything else: an agent has threads, a panic hook and a way to end of its own.
     if commands::agent::is_asked_for() {
@@ -48,7 +48,7 @@ pub fn main() -> ExitCode {
         Err(_) => exit::BUG,
     };
     if bug::is_noticed() {
-        tell::to_stderr("error: this is a bug of titan; the lines above say where");
+        tell::to_stderr("error: this is a bug in Titan; see the lines above for its location");
         return ExitCode::from(exit::BUG);
     }
     exit::end_by_signal(code);

@@ -28,21 +28,24 @@ pub(crate) fn text_or_name(spec: &OptionSpec, word: &str, anchor: Anchor<'_>) ->
     if !spec.choices.is_empty() && !path.exists() {
         let hint = match nearest(word, spec.choices.iter().copied()) {
             Some(near) => format!("did you mean '{near}'?"),
-            None => format!("the names are {}", spec.choices.join(", ")),
+            None => format!("valid names: {}", spec.choices.join(", ")),
         };
-        return Err(format!("neither a name nor a file; {hint}"));
+        return Err(format!("not a built-in name or an existing file; {hint}"));
     }
     let shown = printable(word);
     let bytes = read(&path).map_err(|error| {
         // The number of the error means nothing to users.
         let said = error.to_string();
         format!(
-            "cannot read {shown}: {} (hint: name a file of yours)",
+            "cannot read {shown}: {} (hint: specify a readable file)",
             said.split(" (os error").next().unwrap_or_default()
         )
     })?;
     if bytes.len() as u64 > MOST_BYTES {
-        return Err(format!("{shown} is larger than {} (hint: is it the right file?)", human_size(MOST_BYTES)));
+        return Err(format!(
+            "{shown} is larger than {} (hint: check that this is the right file)",
+            human_size(MOST_BYTES)
+        ));
     }
     // Names and comments may be in any encoding. Nothing else has other letters than those of ASCII.
     Ok(String::from_utf8_lossy(&titan::saved::text(bytes)).into_owned() + "\n")

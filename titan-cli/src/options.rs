@@ -85,10 +85,11 @@ impl CommonOptions {
 /// The option of every command that runs a batch, and can leave it running.
 #[derive(Debug, Args)]
 pub(crate) struct DetachOption {
-    /// Begin, then go on without this terminal; titan attach shows the batch again
+    /// Run the batch in the background; reconnect with `titan attach`
     #[arg(long, global = true, help_heading = "Batches")]
     pub(crate) detach: bool,
-    /// Who runs it then: N of the hosts, these hosts, or `here` for this machine [default: 3 hosts, or 1]
+    /// Hosts that manage the detached batch: a number of hosts, a list of hosts, or `local` for the local machine
+    /// [default: 3 hosts, or 1 in a smaller cluster]
     #[arg(long, value_name = "N|HOSTS", value_parser = parse_managers, requires = "detach", global = true, help_heading = "Batches")]
     pub(crate) managers: Option<Managers>,
 }
@@ -100,13 +101,13 @@ pub(crate) enum Managers {
     Hosts(Members),
 }
 
-/// Reads `--managers`. The error completes a sentence that begins with the value.
+/// Parses `--managers`. `here` is the former name of `local`.
 pub(crate) fn parse_managers(text: &str) -> Result<Managers, String> {
     match (text, text.parse::<usize>()) {
-        ("here", _) => Ok(Managers::Here),
+        ("local" | "here", _) => Ok(Managers::Here),
         (_, Ok(count)) if (1..=MOST_MANAGERS).contains(&count) => Ok(Managers::Hosts(Members::Count(count))),
-        (_, Ok(_)) => Err(format!("isn't from 1 to {MOST_MANAGERS}")),
-        ("", _) => Err("names no host".to_owned()),
+        (_, Ok(_)) => Err(format!("expected 1 to {MOST_MANAGERS} managers")),
+        ("", _) => Err("expected a number, a list of hosts, or 'local'".to_owned()),
         (names, _) => {
             Ok(Managers::Hosts(Members::Named(names.split(',').map(|name| name.trim().to_owned()).collect())))
         }
@@ -119,7 +120,7 @@ const MOST_MANAGERS: usize = 7;
 /// Where batches are kept; the same for every command that has to do with them.
 #[derive(Debug, Args)]
 pub(crate) struct StateArgs {
-    /// Keep batches in this folder [default: titan/batches in your state directory]
+    /// Directory where batches are stored [default: titan/batches in your state directory]
     #[arg(long, value_name = "DIR", global = true, help_heading = "Batches")]
     pub(crate) batch_dir: Option<PathBuf>,
 }
@@ -128,32 +129,35 @@ pub(crate) struct StateArgs {
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Scheduling")]
 pub(crate) struct ScheduleOptions {
-    /// Which worker gets the next task: least-loaded, round-robin or bin-packing [default: least-loaded]
+    /// Scheduling policy: least-loaded, round-robin or bin-packing [default: least-loaded]
     #[arg(long, value_name = "POLICY", value_parser = parse_policy, global = true)]
     pub(crate) policy: Option<PolicyKind>,
-    /// The longest silence that either side leaves [default: 10s]
+    /// Heartbeat interval [default: 10s]
     #[arg(long, value_name = "TIME", value_parser = parse_duration, allow_hyphen_values = true, global = true)]
     pub(crate) heartbeat: Option<Duration>,
-    /// Silence after which a worker gets no new work [default: 30s]
+    /// Time without a heartbeat after which a worker gets no new tasks [default: 30s]
     #[arg(long, value_name = "TIME", value_parser = parse_duration, allow_hyphen_values = true, global = true)]
     pub(crate) unhealthy_after: Option<Duration>,
-    /// How long an agent works on without hearing from titan; 0: it ends with its channel [default: 10m]
+    /// Time an agent keeps running tasks without contact with the manager. Must be longer than --unhealthy-after plus
+    /// --heartbeat (40s by default), or 0 to stop the agent as soon as its connection closes [default: 10m]
     #[arg(long, value_name = "TIME", value_parser = parse_duration, allow_hyphen_values = true, global = true)]
     pub(crate) lease: Option<Duration>,
-    /// How long to wait when no host is up; given, it holds for the beginning too [default: the lease]
+    /// Time to wait when no host is available; if set, also applies at startup [default: the lease, at least 10s]
     #[arg(long, value_name = "TIME", value_parser = parse_duration, allow_hyphen_values = true, global = true)]
     pub(crate) wait_for_hosts: Option<Duration>,
-    /// How long a host with three faults of its own in a row gets no tasks; 0: it goes on getting them [default: 5m]
+    /// Time a host gets no tasks after three consecutive host failures; 0 disables quarantine [default: 5m]
     #[arg(long, value_name = "TIME", value_parser = parse_duration, allow_hyphen_values = true, global = true)]
     pub(crate) quarantine: Option<Duration>,
-    /// Further tries of a task after the first [default: 0; for kernels 2]
+    /// Number of retries for a failed task [default: 0; 2 for kernels]
     #[arg(long, value_name = "N", allow_negative_numbers = true, global = true)]
     pub(crate) retries: Option<u32>,
-    /// How long a task waits for its next try; each time twice as long, up to 5m or TIME [default: 0; 1s if it couldn't begin]
+    /// Backoff before the first retry; doubles with each retry, up to 5m or TIME, whichever is longer
+    /// [default: 0; 1s if the task failed to start]
     #[arg(long, value_name = "TIME", value_parser = parse_duration, allow_hyphen_values = true, global = true)]
     pub(crate) retry_wait: Option<Duration>,
-    /// At the end idle slots try the slowest tasks too, if these may run twice: auto or off [default: auto]
-    #[arg(long, value_name = "HOW", value_parser = parse_speculate, global = true)]
+    /// Speculative execution: auto or off. With auto, idle slots at the end of a batch run second copies of the
+    /// slowest tasks, if those tasks are safe to run twice [default: auto]
+    #[arg(long, value_name = "MODE", value_parser = parse_speculate, global = true)]
     pub(crate) speculate: Option<bool>,
 }
 
@@ -161,22 +165,22 @@ pub(crate) struct ScheduleOptions {
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Output")]
 pub(crate) struct NoiseOptions {
-    /// How progress is shown on stderr
-    #[arg(long, value_name = "HOW", default_value = "auto", value_parser = progress_parser(), global = true)]
+    /// Progress display on stderr
+    #[arg(long, value_name = "MODE", default_value = "auto", value_parser = progress_parser(), global = true)]
     pub(crate) progress: ProgressMode,
-    /// Print one JSON object on stdout at the end
+    /// Print a JSON summary on stdout when the batch finishes
     #[arg(long, global = true)]
     pub(crate) json: bool,
-    /// At the end, write a page that shows how it went, as titan report does
+    /// Write an HTML report when the batch finishes, like `titan report`
     #[arg(long, value_name = "FILE", global = true)]
     pub(crate) report: Option<PathBuf>,
-    /// Every few seconds, write figures for Prometheus, as its textfile collector reads them
+    /// Write Prometheus metrics every few seconds, in the textfile collector format
     #[arg(long, value_name = "FILE", global = true)]
     pub(crate) metrics: Option<PathBuf>,
-    /// Only errors
+    /// Suppress all messages except errors
     #[arg(short, long, global = true, conflicts_with = "verbose")]
     pub(crate) quiet: bool,
-    /// More: each start and end of a task; twice: the sessions too
+    /// Log the start and end of each task; use -vv to also log agent sessions
     #[arg(short, long, action = ArgAction::Count, global = true)]
     pub(crate) verbose: u8,
 }
@@ -186,16 +190,27 @@ const WAYS: [(&str, ProgressMode, &str); 5] = [
     (
         "auto",
         ProgressMode::Auto,
-        "Bars on a terminal, with the picture as it comes where there are colours; lines elsewhere",
+        "Progress bars on a terminal, with a live image preview if it supports color; otherwise plain",
     ),
-    ("bar", ProgressMode::Bar, "Bars"),
-    ("plain", ProgressMode::Plain, "Lines, at growing distances"),
-    ("json", ProgressMode::Json, "Events, one JSON object a line"),
-    ("none", ProgressMode::None, "Nothing"),
+    ("bar", ProgressMode::Bar, "Progress bars"),
+    ("plain", ProgressMode::Plain, "Plain lines, at increasing intervals"),
+    ("json", ProgressMode::Json, "Events, one JSON object per line"),
+    ("none", ProgressMode::None, "No progress output"),
 ];
 
 fn progress_parser() -> impl TypedValueParser<Value = ProgressMode> {
     let names = WAYS.map(|(name, _, help)| PossibleValue::new(name).help(help));
     let is_meant = |word: String| WAYS.into_iter().find(|(name, ..)| *name == word);
     PossibleValuesParser::new(names).map(move |word| is_meant(word).expect("clap refuses other words").1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn managers_accepts_local_and_its_former_name() {
+        assert_eq!(parse_managers("local"), Ok(Managers::Here));
+        assert_eq!(parse_managers("here"), Ok(Managers::Here));
+    }
 }

@@ -11,7 +11,7 @@ pub(crate) struct Wanted(pub(crate) Vec<Condition>);
 
 /// Reads `now|soon,fail=N|fail=N%|success=N|done=N`.
 pub(crate) fn parse_halt(text: &str) -> Result<Halt, String> {
-    const REMEDY: &str = "write now or soon, a comma, and fail=N, fail=N%, success=N or done=N";
+    const REMEDY: &str = "expected now or soon, a comma, and one of fail=N, fail=N%, success=N or done=N";
     if text == "never" {
         return Ok(Halt { now: false, why: HaltWhy::Ended(u64::MAX) });
     }
@@ -19,7 +19,7 @@ pub(crate) fn parse_halt(text: &str) -> Result<Halt, String> {
     let now = match when {
         "now" => true,
         "soon" => false,
-        _ => return Err(format!("'{}' is no time to halt: {REMEDY}", shorten(when))),
+        _ => return Err(format!("invalid halt mode '{}': {REMEDY}", shorten(when))),
     };
     let (what, number) = why.split_once('=').ok_or(REMEDY)?;
     let percent = number.strip_suffix('%');
@@ -28,24 +28,25 @@ pub(crate) fn parse_halt(text: &str) -> Result<Halt, String> {
             .parse()
             .ok()
             .filter(|count: &u64| *count > 0)
-            .ok_or(format!("'{}' is no number of tasks: {REMEDY}", shorten(number)))
+            .ok_or(format!("invalid task count '{}': {REMEDY}", shorten(number)))
     };
     let why = match (what, percent) {
         ("fail", Some(percent)) => {
             let percent = percent.parse().ok().filter(|percent: &u32| (1..=100).contains(percent));
-            HaltWhy::FailedPercent(percent.ok_or(format!("'{}' is no percentage: {REMEDY}", shorten(number)))?)
+            HaltWhy::FailedPercent(percent.ok_or(format!("invalid percentage '{}': {REMEDY}", shorten(number)))?)
         }
         ("fail", None) => HaltWhy::Failed(count()?),
         ("success", None) => HaltWhy::Completed(count()?),
         ("done", None) => HaltWhy::Ended(count()?),
-        _ => return Err(format!("'{}' is nothing to halt for: {REMEDY}", shorten(why))),
+        _ => return Err(format!("invalid halt condition '{}': {REMEDY}", shorten(why))),
     };
     Ok(Halt { now, why })
 }
 
 /// Reads a load average, or a percentage of the cores.
 pub(crate) fn parse_load(text: &str) -> Result<LoadLimit, String> {
-    let remedy = || format!("'{}' is no load: write a load average such as 4 or 3.5, or 80%", shorten(text));
+    let remedy =
+        || format!("invalid load '{}': expected a load average or a percentage, such as 3.5 or 80%", shorten(text));
     let (number, is_percent) = match text.strip_suffix('%') {
         Some(number) => (number, true),
         None => (text, false),
@@ -59,7 +60,7 @@ pub(crate) fn parse_load(text: &str) -> Result<LoadLimit, String> {
 
 /// Reads `NAME=N`.
 pub(crate) fn parse_resource(text: &str) -> Result<(String, u32), String> {
-    let remedy = || format!("'{}' is no resource: write a name and a number, such as gpu=1", shorten(text));
+    let remedy = || format!("invalid resource '{}': expected a name and a count, such as gpu=1", shorten(text));
     let (name, number) = text.split_once('=').ok_or_else(remedy)?;
     match number.parse().ok().filter(|number: &u32| *number > 0) {
         Some(number) if is_resource_name(name) => Ok((name.to_owned(), number)),
@@ -82,7 +83,7 @@ fn condition(text: &str) -> Result<Condition, String> {
         None => (label, None),
     };
     if label.is_empty() || label.starts_with('!') {
-        return Err(format!("'{}' names no label: write labels such as audio,!slow,os=linux", shorten(text)));
+        return Err(format!("invalid label '{}': expected labels such as audio,!slow,os=linux", shorten(text)));
     }
     Ok(Condition { label: label.to_owned(), value, negated })
 }

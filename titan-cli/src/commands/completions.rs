@@ -6,11 +6,11 @@ use super::Cli;
 use crate::exit::Failure;
 use crate::tell::print;
 
-/// Print completions for a shell
+/// Generate a shell completion script
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  titan completions bash >> ~/.bash_completion")]
 pub(crate) struct CompletionsArgs {
-    /// The shell
+    /// Shell to generate the script for
     shell: clap_complete::Shell,
 }
 

@@ -24,7 +24,7 @@ pub(super) fn show_place(batch: &Batch) {
     to_stderr(&format!("titan: {}", batch.place.as_deref().unwrap_or(crate::place::DEFAULT)));
     for host in &batch.cluster.hosts {
         let slots = match host.slots {
-            Slots::Cores => "as many slots as cores".to_owned(),
+            Slots::Cores => "one slot per core".to_owned(),
             Slots::Exactly(slots) => counted(slots.into(), "slot"),
             Slots::Jobs(jobs) => format!("slots: {jobs}"),
         };
@@ -32,7 +32,7 @@ pub(super) fn show_place(batch: &Batch) {
             Reach::Slurm(node) => {
                 let words: Vec<Vec<u8>> = node.command("titan-ID").into_iter().map(String::into_bytes).collect();
                 format!(
-                    ", asked for when tasks wait: {}",
+                    ", allocated on demand with: {}",
                     printable(&String::from_utf8_lossy(&shell::for_paste(&words)))
                 )
             }
@@ -75,7 +75,7 @@ pub(super) fn show_inputs(task: &str, root: &Path, inputs: &[Input], waits: bool
 /// Says when a task may run again on another host.
 pub(super) fn when_again(rerun: Rerun) -> &'static str {
     match rerun {
-        Rerun::Anytime => "a task that is slow or whose host falls silent may run on another one too",
-        Rerun::Lost => "a task that is lost with its host runs again only when it is known to have ended",
+        Rerun::Anytime => "a task may also run on a second host if it is slow or its host stops responding",
+        Rerun::Lost => "after a host failure, a task is rerun only once it is known to have stopped",
     }
 }

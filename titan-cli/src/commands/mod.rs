@@ -3,6 +3,8 @@
 //! # Layout
 //! - this file: the list of commands.
 //! - [`dry_run`]: shows tasks instead of running them, for several commands.
+//! - [`short_help`]: the options that `-h` shows.
+//! - `reference` (tests only): generates `docs/reference/cli.md`.
 
 pub(crate) mod agent;
 pub(crate) mod attach;
@@ -21,9 +23,12 @@ mod init;
 mod logs;
 mod man;
 pub(crate) mod map;
+#[cfg(test)]
+mod reference;
 mod report;
 mod resume;
 pub(crate) mod run;
+mod short_help;
 mod status;
 
 use clap::{Parser, Subcommand};
@@ -33,9 +38,9 @@ use crate::exit::{self, Failure};
 use crate::options::{CommonOptions, NoiseOptions};
 use crate::tell::{self, print};
 
-/// Turn the machines you can already `ssh` into, into one computer, for the duration of one command.
+/// A distributed job scheduler for machines you can reach over SSH
 #[derive(Debug, Parser)]
-#[command(name = "titan", version, max_term_width = 100)]
+#[command(name = "titan", version, max_term_width = 100, mut_subcommands = short_help::shorten)]
 pub(crate) struct Cli {
     #[command(subcommand)]
     pub(crate) command: Option<Command>,
@@ -61,7 +66,7 @@ pub(crate) enum Command {
     Init(init::InitArgs),
     Bench(bench::BenchArgs),
     Completions(completions::CompletionsArgs),
-    /// Print the manual page
+    /// Print the man page
     #[command(after_help = "Examples:\n  titan man | man -l -")]
     Man,
     /// Serve one session on stdin and stdout
@@ -124,16 +129,13 @@ impl Cli {
 }
 
 const OVERVIEW: &str = "\
-titan turns the machines that you can already ssh into, into one computer,
-for the duration of one command.
+Titan is a distributed job scheduler for machines you can reach over SSH.
 
-  titan run mandelbrot -o out.png               a picture, from this machine
-  titan run mandelbrot --hosts render1,render2  the same picture, from two machines
-  titan map gzip -9 {} ::: *.log                any command, once for each value
-  titan batch nightly.toml                      jobs from a file that wait for each other
-  titan init render1 render2                    write ./cluster.toml, look at its hosts
+  titan init host1 host2                      Set up a cluster of two hosts
+  titan map -i {} -o {}.gz gzip {} ::: *.log  Run a command once per file
+  titan run mandelbrot -o out.png             Render an image on all hosts
 
-titan COMMAND --help shows more, with examples.
+Run 'titan --help' to list the commands, or 'titan COMMAND -h' for options.
 ";
 
 /// Prints the version, the protocol, and the beginning of the hash that names this build's agent on hosts.

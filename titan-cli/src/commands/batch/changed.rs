@@ -30,21 +30,27 @@ pub(crate) fn change_running(args: &BatchArgs) -> Result<Option<u8>, Failure> {
         return Ok(None);
     }
     let wanted = changes(&there.jobs, &batch.jobs).map_err(|problem| {
-        let hint = format!("end them, and begin anew: {}", running.command("cancel"));
-        Failure::hinted(exit::USAGE, format!("batch {} runs these services, and {problem}", running.id), hint)
+        let hint = format!("cancel the batch, then start it again: {}", running.command("cancel"));
+        Failure::hinted(
+            exit::USAGE,
+            format!("cannot update the services running in batch {}: {problem}", running.id),
+            hint,
+        )
     })?;
     ask(&running, &wanted, &batch)?;
     print(format!("{}\n", running.id))?;
     if !batch.printing.is_quiet {
         to_stderr(&format!(
-            "titan: batch {} runs these services already: those that have changed are replaced, one replica after another\n  \
-             how far that is:  {}",
+            "titan: batch {} is already running these services; updating the changed ones, one replica at a time\n  \
+             follow the progress:  {}",
             running.id,
             running.command("status -f")
         ));
         if let Some(holder) = lock::holder(&running.path).filter(|_| !background::is_detached(&running)) {
             let cancel = running.command("cancel");
-            to_stderr(&format!("  they end with {holder}, which was begun without --detach; to begin anew: {cancel}"));
+            to_stderr(&format!(
+                "  the services were started without --detach and stop when {holder} exits; to start over, run: {cancel}"
+            ));
         }
     }
     Ok(Some(exit::SUCCESS))
@@ -61,7 +67,7 @@ fn find(batch: &Batch, batch_dir: Option<&Path>) -> Result<Option<Stored>, Failu
 /// Asks whoever runs the batch to run its services otherwise.
 fn ask(running: &Stored, wanted: &[Change], batch: &Batch) -> Result<(), Failure> {
     let cannot = |problem: String| {
-        let problem = format!("the services of batch {} can't be changed: {}", running.id, printable(&problem));
+        let problem = format!("cannot update the services of batch {}: {}", running.id, printable(&problem));
         Failure::plain(exit::CANNOT_WRITE, problem)
     };
     let text = serde_json::to_vec(wanted).map_err(|error| cannot(error.to_string()))?;

@@ -49,12 +49,12 @@ pub(crate) fn warn(batch: &Batch, batch_dir: Option<&Path>, resumed: Option<&Bat
             is_newer = false;
         } else if let Some(holder) = lock::holder(&other.path) {
             to_stderr(&format!(
-                "titan: {name} is being run as batch {} too, by {holder}: both write its outputs",
+                "titan: {name} is already being run as batch {} by {holder}; both batches write the same outputs",
                 other.id
             ));
         } else if is_newer {
             to_stderr(&format!(
-                "titan: batch {} of {name} is newer: its outputs are written over by what is left here",
+                "titan: batch {} of {name} is newer; the remaining tasks of the resumed batch will overwrite its outputs",
                 other.id
             ));
         }
@@ -83,7 +83,8 @@ fn offer(newest: &Stored, before: &FileMark, file: &FileMark) {
     }
     let (done, id) = (counted(brief.completed, "task"), &newest.id);
     to_stderr(&format!(
-        "titan: {} ran before, and {done} COMPLETED (batch {id}): --reuse keeps those that are still the same, --fresh runs all and says nothing",
+        "titan: an earlier run of {} completed {done} (batch {id}); use --reuse to skip unchanged tasks, or --fresh \
+         to run all tasks without this message",
         file.shown.display()
     ));
 }

@@ -28,60 +28,62 @@ use crate::batch_file::{self, BatchFile, Entry, KnownHost, Surroundings};
 use crate::exit::{self, Failure};
 use crate::options::CommonOptions;
 
-/// Run the jobs of a file: commands and kernels that wait for each other
+/// Run the jobs in a batch file: commands, kernels and services with dependencies
 #[derive(Debug, Args)]
-#[command(after_help = BATCH_EXAMPLES)]
+#[command(after_help = BATCH_EXAMPLES, after_long_help = format!("{BATCH_EXAMPLES}\n\n{BATCH_EXIT_CODES}"))]
 pub(crate) struct BatchArgs {
-    /// The batch file
+    /// Batch file (TOML)
     #[arg(value_name = "FILE")]
     pub(crate) file: PathBuf,
     #[command(flatten)]
     pub(crate) common: CommonOptions,
-    /// Tell all that is wrong with the file, and run nothing
+    /// Validate the file and report all errors without running anything
     #[arg(long)]
     pub(crate) check: bool,
-    /// Run this job alone, or the N-th of its array; what it is given has to be there
+    /// Run only this job, or only task N of its array; its inputs must already exist
     #[arg(long, value_name = "JOB[:N]")]
     pub(crate) only: Option<String>,
-    /// A job may have more than ten million tasks
+    /// Allow jobs with more than ten million tasks
     #[arg(long)]
     pub(crate) yes: bool,
-    /// Keep what an earlier batch of this file has made and is still the same: command, environment, contents of inputs, outputs
+    /// Reuse results from earlier runs of this file for tasks whose command, environment, input contents and outputs
+    /// are unchanged
     #[arg(long, conflicts_with = "fresh")]
     pub(crate) reuse: bool,
-    /// Run every task, and don't tell what could be kept
+    /// Run every task, and do not suggest --reuse
     #[arg(long)]
     pub(crate) fresh: bool,
-    /// Show each task as it could be pasted into sh, and run none
+    /// Print each task's shell command without running it
     #[arg(long, help_heading = "Output")]
     pub(crate) dry_run: bool,
 }
 
 const BATCH_EXAMPLES: &str = "\
 Examples:
-  titan batch nightly.toml                      its jobs, each when those before it have ended
-  titan batch --check nightly.toml              all that is wrong with it, with line and column
-  titan batch --dry-run nightly.toml | less     each of its tasks
-  titan batch --only stamp film.toml            one job again
-  titan batch --only stamp:7 film.toml          the 7th of its array again
-  titan batch --reuse film.toml                 only what has changed since the last time
-  titan batch --detach web.toml                 services stay up; once more: replaces changed ones
+  titan batch nightly.toml                   # run the jobs in dependency order
+  titan batch --check nightly.toml           # report errors with line and column
+  titan batch --dry-run nightly.toml | less  # list the tasks
+  titan batch --only stamp video.toml        # rerun one job
+  titan batch --only stamp:7 video.toml      # rerun task 7 of that job's array
+  titan batch --reuse video.toml             # run only what changed since the last run
+  titan batch --detach web.toml              # start services, or update those that changed
 
-A file, whose keys are all in docs/reference/batch-file.md:
+Example batch file (see docs/reference/batch-file.md for all keys):
   [[job]]
   name = \"pack\"
   array = { file = { glob = \"logs/*.log\" } }
   shell = \"gzip -9 < {file} > {file}.gz\"
   inputs = [\"{file}\"]
-  outputs = [\"{file}.gz\"]
+  outputs = [\"{file}.gz\"]";
 
-Exit codes: 0 all completed, 1 some failed, 2 usage, 3 no usable worker, 4 titan couldn't write
-here, 129, 130, 143 ended by a signal.";
+const BATCH_EXIT_CODES: &str = "\
+Exit codes: 0 all tasks completed, 1 some tasks failed, 2 usage error, 3 no usable worker,
+4 local write error, 129, 130 or 143 stopped by a signal.";
 
 pub(crate) fn run(args: &BatchArgs) -> Result<u8, Failure> {
     if (args.check || args.dry_run) && args.common.noise.json {
-        let hint = "leave out --json: a dry run prints each task, a check what is wrong";
-        return Err(Failure::hinted(exit::USAGE, "neither a dry run nor a check has JSON", hint));
+        let hint = "remove --json; --dry-run and --check print plain text";
+        return Err(Failure::hinted(exit::USAGE, "--json cannot be used with --dry-run or --check", hint));
     }
     let batch = batch_to_run(args)?;
     if args.check {
@@ -92,15 +94,19 @@ pub(crate) fn run(args: &BatchArgs) -> Result<u8, Failure> {
             0 => String::new(),
             services => format!("{}, ", counted(services as u64, "service")),
         };
-        crate::tell::to_stderr(&format!("{}: {beside}{there}, {tasks}, nothing wrong", args.file.display()));
+        crate::tell::to_stderr(&format!("{}: {beside}{there}, {tasks}, no errors", args.file.display()));
         return Ok(exit::SUCCESS);
     }
     if args.dry_run {
         return dry_run::dry_run(&batch);
     }
     if args.reuse && background::handed_to().is_some() {
-        let hint = "--managers here stays on this machine and keeps them, or leave out --reuse";
-        return Err(Failure::hinted(exit::USAGE, "hosts that run a batch alone can't reuse earlier results", hint));
+        let hint = "add --managers local to manage the batch on the local machine, or remove --reuse";
+        return Err(Failure::hinted(
+            exit::USAGE,
+            "--reuse is not supported for a detached batch managed by remote hosts",
+            hint,
+        ));
     }
     let batch_dir = args.common.state.batch_dir.as_deref();
     earlier::warn(&batch, batch_dir, None)?;
@@ -127,8 +133,9 @@ pub(crate) fn batch_of(
     let file = batch_file::read(path, surroundings)?;
     let mark = file.mark(path, &args.file);
     let mut file = only(file, args.only.as_deref())?;
-    let root = fs::canonicalize(&file.base)
-        .map_err(|error| Failure::plain(exit::USAGE, format!("cannot enter {}: {error}", file.base.display())))?;
+    let root = fs::canonicalize(&file.base).map_err(|error| {
+        Failure::plain(exit::USAGE, format!("cannot access directory {}: {error}", file.base.display()))
+    })?;
     let (mut jobs, mut problems) = (Vec::new(), Problems::default());
     for Entry { job, places, .. } in std::mem::take(&mut file.entries) {
         if let Run::Kernels { .. } = &job.run
@@ -163,9 +170,9 @@ fn only(mut file: BatchFile, name: Option<&str>) -> Result<BatchFile, Failure> {
         let names = file.entries.iter().map(|entry| entry.job.name.as_str());
         let hint = match titan::suggest::nearest(name, names.clone()) {
             Some(near) => format!("did you mean '{near}'?"),
-            None => format!("there are {}", names.collect::<Vec<_>>().join(", ")),
+            None => format!("available jobs: {}", names.collect::<Vec<_>>().join(", ")),
         };
-        return Err(Failure::hinted(exit::USAGE, format!("--only: there is no job '{}'", printable(name)), hint));
+        return Err(Failure::hinted(exit::USAGE, format!("--only: unknown job '{}'", printable(name)), hint));
     };
     // Outputs of other jobs are named one by one, since they have to be there.
     let outputs_of = |other: &Entry| -> Vec<InputSpec> {
@@ -190,7 +197,11 @@ fn only(mut file: BatchFile, name: Option<&str>) -> Result<BatchFile, Failure> {
         let index = index.and_then(|number| u32::try_from(number - 1).ok());
         let index = index.ok_or_else(|| {
             let problem = format!("--only: job '{name}' has no task {}", printable(number));
-            let hint = if count == 0 { "its array is empty".to_owned() } else { format!("it has 1 to {count}") };
+            let hint = if count == 0 {
+                "the job's array is empty".to_owned()
+            } else {
+                format!("use a task number from 1 to {count}")
+            };
             Failure::hinted(exit::USAGE, problem, hint)
         })?;
         if let Values::Array(array) = &mut entry.job.values {

@@ -12,14 +12,15 @@ use super::gnu::GnuOptions;
 use crate::options::CommonOptions;
 use crate::rules::{Wanted, parse_halt, parse_load, parse_resource, parse_where};
 
-/// Run a command once for each value, on all machines
+/// Run a command once per value, in parallel across hosts
 #[derive(Debug, Args)]
 #[command(
-    override_usage = "titan map [OPTION…] [--] COMMAND [ARG…] [SOURCE…]\n       titan map [OPTION…] -s SCRIPT [SOURCE…]\n\nSOURCE: ::: VALUE…  or  :::: FILE…  (- is stdin); :::+ and ::::+ pair with the source before.\nWithout a source the values are the lines of stdin.",
-    after_help = MAP_EXAMPLES
+    override_usage = "titan map [OPTION…] [--] COMMAND [ARG…] [SOURCE…]\n       titan map [OPTION…] -s SCRIPT [SOURCE…]\n\nA SOURCE is `::: VALUE…` or `:::: FILE…` (- for stdin). Without one, values are read from stdin.\nSeveral sources run every combination; :::+ and ::::+ pair values with the previous source.",
+    after_help = MAP_EXAMPLES,
+    after_long_help = format!("{MAP_EXAMPLES}\n\n{MAP_DETAILS}")
 )]
 pub(crate) struct MapArgs {
-    /// The command, its arguments and the sources of values; from here on nothing is titan's option
+    /// Command, its arguments and the sources of values; Titan's options must come before the command
     #[arg(value_name = "COMMAND", trailing_var_arg = true, hide = true)]
     pub(crate) words: Vec<OsString>,
     #[command(flatten)]
@@ -37,40 +38,51 @@ pub(crate) struct MapArgs {
 }
 
 const MAP_EXAMPLES: &str = "\
+Placeholders:
+  {} value    {.} without extension    {/} file name    {/.} file name without extension
+  {//} directory    {1} {2.} value from source 1, 2    {#} task number    {%} slot number
+
 Examples:
-  titan map gzip -9 {} ::: *.log                  every file, as many at once as there are cores
-  titan map -k --tag wc -l ::: a.txt b.txt        output in order, each line after its value
-  titan map -s 'sort {} | uniq -c > {.}.count' ::: *.txt
-  seq 100 | titan map ./simulate --seed {}        values from stdin, one a line
-  titan map --csv --header : ./run {model} {seed} :::: table.csv ::: seed 1 2
-  titan map --hosts render1,render2 --each-host uptime
+  titan map -k --tag echo {1}-{2} ::: a b ::: 1 2       # every combination, in input order
+  titan map -i {} -o {}.gz gzip {} ::: *.log            # upload each file, download the result
+  seq 100 | titan map --base sim.sh ./sim.sh --seed {}  # read values from stdin
+  titan map -S host1,host2 --each-host uptime           # run once on each host
 
-Replacement strings: {} the value, {.} without extension, {/} base name, {//} folder, {/.} both,
-{1} {2.} by source, {#} number of the task, {%} slot.
+  # Parameter sweep on two hosts: run a local script for each input file and rate
+  titan map -S host1,host2 --base sim.sh -i {1} -o out/{1/.}-{2}.txt \\
+    -s './sim.sh {1} {2} > out/{1/.}-{2}.txt' ::: data/*.csv ::: 0.1 0.5
 
-Exit codes: 0 all completed, 1 some failed, 2 usage, 3 no usable worker, 4 titan couldn't write
-here, 129, 130, 143 ended by a signal, 141 the reader of stdout left.";
+Use 'titan status' for progress, 'titan logs BATCH' for failures, 'titan resume' if interrupted.";
+
+/// Follows the examples in `--help` only.
+const MAP_DETAILS: &str = "\
+More examples:
+  titan map -i {} -o {.}.count -s 'sort {} | uniq -c > {.}.count' ::: *.txt
+  titan map --base run --csv --header : ./run {model} {seed} :::: table.csv ::: seed 1 2
+
+Exit codes: 0 all tasks completed, 1 some tasks failed, 2 usage error, 3 no usable worker,
+4 local write error, 129, 130 or 143 stopped by a signal, 141 stdout was closed (broken pipe).";
 
 /// Where values come from and how they become arguments.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Values")]
 pub(crate) struct ValueOptions {
-    /// Run a line of sh; values are quoted as their place in it needs
+    /// Run a shell (sh) command line; values are quoted automatically
     #[arg(short = 's', long, value_name = "SCRIPT")]
     pub(crate) script: Option<OsString>,
-    /// Take values from a file, one a line; - is stdin
+    /// Read values from a file, one per line (- for stdin)
     #[arg(short = 'a', long = "arg-file", value_name = "FILE")]
     pub(crate) arg_files: Vec<OsString>,
-    /// Values end with NUL, not with a newline
+    /// Separate values with NUL instead of newline
     #[arg(short = '0', long = "null")]
     pub(crate) nul: bool,
-    /// Values end with this text; \n, \r, \t, \0 and \x1e are known: -d '\r\n'
+    /// Value delimiter, such as '\r\n'; supports the escapes \n, \r, \t, \0 and \x1e
     #[arg(short, long, value_name = "STR", conflicts_with = "nul")]
     pub(crate) delimiter: Option<String>,
     /// Skip empty values
     #[arg(short = 'r', long)]
     pub(crate) no_run_if_empty: bool,
-    /// N values for each task; 0: one value, which isn't appended
+    /// Number of values per task; 0 runs one task per value without appending the value
     #[arg(
         short = 'n',
         short_alias = 'N',
@@ -80,25 +92,25 @@ pub(crate) struct ValueOptions {
         allow_negative_numbers = true
     )]
     pub(crate) max_args: Option<u32>,
-    /// This instead of {}
+    /// Placeholder to use instead of {}
     #[arg(short = 'I', long, value_name = "STR")]
     pub(crate) replace: Option<OsString>,
-    /// Take all sources in step, not their product
+    /// Pair the values of all sources by position instead of running every combination
     #[arg(long, alias = "xapply")]
     pub(crate) link: bool,
-    /// This instead of :::
+    /// Source separator to use instead of :::
     #[arg(long, value_name = "STR")]
     pub(crate) arg_sep: Option<OsString>,
-    /// Split each value into columns at this pattern, as , or \t or '\s+': {1}, {2}, …
+    /// Split each value into columns {1}, {2}, … at this separator, such as ',', '\t' or '\s+'
     #[arg(short = 'C', long, value_name = "REGEX")]
     pub(crate) colsep: Option<OsString>,
-    /// Read rows of CSV: cells in double quotes may hold commas and newlines; with --colsep ';' semicolons separate them
+    /// Parse values as CSV rows; quoted fields may contain commas and newlines. Add --colsep ';' for semicolons
     #[arg(long)]
     pub(crate) csv: bool,
-    /// The first row of each source names its columns: {name}
+    /// Use the first row of each source as column names, available as {name} placeholders
     #[arg(long, value_name = ":", value_parser = [":"])]
     pub(crate) header: Option<String>,
-    /// Run the tasks in a random order
+    /// Run the tasks in random order
     #[arg(long)]
     pub(crate) shuf: bool,
 }
@@ -107,19 +119,19 @@ pub(crate) struct ValueOptions {
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Files")]
 pub(crate) struct FileOptions {
-    /// Give each task these files, folders or globs: same path there; DIR/./PATH is PATH there
+    /// File, directory or glob to upload for each task; keeps its relative path (DIR/./PATH is uploaded as PATH)
     #[arg(short = 'i', long = "input", aliases = ["transferfile", "tf"], value_name = "PATTERN")]
     pub(crate) inputs: Vec<OsString>,
-    /// Take these back from each task that completed; one that isn't made fails the task
+    /// File, directory or glob to download from each completed task; a missing output fails the task
     #[arg(short = 'o', long = "output", alias = "return", value_name = "PATTERN")]
     pub(crate) outputs: Vec<OsString>,
-    /// Give each task its value's file and take this back: -i {} -o PATTERN
+    /// Shorthand for -i {} -o PATTERN: upload each value as a file and download PATTERN
     #[arg(long, value_name = "PATTERN")]
     pub(crate) trc: Vec<OsString>,
-    /// Give all tasks this file or folder; sent to each host once
+    /// File or directory that all tasks need; uploaded once per host
     #[arg(long, aliases = ["basefile", "bf"], value_name = "FILE")]
     pub(crate) base: Vec<OsString>,
-    /// Don't look whether a value or the program is a file here that isn't given to tasks
+    /// Skip the check for a value or program that is a local file but is not declared as an input
     #[arg(long)]
     pub(crate) no_stage_check: bool,
 }
@@ -128,53 +140,54 @@ pub(crate) struct FileOptions {
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Tasks")]
 pub(crate) struct ProcessOptions {
-    /// Run in that folder of every host
+    /// Working directory on every host
     #[arg(long, visible_alias = "wd", value_name = "DIR")]
     pub(crate) workdir: Option<OsString>,
-    /// Run the command once on every host, without values; each line of output after the host's name
+    /// Run once on every host, without values; prefix output with the host name
     #[arg(long, conflicts_with_all = ["results", "joblog"])]
     pub(crate) each_host: bool,
-    /// A variable for tasks; without a value it is copied from here
+    /// Set an environment variable for tasks; NAME alone copies the local value
     #[arg(long, value_name = "NAME[=VALUE]")]
     pub(crate) env: Vec<OsString>,
-    /// Run once on each host under sh before the first task; what it leaves in the environment is the tasks'
+    /// Shell (sh) script to run once per host before the first task; tasks inherit its environment
     #[arg(long, value_name = "SCRIPT")]
     pub(crate) setup: Option<OsString>,
-    /// A file here that each task reads as its stdin; - is titan's own [default: /dev/null]
+    /// Local file to use as each task's stdin (- for Titan's stdin) [default: /dev/null]
     #[arg(long, value_name = "FILE")]
     pub(crate) stdin: Option<OsString>,
-    /// End a task that runs longer than this
+    /// Kill a task that runs longer than TIME, such as 30s or 2h
     #[arg(long, value_name = "TIME", value_parser = parse_timeout, allow_hyphen_values = true)]
     pub(crate) timeout: Option<Duration>,
-    /// From SIGTERM to SIGKILL when a task is ended
+    /// Grace period between SIGTERM and SIGKILL when a task is stopped
     #[arg(long, value_name = "TIME", value_parser = parse_duration, default_value = "5s", allow_hyphen_values = true)]
     pub(crate) kill_after: Duration,
-    /// When to end early: now|soon, then fail=N, fail=N%, success=N or done=N
-    #[arg(long, alias = "halt-on-error", value_name = "WHEN,WHY", value_parser = parse_halt)]
+    /// Stop early, such as now,fail=1. WHEN: now (kill running tasks) or soon (let them finish). IF: fail=N, fail=N%,
+    /// success=N or done=N
+    #[arg(long, alias = "halt-on-error", value_name = "WHEN,IF", value_parser = parse_halt)]
     pub(crate) halt: Option<Halt>,
-    /// Least time between two starts
+    /// Minimum interval between task starts
     #[arg(long, value_name = "TIME", value_parser = parse_duration, allow_hyphen_values = true)]
     pub(crate) delay: Option<Duration>,
-    /// Added to the niceness of tasks
+    /// Niceness adjustment for tasks
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(i32).range(-20..=19), allow_negative_numbers = true)]
     pub(crate) nice: Option<i32>,
-    /// No new task on a host whose load average is above this; N% of its cores
+    /// Start no new tasks on a host whose load average is above N, or above N% of its cores
     #[arg(long, value_name = "N|N%", value_parser = parse_load, allow_hyphen_values = true)]
     pub(crate) load: Option<LoadLimit>,
-    /// No new task on a host with less free memory
+    /// Start no new tasks on a host with less than SIZE of free memory
     #[arg(long, value_name = "SIZE", value_parser = parse_size, allow_hyphen_values = true)]
     pub(crate) memfree: Option<u64>,
-    /// Cores for each task, which it is kept on
+    /// Number of CPU cores to reserve per task; the task is pinned to them
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=4096), allow_negative_numbers = true)]
     pub(crate) cpus: Option<u32>,
-    /// Memory for each task: reserved, and a task that takes more is ended
+    /// Memory to reserve per task; a task that exceeds it is killed
     #[arg(long, value_name = "SIZE", value_parser = parse_memory, allow_hyphen_values = true)]
     pub(crate) memory: Option<u64>,
-    /// So many of a host's named resources for each task
+    /// Amount of a named host resource to reserve per task, such as gpu=1
     #[arg(long = "resource", value_name = "NAME=N", value_parser = parse_resource)]
     pub(crate) resources: Vec<(String, u32)>,
-    /// Only on hosts for which all of these hold
-    #[arg(long = "where", value_name = "A,!B,K=V", value_parser = parse_where)]
+    /// Run only on hosts that match all of these labels, such as audio,!slow,os=linux
+    #[arg(long = "where", value_name = "LABELS", value_parser = parse_where)]
     pub(crate) wanted: Vec<Wanted>,
 }
 
@@ -182,31 +195,31 @@ pub(crate) struct ProcessOptions {
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Output")]
 pub(crate) struct PrintingOptions {
-    /// Print output in the order of the tasks
+    /// Print output in input order
     #[arg(short, long)]
     pub(crate) keep_order: bool,
-    /// Each line of output after the task's values and a TAB
+    /// Prefix each output line with the task's values and a tab
     #[arg(long)]
     pub(crate) tag: bool,
-    /// Print lines as they are written, of every try, not when a task ends
+    /// Stream output line by line, from every attempt, instead of printing it when a task finishes
     #[arg(long, aliases = ["lb", "linebuffer"], conflicts_with_all = ["keep_order", "no_output", "json"])]
     pub(crate) line_buffer: bool,
-    /// Print nothing of what tasks write
+    /// Do not print the output of tasks
     #[arg(long)]
     pub(crate) no_output: bool,
-    /// Write each task's output and a table into a new folder
+    /// Save each task's output and a summary table in a new directory
     #[arg(long, value_name = "DIR")]
     pub(crate) results: Option<PathBuf>,
-    /// Write a log of the tasks, with GNU parallel's columns
+    /// Write a job log in GNU parallel's format
     #[arg(long, value_name = "FILE")]
     pub(crate) joblog: Option<PathBuf>,
-    /// Leave out the tasks whose numbers are in the --joblog, and add the others to it
+    /// Skip tasks whose numbers are already in the --joblog file, and append the remaining tasks to it
     #[arg(long, requires = "joblog", conflicts_with = "shuf")]
     pub(crate) resume: bool,
-    /// As --resume, and run those again that failed
+    /// Like --resume, but also rerun failed tasks
     #[arg(long, requires = "joblog", conflicts_with = "shuf")]
     pub(crate) resume_failed: bool,
-    /// Show each task as it could be pasted into sh, and run none
+    /// Print each task's shell command without running it
     #[arg(long, alias = "dryrun")]
     pub(crate) dry_run: bool,
 }

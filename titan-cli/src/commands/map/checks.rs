@@ -19,16 +19,16 @@ pub(super) fn check(args: &MapArgs) -> Result<(), Failure> {
     let goes_on = args.printing.resume || args.printing.resume_failed;
     if let Some(path) = args.printing.results.as_ref().filter(|_| !goes_on) {
         results::check(path).map_err(|problem| {
-            Failure::hinted(exit::USAGE, format!("--results: {problem}"), "name a new folder, or an empty one")
+            Failure::hinted(exit::USAGE, format!("--results: {problem}"), "specify a new or empty directory")
         })?;
     }
     if args.printing.dry_run && args.common.noise.json {
-        let hint = "leave out --json: a dry run prints one line a task";
-        return Err(Failure::hinted(exit::USAGE, "a dry run has no JSON", hint));
+        let hint = "remove --json; a dry run prints one line per task";
+        return Err(Failure::hinted(exit::USAGE, "--json cannot be used with --dry-run", hint));
     }
     if args.common.noise.json && args.printing.tag {
-        let hint = "leave out --tag: each object has its task's values";
-        return Err(Failure::hinted(exit::USAGE, "with --json stdout holds only JSON", hint));
+        let hint = "remove --tag; each JSON object already includes its task's values";
+        return Err(Failure::hinted(exit::USAGE, "--tag cannot be used with --json", hint));
     }
     Ok(())
 }
@@ -42,8 +42,8 @@ fn variable(given: &OsStr) -> Result<Variable, Failure> {
     let bytes = given.as_bytes();
     if let Some(at) = bytes.iter().position(|byte| *byte == b'=') {
         if at == 0 {
-            let problem = format!("--env {}: a variable has a name", given.display());
-            return Err(Failure::hinted(exit::USAGE, problem, "write --env NAME=VALUE"));
+            let problem = format!("--env {}: the variable name is missing", given.display());
+            return Err(Failure::hinted(exit::USAGE, problem, "use --env NAME=VALUE"));
         }
         return Ok(set(&bytes[..at], &bytes[at + 1..]));
     }
@@ -52,8 +52,8 @@ fn variable(given: &OsStr) -> Result<Variable, Failure> {
         (Some(value), _) if !given.is_empty() => Ok(set(bytes, value.as_bytes())),
         (_, Some(value)) => Ok(set(&function, value.as_bytes())),
         _ => {
-            let problem = format!("--env {}: there is no such variable here", given.display());
-            Err(Failure::hinted(exit::USAGE, problem, "write --env NAME=VALUE, or set it"))
+            let problem = format!("--env {}: the variable is not set in the local environment", given.display());
+            Err(Failure::hinted(exit::USAGE, problem, "use --env NAME=VALUE, or export the variable first"))
         }
     }
 }
@@ -77,18 +77,18 @@ pub(super) fn function(cluster: &Cluster, command: &[Vec<u8>], copied: &[Variabl
     if !is_here || copied.iter().any(|copied| copied.name == variable) || is_program(&name) {
         return Ok(());
     }
-    let problem = format!("'{name}' is a function of your shell, and tasks run on {} too", host.name);
-    Err(Failure::hinted(exit::USAGE, problem, format!("copy it: --env {name}")))
+    let problem = format!("'{name}' is a local shell function and is not available on {}", host.name);
+    Err(Failure::hinted(exit::USAGE, problem, format!("copy the function to the hosts with --env {name}")))
 }
 
 /// Checks `--workdir DIR`. On this machine the folder has to exist; elsewhere a relative path is relative to the user's home.
 pub(super) fn workdir(folder: &OsStr, batch: &Batch) -> Result<(), Failure> {
     if folder.is_empty() {
-        return Err(Failure::plain(exit::USAGE, "--workdir: an empty path is no folder"));
+        return Err(Failure::plain(exit::USAGE, "--workdir: the path is empty"));
     }
     if batch.cluster.is_here() && !batch.folder.join(folder).is_dir() {
-        let problem = format!("--workdir {}: there is no such folder", folder.display());
-        return Err(Failure::hinted(exit::USAGE, problem, "make it first"));
+        let problem = format!("--workdir {}: no such directory", folder.display());
+        return Err(Failure::hinted(exit::USAGE, problem, "create the directory first"));
     }
     Ok(())
 }

@@ -22,7 +22,7 @@ pub(crate) struct GnuOptions(Option<(String, &'static str)>);
 fn refused() -> [(Arg, &'static str); 17] {
     let flag = |name: &'static str| Arg::new(name).long(name.trim_matches('-')).action(ArgAction::SetTrue);
     let text = |name| flag(name).action(ArgAction::Set).value_parser(value_parser!(OsString));
-    let fixed = "give each task so many values: -n 100";
+    let fixed = "pass a fixed number of values per task, such as -n 100";
     [
         (flag("--pipe"), "split the input first: split -l 1000 FILE part. && titan map --stdin {} COMMAND ::: part.*"),
         (
@@ -30,26 +30,26 @@ fn refused() -> [(Arg, &'static str); 17] {
             "split the file first: split -l 1000 FILE part. && titan map -i {} COMMAND ::: part.*",
         ),
         (flag("-X").short('X').long("xargs"), fixed),
-        (flag("--transfer"), "give each task its value's file: -i {}"),
+        (flag("--transfer"), "use -i {} to upload each value as an input file"),
         (Arg::new("-m").short('m').action(ArgAction::SetTrue), fixed),
-        (flag("--tmux"), "watch it with -v, or look into --results DIR"),
-        (flag("--ungroup").short('u'), "lines as they come: --line-buffer"),
-        (flag("--nonall").alias("onall"), "once on every host: --each-host"),
-        (text("--sshloginfile").alias("slf"), "name the hosts in a file: --cluster cluster.toml"),
+        (flag("--tmux"), "use -v to follow the tasks, or --results DIR to save their output"),
+        (flag("--ungroup").short('u'), "use --line-buffer to stream output line by line"),
+        (flag("--nonall").alias("onall"), "use --each-host to run the command once on every host"),
+        (text("--sshloginfile").alias("slf"), "list the hosts in a cluster file: --cluster cluster.toml"),
         (text("-L").short('L').long("max-lines"), fixed),
-        (text("--tagstring"), "--tag puts the values before each line"),
-        (flag("--plus"), "use -s with what sh makes of {}: x={}; echo \"${x%.tar.gz}\""),
-        (text("--rpl"), "use -s with what sh, sed or awk make of {}"),
-        (text("--trim"), "trim values before they come here: sed 's/^ *//; s/ *$//'"),
+        (text("--tagstring"), "use --tag to prefix each line with the task's values"),
+        (flag("--plus"), "use -s with shell parameter expansion: x={}; echo \"${x%.tar.gz}\""),
+        (text("--rpl"), "use -s and transform {} with sh, sed or awk"),
+        (text("--trim"), "trim the values before passing them to Titan: sed 's/^ *//; s/ *$//'"),
         (
             flag("--retry-failed"),
-            "give the command and its values again: titan map --resume-failed --joblog FILE COMMAND …; or go on with the batch: \
-             titan resume --retry-failed",
+            "repeat the command and its values: titan map --resume-failed --joblog FILE COMMAND …; or resume the \
+             batch: titan resume --retry-failed",
         ),
-        (flag("--files"), "--results DIR keeps what tasks print in files"),
+        (flag("--files"), "use --results DIR to save each task's output in files"),
         (
             flag("--semaphore").alias("sem"),
-            "flock(1) does that on one machine; for tasks of one batch: -j N, or --resource",
+            "use flock(1) on a single machine, or limit concurrency within a batch with -j N or --resource",
         ),
     ]
 }
@@ -81,14 +81,15 @@ impl FromArgMatches for GnuOptions {
 /// Refuses what titan doesn't have, and names titan's way.
 pub(super) fn check(args: &MapArgs) -> Result<(), Failure> {
     if let GnuOptions(Some((option, way))) = &args.gnu {
-        return Err(Failure::hinted(exit::USAGE, format!("{option} isn't offered"), way));
+        return Err(Failure::hinted(exit::USAGE, format!("{option} is not supported"), way));
     }
     let has = |word: &OsString, mark: &[u8]| word.as_bytes().windows(2).any(|pair| pair == mark);
     let mut words = args.words.iter().chain(&args.values.script);
     match words.find(|word| has(word, b"{=") && has(word, b"=}")) {
         Some(word) => {
-            let problem = format!("{{= … =}} isn't offered, and '{}' has it", printable(&word.to_string_lossy()));
-            Err(Failure::hinted(exit::USAGE, problem, "use -s with what sh, sed or awk make of {}"))
+            let problem =
+                format!("Perl expressions ({{= … =}}) are not supported: '{}'", printable(&word.to_string_lossy()));
+            Err(Failure::hinted(exit::USAGE, problem, "use -s and transform {} with sh, sed or awk"))
         }
         None => Ok(()),
     }

@@ -75,7 +75,7 @@ fn script_line(script: &[u8], language: &Language<'_>, options: &ValueOptions) -
     }
     ShellLine::new(line).map_err(|refusal| {
         let (text, at) = (String::from_utf8_lossy(script), places.get(refusal.place).copied().unwrap_or(0));
-        with_caret(&text, at, &format!("a value can't be put here: {}", refusal.reason))
+        with_caret(&text, at, &format!("cannot use a placeholder at this position: {}", refusal.reason))
     })
 }
 
@@ -107,8 +107,8 @@ fn with_files(options: &FileOptions, folder: &Path, language: &Language<'_>) -> 
 fn path(option: &str, text: &OsStr, language: &Language<'_>) -> Result<Pattern, Failure> {
     let pattern = parse(text, language)?;
     if pattern.names_slot() {
-        let problem = format!("{option} {}: the slot isn't known before the task runs", text.display());
-        return Err(Failure::hinted(exit::USAGE, problem, "use {#}, the number of the task"));
+        let problem = format!("{option} {}: the slot number is not known until the task starts", text.display());
+        return Err(Failure::hinted(exit::USAGE, problem, "use {#}, the task number"));
     }
     // A path without replacement strings is the same for all tasks, so it can be checked here.
     if !pattern.has_holes() && option != "--stdin" {
@@ -124,9 +124,11 @@ fn workdir(options: &ProcessOptions, batch: &Batch, job: &Job) -> Result<Workdir
         return Ok(Workdir::Fresh);
     }
     if job.has_files() {
-        let problem =
-            format!("--workdir {}: with -i, -o or --base tasks run in folders of their own", folder.display());
-        let hint = "leave out --workdir, or for a disk that all hosts share leave out the files";
+        let problem = format!(
+            "--workdir {} cannot be used with -i, -o or --base, which run tasks in scratch directories",
+            folder.display()
+        );
+        let hint = "remove --workdir; or, if all hosts share a file system, remove -i, -o and --base";
         return Err(Failure::hinted(exit::USAGE, problem, hint));
     }
     checks::workdir(folder, batch)?;
@@ -153,8 +155,8 @@ pub(super) fn check_texts(options: &ValueOptions) -> Result<(), Failure> {
     ];
     match texts.into_iter().find(|(_, text)| text.as_ref().is_some_and(|text| text.is_empty())) {
         Some((option, _)) => {
-            let hint = "write what it stands for, or leave it out";
-            Err(Failure::hinted(exit::USAGE, format!("{option} '' is empty"), hint))
+            let hint = "provide a value, or remove the option";
+            Err(Failure::hinted(exit::USAGE, format!("{option} cannot be empty"), hint))
         }
         None => Ok(()),
     }
@@ -165,15 +167,15 @@ pub(super) fn check_command(command: &[OsString], options: &ValueOptions, batch:
     match (command, &options.script) {
         ([], Some(_)) => Ok(()),
         ([first, ..], Some(_)) => {
-            let problem = format!("with -s there is no command, and '{}' stands where one would", first.display());
-            Err(Failure::hinted(exit::USAGE, problem, "put it into the script, or after :::"))
+            let problem = format!("unexpected argument '{}': -s cannot be combined with a command", first.display());
+            Err(Failure::hinted(exit::USAGE, problem, "move the argument into the script, or after :::"))
         }
         ([], None) => {
-            let hint = "titan map COMMAND ::: VALUE…, or for lines of sh as values: titan map sh -c {} ::: 'LINE'…";
-            Err(Failure::hinted(exit::USAGE, "there is no command", hint))
+            let hint = "use titan map COMMAND ::: VALUE…; to run each value as a shell command: titan map sh -c {} ::: 'LINE'…";
+            Err(Failure::hinted(exit::USAGE, "no command specified", hint))
         }
         ([first, ..], None) if first.is_empty() => {
-            Err(Failure::hinted(exit::USAGE, "the command is empty", "titan map COMMAND ::: VALUE…"))
+            Err(Failure::hinted(exit::USAGE, "the command is empty", "use titan map COMMAND ::: VALUE…"))
         }
         ([only], None) => check_only_word(only, batch),
         _ => Ok(()),
@@ -186,7 +188,11 @@ fn check_only_word(word: &OsStr, batch: &Batch) -> Result<(), Failure> {
         return Ok(());
     }
     let word = printable(&word.to_string_lossy());
-    Err(Failure::hinted(exit::USAGE, format!("'{word}' is a shell line: use -s"), format!("titan map -s '{word}' …")))
+    Err(Failure::hinted(
+        exit::USAGE,
+        format!("'{word}' is a shell command line, which requires -s"),
+        format!("titan map -s '{word}' …"),
+    ))
 }
 
 fn is_program(path: &Path) -> bool {

@@ -45,7 +45,7 @@ fn open_pipe(name: &Path) -> Result<(String, File), Failure> {
     let is_stdin = name.as_os_str() == "-";
     let shown = if is_stdin { "stdin".to_owned() } else { printable(&name.to_string_lossy()) };
     if is_stdin && io::stdin().is_terminal() {
-        crate::tell::to_stderr("titan: reading values from the terminal, one a line, Ctrl-D ends");
+        crate::tell::to_stderr("titan: reading values from the terminal, one per line; press Ctrl-D to finish");
     }
     let opened = if is_stdin { crate::tell::stdin() } else { File::open(name) };
     match opened {
@@ -73,16 +73,20 @@ fn is_read_once(name: &Path) -> bool {
 fn check(sources: &[Source], args: &MapArgs) -> Result<(), Failure> {
     let of_stdin = sources.iter().filter(|source| source.kind == SourceKind::File("-".into())).count();
     if of_stdin > 1 {
-        return Err(Failure::plain(exit::USAGE, "stdin can be one source only"));
+        return Err(Failure::plain(exit::USAGE, "stdin cannot be used for more than one source"));
     }
     let of_tasks = args.process.stdin.as_deref().map(OsStrExt::as_bytes).unwrap_or_default();
     if of_tasks.starts_with(b"/dev/fd/") || of_tasks.starts_with(b"/proc/self/fd/") {
-        let hint = "have titan read it, for all tasks: … | titan map --stdin - …";
-        return Err(Failure::hinted(exit::USAGE, "tasks can't read a pipe that is open only here", hint));
+        let hint = "pipe the data to Titan, which passes it to every task: … | titan map --stdin - …";
+        return Err(Failure::hinted(
+            exit::USAGE,
+            "--stdin: tasks cannot read a pipe that is open only in the local process",
+            hint,
+        ));
     }
     if of_stdin == 1 && args.process.stdin.as_deref() == Some(OsStr::new("-")) {
-        let hint = "give the values after :::, or in a file after ::::";
-        return Err(Failure::hinted(exit::USAGE, "stdin can't be both the values and the tasks' stdin", hint));
+        let hint = "pass the values after :::, or in a file after ::::";
+        return Err(Failure::hinted(exit::USAGE, "stdin cannot be used for both the values and --stdin", hint));
     }
     Ok(())
 }
@@ -106,8 +110,8 @@ pub(crate) fn end(options: &ValueOptions, has_columns: bool) -> Result<End, Fail
         None | Some("\\n") if has_columns => End::Line,
         None => End::Newline,
         Some(text) => End::typed(text).ok_or_else(|| {
-            let problem = format!("--delimiter '{}' is no text that can end values", printable(text));
-            Failure::hinted(exit::USAGE, problem, "write characters, or \\n, \\r, \\t, \\0, \\x1e")
+            let problem = format!("invalid --delimiter '{}'", printable(text));
+            Failure::hinted(exit::USAGE, problem, "use literal characters or the escapes \\n, \\r, \\t, \\0 and \\x1e")
         })?,
     })
 }

@@ -32,7 +32,7 @@ pub(super) fn done(options: &PrintingOptions) -> Result<Done, Failure> {
         return Ok(Done::new());
     }
     let lines = joblog::read(path).map_err(|error| {
-        let hint = "name a log that --joblog has written, or a new file";
+        let hint = "specify a file written by --joblog, or a new file";
         Failure::hinted(exit::USAGE, format!("--joblog {error}"), hint)
     })?;
     let mut done = Done::new();
@@ -76,8 +76,8 @@ pub(super) fn leave_out(done: &Done, batch: &Batch, directory: &BatchDir, past: 
     if let Some((index, before, now)) = others.first() {
         let shown = |command: &[u8]| cut(&printable(&String::from_utf8_lossy(command)), MAX_SHOWN_CHARS);
         crate::tell::to_stderr(&format!(
-            "titan: warning: {} left out that the job log knows with another command, first task {}: '{}' then, '{}' now; \
-             --resume goes by numbers alone",
+            "titan: warning: skipped {} whose command differs from the job log (task {} was '{}' and is now '{}'); \
+             --resume matches tasks by number only",
             counted(others.len() as u64, "task"),
             index + 1,
             shown(before),

@@ -76,7 +76,8 @@ pub(crate) fn run(args: &MapArgs) -> Result<u8, Failure> {
     let batch_dir = args.common.state.batch_dir.as_deref();
     let (batch, directory) = begin(batch, batch_dir)?;
     if let Some(intake) = intake {
-        let cannot = |error| Failure::plain(exit::CANNOT_WRITE, format!("cannot keep the values of a pipe: {error}"));
+        let cannot =
+            |error| Failure::plain(exit::CANNOT_WRITE, format!("cannot save the values read from the pipe: {error}"));
         directory.take_in(intake).map_err(cannot)?;
     }
     if batch.jobs.iter().any(|job| job.stdin == Stdin::Kept) {
@@ -123,14 +124,18 @@ pub(crate) fn all_sources(args: &MapArgs, after_command: Vec<Source>) -> Result<
     if args.process.each_host {
         if !sources.is_empty() {
             let problem = "--each-host takes no values: the command runs once on every host";
-            return Err(Failure::hinted(exit::USAGE, problem, "leave out the values, or --each-host"));
+            return Err(Failure::hinted(exit::USAGE, problem, "remove either the values or --each-host"));
         }
         sources.push(Source { kind: SourceKind::Values(Vec::new()), is_linked: false });
     }
     if sources.is_empty() {
         if args.common.detach.detach && io::stdin().is_terminal() {
-            let problem = "with --detach, values can't be typed: titan leaves this terminal";
-            return Err(Failure::hinted(exit::USAGE, problem, "name them: titan map … ::: a b c, or -a FILE"));
+            let problem = "cannot read values from the terminal with --detach";
+            return Err(Failure::hinted(
+                exit::USAGE,
+                problem,
+                "pass the values as arguments (titan map … ::: a b c) or in a file (-a FILE)",
+            ));
         }
         sources.push(file("-".into()));
     }
@@ -151,7 +156,7 @@ pub(crate) fn on_each_host(batch: &mut Batch) -> Result<(), Failure> {
     let mut known = known.iter();
     batch.cluster.hosts.retain(|_| known.next().is_some_and(|host| host.may_meet(&job.request)));
     if batch.cluster.hosts.is_empty() {
-        return Err(Failure::plain(exit::USAGE, "no host has what is asked for"));
+        return Err(Failure::plain(exit::USAGE, "no host meets the task's requirements"));
     }
     let on_host = |host: &titan::cluster::Host| Job { values: Values::OnHost(host.name.clone()), ..job.clone() };
     batch.jobs = batch.cluster.hosts.iter().map(on_host).collect();
@@ -184,6 +189,7 @@ fn keep_stdin(directory: &BatchDir) -> Result<(), Failure> {
         io::copy(&mut io::stdin().lock(), &mut file)?;
         file.sync_all()
     };
-    keep()
-        .map_err(|error: io::Error| Failure::plain(exit::CANNOT_WRITE, format!("cannot keep stdin for tasks: {error}")))
+    keep().map_err(|error: io::Error| {
+        Failure::plain(exit::CANNOT_WRITE, format!("cannot save stdin for the tasks: {error}"))
+    })
 }

@@ -39,10 +39,10 @@ pub(super) fn check(cluster: &Cluster, job: &Job, command: &[Vec<u8>], first: Op
     let refusal = |word: &[u8], option: &str| {
         let word = printable(&String::from_utf8_lossy(word));
         let problem = match away.is_empty() {
-            true => format!("'{word}' is a file here, but tasks run in folders of their own: add {option}"),
+            true => format!("'{word}' is a local file, but tasks run in scratch directories: add {option}"),
             false => format!(
-                "'{word}' is a file on this machine, but tasks run on {}: add {option} (or --workdir DIR for a shared \
-                 disk, or --no-stage-check)",
+                "'{word}' is a local file, but tasks run on {}: add {option} (or --workdir DIR for a shared \
+                 file system, or --no-stage-check)",
                 away.join(", ")
             ),
         };

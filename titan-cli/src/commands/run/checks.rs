@@ -21,14 +21,18 @@ const OTHER_PICTURES: [&str; 8] = ["jpg", "jpeg", "gif", "bmp", "webp", "tif", "
 pub(super) fn stdout(run: &KernelRun, json: bool) -> Result<(), Failure> {
     match run.outputs.values().filter(|target| **target == Target::Stdout).count() {
         0 => Ok(()),
-        1 if json => {
-            Err(Failure::hinted(exit::USAGE, "with --json stdout holds only JSON", "name a file instead of -"))
-        }
-        1 if io::stdout().is_terminal() => {
-            Err(Failure::hinted(exit::USAGE, "stdout is a terminal", "name a file instead of -, or pipe it on"))
-        }
+        1 if json => Err(Failure::hinted(
+            exit::USAGE,
+            "cannot write an output to stdout with --json",
+            "specify a file instead of -",
+        )),
+        1 if io::stdout().is_terminal() => Err(Failure::hinted(
+            exit::USAGE,
+            "cannot write the output to stdout: stdout is a terminal",
+            "specify a file instead of -, or pipe stdout to another program",
+        )),
         1 => Ok(()),
-        _ => Err(Failure::plain(exit::USAGE, "only one output can go to stdout")),
+        _ => Err(Failure::plain(exit::USAGE, "only one output can be written to stdout")),
     }
 }
 
@@ -37,7 +41,7 @@ pub(super) fn plan(run: &KernelRun) -> Result<Box<dyn Plan>, Failure> {
     let plan = titan::tasks::spec::plan(run)?;
     let bytes = plan.params().len();
     if bytes > MAX_MESSAGE_BYTES / 2 {
-        let problem = format!("the parameters take {bytes} bytes, which is too many to send");
+        let problem = format!("the kernel parameters are too large to send ({bytes} bytes)");
         return Err(Failure::plain(exit::USAGE, problem));
     }
     Ok(plan)
@@ -50,7 +54,8 @@ pub(super) fn films(run: &mut KernelRun) -> Result<(), Failure> {
         let (OutputKind::Film { frames }, Some(Target::Film(path))) = (kind, run.outputs.get(*name)) else { continue };
         let path = path.clone();
         film::format_of(&path).map_err(|hint| {
-            let problem = format!("--{name} {}: its name doesn't say which kind of film it is", path.display());
+            let problem =
+                format!("--{name} {}: cannot determine the video format from the file extension", path.display());
             Failure::hinted(exit::USAGE, problem, hint)
         })?;
         if titan::launch::child::is_program(film::ENCODER) {
@@ -63,8 +68,8 @@ pub(super) fn films(run: &mut KernelRun) -> Result<(), Failure> {
         let given = run.outputs.entry((*frames).to_owned()).or_insert_with(|| Target::Folder(folder));
         let folder = given.path().unwrap_or(&path);
         to_stderr(&format!(
-            "titan: there is no {0} here, so each frame becomes a picture in {1}/. When it is installed (sudo apt install {0}), this \
-             makes the film: {2}",
+            "titan: {0} is not installed, so the frames will be saved as images in {1}/; to encode the video, install \
+             {0} (sudo apt install {0}) and run: {2}",
             film::ENCODER,
             folder.display(),
             film::command(folder, course, &path),
@@ -73,13 +78,17 @@ pub(super) fn films(run: &mut KernelRun) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Refuses a folder named `-`: a folder can't go to stdout, and hardly anybody means such a name.
+/// Refuses a folder named `-`: cannot write a directory to stdout, and hardly anybody means such a name.
 pub(super) fn folders(run: &KernelRun) -> Result<(), Failure> {
     let is_dash = |target: &Target| matches!(target, Target::Folder(path) if path.as_os_str() == "-");
     match run.outputs.iter().find(|(_, target)| is_dash(target)) {
         Some((name, _)) => {
-            let problem = format!("--{name}: a folder can't go to stdout");
-            Err(Failure::hinted(exit::USAGE, problem, "name a folder instead of -; ./- is one"))
+            let problem = format!("--{name}: cannot write a directory to stdout");
+            Err(Failure::hinted(
+                exit::USAGE,
+                problem,
+                "specify a directory instead of -; use ./- for a directory named -",
+            ))
         }
         None => Ok(()),
     }
@@ -91,13 +100,13 @@ pub(super) fn targets_writable(run: &KernelRun, folder: &Path) -> Result<(), Fai
     for (name, target) in &run.outputs {
         let Some(path) = target.path() else { continue };
         if let Some(other) = places.insert(outputs::place_of(&folder.join(path)), name) {
-            let problem = format!("--{other} and --{name} both go to {}", path.display());
-            return Err(Failure::hinted(exit::USAGE, problem, "give each a name of its own"));
+            let problem = format!("--{other} and --{name} both write to {}", path.display());
+            return Err(Failure::hinted(exit::USAGE, problem, "use a different path for each output"));
         }
         let extension = path.extension().map(|extension| extension.to_string_lossy().to_lowercase());
         if extension.is_some_and(|extension| OTHER_PICTURES.contains(&extension.as_str())) {
-            let problem = format!("--{name} {}: pictures are written as PNG", path.display());
-            let hint = format!("name it {}", path.with_extension("png").display());
+            let problem = format!("--{name} {}: images can only be written as PNG", path.display());
+            let hint = format!("use {}", path.with_extension("png").display());
             return Err(Failure::hinted(exit::USAGE, problem, hint));
         }
         outputs::check(target, folder).map_err(|reason| Failure::plain(exit::USAGE, format!("--{name}: {reason}")))?;
@@ -118,6 +127,6 @@ pub(super) fn local_memory(plan: &dyn Plan, cluster: &Cluster) -> Result<(), Fai
     if cluster.hosts.iter().any(fits) {
         return Ok(());
     }
-    let problem = format!("a task needs {} of memory, more than any slot here has", human_size(needed));
+    let problem = format!("a task needs {} of memory, more than any local slot has", human_size(needed));
     Err(Failure::hinted(exit::USAGE, problem, plan.smaller_tasks_hint()))
 }

@@ -40,7 +40,10 @@ impl Subcommand for KernelChoice {
 impl FromArgMatches for KernelChoice {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let Some((name, matches)) = matches.subcommand() else {
-            return Err(clap::Error::raw(ErrorKind::MissingSubcommand, "name a kernel: titan run --help lists them\n"));
+            return Err(clap::Error::raw(
+                ErrorKind::MissingSubcommand,
+                "no kernel specified; run 'titan run --help' to list the kernels\n",
+            ));
         };
         let Some(kernel) = kernels::find(name) else {
             return Ok(Self::Unknown(name.to_owned()));
@@ -110,11 +113,13 @@ impl KernelChoice {
         let names: Vec<&str> = KERNELS.iter().map(|kernel| kernel.name()).collect();
         let (kernels, shown) = (names.join(", "), shorten(name));
         if titan::launch::child::is_program(name) {
-            let problem = format!("titan run is for kernels ({kernels}); for a command: titan map -- {shown}");
+            let problem = format!(
+                "titan run only runs built-in kernels ({kernels}); to run a command, use: titan map -- {shown}"
+            );
             return Err(Failure::plain(exit::USAGE, problem));
         }
         let near = nearest(name, names).map(|near| format!("did you mean '{near}'? ")).unwrap_or_default();
-        let problem = format!("titan run is for kernels ({kernels}), and '{shown}' is none");
-        Err(Failure::hinted(exit::USAGE, problem, format!("{near}titan run --help lists the kernels")))
+        let problem = format!("unknown kernel '{shown}' (available: {kernels})");
+        Err(Failure::hinted(exit::USAGE, problem, format!("{near}see 'titan run --help' for the list of kernels")))
     }
 }

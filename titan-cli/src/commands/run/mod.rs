@@ -31,7 +31,7 @@ use kernel::KernelChoice;
 /// Time for which a plan may be made without a word.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// Run a kernel: a computation that is built into titan
+/// Run a built-in computation (a kernel), such as rendering an image
 #[derive(Debug, Args)]
 #[command(
     subcommand_required = true,
@@ -39,17 +39,23 @@ const PATIENCE: Duration = Duration::from_secs(1);
     subcommand_help_heading = "Kernels",
     subcommand_value_name = "KERNEL",
     allow_external_subcommands = true,
-    after_help = "Examples:\n  titan run mandelbrot                          4096 × 4096 pixels on this machine\n  titan run mandelbrot --hosts render1,render2  the same picture, from two machines"
+    after_help = RUN_EXAMPLES
 )]
 pub(crate) struct RunArgs {
     #[command(flatten)]
     pub(crate) common: CommonOptions,
-    /// Show what would be done, one line a task, and contact no host
+    /// Print one line per task without running anything or contacting any host
     #[arg(long, global = true, help_heading = "Output")]
     pub(crate) dry_run: bool,
     #[command(subcommand)]
     pub(crate) kernel: KernelChoice,
 }
+
+const RUN_EXAMPLES: &str = "\
+Examples:
+  titan run mandelbrot                                 # render a 4096x4096 image
+  titan run mandelbrot --hosts host1,host2 -o out.png  # render on two hosts over SSH
+  titan run mandelbrot -h                              # show the kernel's options";
 
 pub(super) fn run(args: &RunArgs) -> Result<u8, Failure> {
     let typed = args.kernel.known()?;
@@ -108,12 +114,12 @@ pub(crate) fn job(run: KernelRun) -> Job {
 
 fn dry_run(plan: &dyn Plan, batch: &Batch) -> Result<u8, Failure> {
     if batch.printing.json {
-        let hint = "leave out --json: a dry run prints one line a task";
-        return Err(Failure::hinted(exit::USAGE, "a dry run has no JSON", hint));
+        let hint = "remove --json; a dry run prints one line per task";
+        return Err(Failure::hinted(exit::USAGE, "--json cannot be used with --dry-run", hint));
     }
     super::dry_run::show_place(batch);
     let tasks = 0..plan.tasks();
     let results = human_size(tasks.clone().map(|task| plan.result_bytes(task)).sum());
-    to_stderr(&format!("  {}, no files to send, {results} of results", counted(plan.tasks().into(), "task")));
+    to_stderr(&format!("  {}, no files to upload, {results} of results", counted(plan.tasks().into(), "task")));
     print(tasks.map(|task| plan.describe(task) + "\n").collect::<String>())
 }

@@ -33,10 +33,10 @@ pub(super) fn check(plan: &dyn Plan, batch: &Path, run: &KernelRun, folder: &Pat
         let free = filesystem.f_bavail.saturating_mul(filesystem.f_frsize);
         if free < *bytes {
             let (needed, free) = (human_size(*bytes), human_size(free));
-            let problem = format!("{} has {free} free, and up to {needed} will be needed", folder.display());
+            let problem = format!("not enough disk space in {}: {free} free, up to {needed} needed", folder.display());
             let outputs: Vec<String> = run.outputs.keys().map(|name| format!("--{name}")).collect();
             let hint = format!(
-                "{}, or another disk: XDG_STATE_HOME for results under way, {} for what is made of them",
+                "{}, or switch to another disk: set XDG_STATE_HOME for intermediate results, {} for the final output",
                 plan.smaller_batch_hint(),
                 outputs.join(" and "),
             );

@@ -1,0 +1,234 @@
+//! Generates `docs/reference/cli.md` from the clap definitions, and checks that the committed page is current.
+//!
+//! To update the page: `TITAN_BLESS=1 cargo test -p titan-cli --lib commands::reference`.
+
+use std::fs;
+use std::path::Path;
+
+use clap::builder::PossibleValue;
+use clap::{Arg, Command, CommandFactory};
+
+use super::Cli;
+
+const INTRODUCTION: &str = "\
+# Command-line reference
+
+<!-- Generated from the help text. To update: TITAN_BLESS=1 cargo test -p titan-cli --lib commands::reference -->
+
+`titan COMMAND --help` prints the same information, and `titan --version` prints the version. Options that several
+commands accept are listed once, under [Shared options](#shared-options).";
+
+/// One row of a table of arguments or options.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Row {
+    heading: String,
+    name: String,
+    markdown: String,
+}
+
+/// A visible command or kernel.
+struct Section {
+    command: Command,
+    /// The words that invoke it, such as `titan run zoom`.
+    path: String,
+    /// The command whose options a kernel inherits.
+    parent: Option<String>,
+    rows: Vec<Row>,
+}
+
+fn page() -> String {
+    let mut titan = Cli::command();
+    titan.build();
+    let mut sections = Vec::new();
+    for command in visible_subcommands(&titan) {
+        sections.push(Section::new(command, None));
+        sections.extend(visible_subcommands(command).map(|kernel| Section::new(kernel, Some(command))));
+    }
+    let shared = shared_rows(&sections);
+    let index = sections.iter().map(|section| format!("| {} | {} |", link(&section.path), section.about()));
+    let mut blocks = vec![INTRODUCTION.to_owned(), table("Command", index)];
+    blocks.extend(sections.iter().flat_map(|section| section.blocks(&shared)));
+    blocks.push("## Shared options".to_owned());
+    for (heading, rows) in by_heading(shared.iter().copied()) {
+        blocks.extend([format!("### {heading}"), table("Option", rows.iter().map(|row| row.markdown.clone()))]);
+    }
+    blocks.join("\n\n") + "\n"
+}
+
+fn visible_subcommands(command: &Command) -> impl Iterator<Item = &Command> {
+    command.get_subcommands().filter(|command| !command.is_hide_set() && command.get_name() != "help")
+}
+
+/// Returns the options under a named heading that are identical in two or more commands.
+fn shared_rows(sections: &[Section]) -> Vec<&Row> {
+    let mut shared = Vec::new();
+    for row in sections.iter().filter(|section| section.parent.is_none()).flat_map(|section| &section.rows) {
+        let is_grouped = !["Arguments", "Options"].contains(&row.heading.as_str());
+        let commands = sections.iter().filter(|section| section.rows.contains(row)).count();
+        if is_grouped && commands > 1 && !shared.contains(&row) {
+            shared.push(row);
+        }
+    }
+    shared
+}
+
+/// Groups rows by heading, in order of first appearance.
+fn by_heading<'r>(rows: impl Iterator<Item = &'r Row>) -> Vec<(&'r str, Vec<&'r Row>)> {
+    let mut groups: Vec<(&str, Vec<&Row>)> = Vec::new();
+    for row in rows {
+        match groups.iter_mut().find(|(heading, _)| *heading == row.heading) {
+            Some((_, rows)) => rows.push(row),
+            None => groups.push((row.heading.as_str(), vec![row])),
+        }
+    }
+    groups
+}
+
+impl Section {
+    fn new(command: &Command, parent: Option<&Command>) -> Self {
+        let parent = parent.map(|parent| format!("titan {}", parent.get_name()));
+        let path = format!("{} {}", parent.as_deref().unwrap_or("titan"), command.get_name());
+        let is_inherited = |arg: &Arg| parent.is_some() && arg.is_global_set();
+        let args = command.get_arguments();
+        let args = args.filter(|arg| !arg.is_hide_set() && arg.get_id() != "help" && !is_inherited(arg));
+        let rows = args.map(Row::new).collect();
+        Self { command: command.clone(), path, parent, rows }
+    }
+
+    fn about(&self) -> String {
+        escape(&self.command.get_about().map(ToString::to_string).unwrap_or_default())
+    }
+
+    fn blocks(&self, shared: &[&Row]) -> Vec<String> {
+        let level = if self.parent.is_some() { "###" } else { "##" };
+        let about = self.command.get_long_about().map_or_else(|| self.about(), |about| escape(&about.to_string()));
+        let usage = self.command.clone().render_usage().to_string();
+        let mut blocks = vec![format!("{level} {}", self.path), about, code_block(&usage)];
+        for (heading, rows) in by_heading(self.rows.iter().filter(|row| !shared.contains(row))) {
+            blocks.push(table(heading, rows.iter().map(|row| row.markdown.clone())));
+        }
+        let groups = by_heading(self.rows.iter().filter(|row| shared.contains(row)));
+        let links: Vec<String> = groups.iter().map(|(heading, rows)| group_link(heading, rows, shared)).collect();
+        if !links.is_empty() {
+            blocks.push(format!("Shared options: {}.", links.join(", ")));
+        }
+        blocks.extend(self.parent.iter().map(|parent| format!("Also accepts all options of {}.", link(parent))));
+        if let Some(text) = self.command.get_after_long_help().or(self.command.get_after_help()) {
+            blocks.extend(examples(&text.to_string()));
+        }
+        blocks
+    }
+}
+
+/// Links to a group of shared options, and names the options if the command accepts only part of the group.
+fn group_link(heading: &str, rows: &[&Row], shared: &[&Row]) -> String {
+    if rows.len() == shared.iter().filter(|row| row.heading == heading).count() {
+        return link(heading);
+    }
+    let names: Vec<String> = rows.iter().map(|row| format!("`{}`", row.name)).collect();
+    format!("{} ({})", link(heading), names.join(", "))
+}
+
+impl Row {
+    fn new(arg: &Arg) -> Self {
+        let heading = arg.get_help_heading().unwrap_or(if arg.is_positional() { "Arguments" } else { "Options" });
+        let name = arg.get_long().map_or_else(|| arg.to_string(), |long| format!("--{long}"));
+        let short = arg.get_short().filter(|_| arg.get_long().is_some());
+        let short = short.map(|short| format!("-{short}, ")).unwrap_or_default();
+        let markdown = format!("| {} | {} |", escape(&format!("`{short}{arg}`")), escape(&description(arg)));
+        Self { heading: heading.to_owned(), name, markdown }
+    }
+}
+
+/// Returns the help of an argument on one line, followed by its default, possible values and aliases.
+fn description(arg: &Arg) -> String {
+    let help = arg.get_long_help().or(arg.get_help()).map(ToString::to_string).unwrap_or_default();
+    let mut text = help.split_whitespace().collect::<Vec<_>>().join(" ");
+    let mut add = |label: &str, items: Vec<String>| {
+        if !items.is_empty() {
+            text += &format!(" [{label}: {}]", items.join(", "));
+        }
+    };
+    let takes_values = arg.get_num_args().is_some_and(|range| range.takes_values());
+    if takes_values && !arg.is_hide_default_value_set() {
+        add("default", arg.get_default_values().iter().map(|value| value.to_string_lossy().into_owned()).collect());
+    }
+    if takes_values && !arg.is_hide_possible_values_set() {
+        let shown = |value: &PossibleValue| match value.get_help() {
+            Some(help) => format!("`{}` ({help})", value.get_name()),
+            None => format!("`{}`", value.get_name()),
+        };
+        add(
+            "possible values",
+            arg.get_possible_values().iter().filter(|value| !value.is_hide_set()).map(shown).collect(),
+        );
+    }
+    add("alias", arg.get_visible_aliases().unwrap_or_default().iter().map(|alias| format!("`--{alias}`")).collect());
+    text
+}
+
+/// Converts the text after the options: indented lines become code blocks, and the rest becomes paragraphs.
+fn examples(text: &str) -> Vec<String> {
+    let mut runs: Vec<(bool, String)> = Vec::new();
+    for line in text.lines() {
+        let (is_code, line) = line.strip_prefix("  ").map_or((false, line), |code| (true, code));
+        match runs.last_mut() {
+            Some((was_code, run)) if *was_code == is_code || line.is_empty() => *run += &format!("\n{line}"),
+            _ => runs.push((is_code, line.to_owned())),
+        }
+    }
+    runs.iter().map(|(is_code, run)| if *is_code { code_block(run) } else { escape(run.trim()) }).collect()
+}
+
+fn code_block(text: &str) -> String {
+    format!("```text\n{}\n```", text.trim_end())
+}
+
+fn table(title: &str, rows: impl Iterator<Item = String>) -> String {
+    rows.fold(format!("| {title} | Description |\n|---|---|"), |table, row| table + "\n" + &row)
+}
+
+fn link(heading: &str) -> String {
+    format!("[{heading}](#{})", heading.to_lowercase().replace(' ', "-"))
+}
+
+/// Escapes Markdown syntax. Inside a code span only `|` is special, because it ends a table cell.
+fn escape(text: &str) -> String {
+    let (mut escaped, mut is_code) = (String::new(), false);
+    for character in text.chars() {
+        is_code ^= character == '`';
+        if character == '|' || (!is_code && matches!(character, '<' | '*' | '\\')) {
+            escaped.push('\\');
+        }
+        escaped.push(character);
+    }
+    escaped
+}
+
+#[test]
+fn the_committed_page_matches_the_help() {
+    let (path, page) = (Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/cli.md"), page());
+    if std::env::var_os("TITAN_BLESS").is_some_and(|value| value == "1") {
+        fs::write(&path, &page).unwrap();
+    }
+    let committed = fs::read_to_string(&path).unwrap_or_default();
+    let difference = committed.lines().zip(page.lines()).find(|(committed, generated)| committed != generated);
+    assert!(
+        committed == page,
+        "docs/reference/cli.md is out of date; rerun this test with TITAN_BLESS=1\nfirst difference: {difference:#?}"
+    );
+}
+
+#[test]
+fn shared_options_are_listed_once_and_hidden_ones_not_at_all() {
+    let page = page();
+    assert_eq!(page.matches("| `--heartbeat <TIME>` |").count(), 1);
+    assert!(page.contains("[Scheduling](#scheduling)") && page.contains("\n### Scheduling\n"));
+    assert!(page.contains("\n### titan run mandelbrot\n"));
+    assert!(!page.contains("## titan agent") && !page.contains("--will-cite"));
+}
+
+#[test]
+fn markdown_is_escaped_outside_code_spans_and_pipes_everywhere() {
+    assert_eq!(escape(r"a|b <c> *.log \n `<N|M> *`"), r"a\|b \<c> \*.log \\n `<N\|M> *`");
+}
