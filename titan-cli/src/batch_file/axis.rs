@@ -28,8 +28,9 @@ pub(super) struct Axis {
 
 /// Keys of a table that describes a set.
 const SET: Rules = Rules {
-    name: "a set",
+    name: "an array axis",
     keys: &["range", "step", "linear", "geometric", "count", "lines", "glob"],
+    aliases: &[],
     instead_of: &[("file", "lines"), ("files", "glob"), ("log", "geometric"), ("num", "count")],
 };
 
@@ -82,8 +83,8 @@ pub(super) fn read_axes(
         let is_name = text.starts_with(|c: char| c.is_ascii_lowercase())
             && text.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'_');
         if !is_name {
-            let message = format!("'{text}' can't name an axis");
-            problems.add(name.span(), message, "write small letters, digits and '_', beginning with a letter");
+            let message = format!("'{text}' is not a valid axis name");
+            problems.add(name.span(), message, "use lowercase letters, digits and '_', starting with a letter");
         }
         // An axis that can't be read still counts as one, so that the texts that name it aren't refused.
         let set = read_set(value, anchor, sets, problems).unwrap_or(Set::List(Vec::new()));
@@ -99,13 +100,13 @@ fn read_set(value: &Spanned<DeValue<'_>>, anchor: Anchor<'_>, sets: &mut Sets, p
             for item in items.iter() {
                 match sets.text(item.get_ref()) {
                     Some(text) if no_nul(&text).is_err() => {
-                        problems.add(item.span(), "a NUL byte in a value, which no argument can hold", "");
+                        problems.add(item.span(), "a value cannot contain a NUL byte", "");
                     }
                     Some(text) => values.push(text.into_bytes()),
                     None => {
                         let is_text = !matches!(item.get_ref(), DeValue::Array(_) | DeValue::Table(_));
-                        let remedy = if is_text { "put it in quotes" } else { "" };
-                        problems.add(item.span(), "a value of a set is a string or a number", remedy);
+                        let remedy = if is_text { "put the value in quotes" } else { "" };
+                        problems.add(item.span(), "an axis value must be a string or a number", remedy);
                     }
                 }
             }
@@ -113,8 +114,8 @@ fn read_set(value: &Spanned<DeValue<'_>>, anchor: Anchor<'_>, sets: &mut Sets, p
         }
         DeValue::Table(_) => read_made(value, anchor, sets, problems),
         _ => {
-            let remedy = "write [1, 2, 3], { range = [1, 9] }, { lines = \"FILE\" } or { glob = \"*.txt\" }";
-            problems.add(value.span(), "a set is an array or a table", remedy);
+            let remedy = "use [1, 2, 3], { range = [1, 9] }, { lines = \"FILE\" } or { glob = \"*.txt\" }";
+            problems.add(value.span(), "an axis must be an array or a table", remedy);
             None
         }
     }
@@ -131,7 +132,7 @@ fn read_made(
         ["range", "linear", "geometric", "lines", "glob"].into_iter().filter(|key| section.has(key)).collect();
     let [kind] = kinds[..] else {
         let span = section.span();
-        section.problems().add(span, "a set has exactly one of range, linear, geometric, lines and glob", "");
+        section.problems().add(span, "an axis must have exactly one of range, linear, geometric, lines or glob", "");
         return None;
     };
     let allowed: &[&str] = match kind {
@@ -141,7 +142,7 @@ fn read_made(
     };
     let is_extra = |key: &&str| !allowed.contains(key) && section.has(key);
     for extra in ["step", "count"].into_iter().filter(is_extra).collect::<Vec<_>>() {
-        section.refuse(extra, format!("{extra} doesn't go with {kind}"), "leave it out");
+        section.refuse(extra, format!("{extra} cannot be used with {kind}"), "remove this key");
     }
     match kind {
         "range" => range(&mut section),
@@ -162,7 +163,7 @@ fn ends(section: &mut Section<'_, '_>, key: &str) -> Option<[f64; 2]> {
     match numbers.as_deref() {
         Some(&[first, last]) if first.is_finite() && last.is_finite() => Some([first, last]),
         _ => {
-            section.refuse(key, format!("{key} must be two numbers"), format!("write {key} = [FIRST, LAST]"));
+            section.refuse(key, format!("{key} must be two numbers"), format!("use {key} = [FIRST, LAST]"));
             None
         }
     }
@@ -171,7 +172,7 @@ fn ends(section: &mut Section<'_, '_>, key: &str) -> Option<[f64; 2]> {
 fn range(section: &mut Section<'_, '_>) -> Option<Set> {
     let [first, last] = ends(section, "range")?;
     if first.fract() != 0.0 || last.fract() != 0.0 || first.abs() > 1e15 || last.abs() > 1e15 {
-        section.refuse("range", "range must be two whole numbers of at most 10^15", "use linear for others");
+        section.refuse("range", "range must be two integers of at most 10^15", "use linear for other numbers");
         return None;
     }
     let (first, last) = (first as i64, last as i64);
@@ -181,8 +182,12 @@ fn range(section: &mut Section<'_, '_>) -> Option<Set> {
         Some(value) => match rewritten(value).and_then(|text| text.parse::<i64>().ok()) {
             Some(step) if step != 0 && step.signum() == direction && step.abs() <= 1_000_000_000_000 => step,
             _ => {
-                let message = format!("step can't lead from {first} to {last}");
-                section.refuse("step", message, "write a whole number of that direction");
+                let message = format!("invalid step for a range from {first} to {last}");
+                section.refuse(
+                    "step",
+                    message,
+                    "use a positive integer to count up, or a negative integer to count down",
+                );
                 return None;
             }
         },
@@ -195,14 +200,18 @@ fn span(section: &mut Section<'_, '_>, kind: &str, is_tidy: bool) -> Option<Set>
     let ends = ends(section, kind);
     if !section.has("count") {
         let span = section.span();
-        section.problems().add(span, format!("{kind} needs a count"), "how many values, both ends included");
+        section.problems().add(
+            span,
+            format!("{kind} requires a count"),
+            "add count = N, the number of values including both endpoints",
+        );
         return None;
     }
     let count = u64::from(section.integer("count", 1..=10_000_000)?);
     let [first, last] = ends?;
     let is_geometric = kind == "geometric";
     if is_geometric && (first == 0.0 || last == 0.0 || (first < 0.0) != (last < 0.0)) {
-        section.refuse("geometric", "the ends of geometric must be of one sign, and not 0", "");
+        section.refuse("geometric", "the endpoints of geometric must be nonzero and have the same sign", "");
         return None;
     }
     Some(Set::Span(Span { first, last, count, is_geometric, is_tidy }))
@@ -214,8 +223,8 @@ fn lines(section: &mut Section<'_, '_>, anchor: Anchor<'_>) -> Option<Vec<Vec<u8
     let read = File::open(anchor.path(&path)).and_then(|file| file.take(MAX_LINES_BYTES + 1).read_to_end(&mut text));
     match read {
         Ok(_) if text.len() as u64 > MAX_LINES_BYTES => {
-            let message = format!("{} is longer than {}", path.display(), human_size(MAX_LINES_BYTES));
-            section.refuse("lines", message, "is it the right file?");
+            let message = format!("{} is larger than {}", path.display(), human_size(MAX_LINES_BYTES));
+            section.refuse("lines", message, "check that this is the right file");
             return None;
         }
         Ok(_) => {}
@@ -226,7 +235,11 @@ fn lines(section: &mut Section<'_, '_>, anchor: Anchor<'_>) -> Option<Vec<Vec<u8
     };
     let text = titan::saved::text(text);
     if text.contains(&0) {
-        section.refuse("lines", format!("{} holds a NUL byte, which no text has", path.display()), "save it as UTF-8");
+        section.refuse(
+            "lines",
+            format!("{} contains a NUL byte, so it is not a text file", path.display()),
+            "save the file as UTF-8",
+        );
         return None;
     }
     let lines = text.split(|byte| *byte == b'\n').map(without_odd_blanks).filter(|line| !line.is_empty());

@@ -78,8 +78,11 @@ fn check_workdir(entry: &Entry, problems: &mut Problems) {
     let may_be_there = entry.job.service.is_some() && entry.job.inputs.is_empty();
     if matches!(entry.job.workdir, Workdir::Named(_)) && has_files(entry) && !may_be_there {
         let name = &entry.job.name;
-        let message = format!("'{name}' has files and a workdir: with files tasks run in folders of their own");
-        let remedy = "leave it out, or for a disk that all hosts share leave out inputs and outputs";
+        let message = format!(
+            "'{name}' cannot have both declared files and a workdir: tasks with inputs or outputs run in \
+             scratch directories"
+        );
+        let remedy = "remove workdir, or remove inputs and outputs if all hosts share a file system";
         problems.add(entry.places.of("workdir"), message, remedy);
     }
 }
@@ -94,8 +97,8 @@ fn check_folder(entry: &Entry, anchor: Anchor<'_>, problems: &mut Problems) {
     let (values, number) = entry.task(0);
     let folder = anchor.path(Path::new(OsStr::from_bytes(&workdir.text(&values, number))));
     if !folder.is_dir() {
-        let message = format!("there is no folder {} to run in", printable(&folder.to_string_lossy()));
-        problems.add(entry.places.of("workdir"), message, "make it first");
+        let message = format!("working directory {} does not exist", printable(&folder.to_string_lossy()));
+        problems.add(entry.places.of("workdir"), message, "create the directory first");
     }
 }
 
@@ -119,7 +122,7 @@ fn check_program(entry: &Entry, base: &Path, problems: &mut Problems) {
     };
     if is_file && !entry.job.inputs.iter().any(is_given) {
         let (shown, name) = (printable(&String::from_utf8_lossy(&program)), &entry.job.name);
-        let message = format!("'{shown}' is a file here, but tasks of '{name}' run in folders of their own");
+        let message = format!("'{shown}' is a local file, but tasks of '{name}' run in scratch directories");
         problems.add(entry.places.of("command"), message, format!("add it to inputs: \"{shown}\""));
     }
 }
@@ -142,25 +145,25 @@ fn check_counts(entries: &[Entry], number: usize, yes: bool, problems: &mut Prob
     let (count, name, places) = (entry.array().count(), &entry.job.name, &entry.places);
     if count > MAX_TASKS {
         let count = if count == u64::MAX { "too many".to_owned() } else { count.to_string() };
-        problems.add(places.of("name"), format!("'{name}' has {count} tasks"), "4 thousand million are too many");
+        problems.add(places.of("name"), format!("'{name}' has {count} tasks"), format!("the maximum is {MAX_TASKS}"));
     } else if count > MAX_UNASKED_TASKS && !yes {
-        problems.add(places.of("name"), format!("'{name}' has {count} tasks"), "if that is meant, say --yes");
+        problems.add(places.of("name"), format!("'{name}' has {count} tasks"), "pass --yes to confirm");
     }
     for (after, place) in entry.job.after.iter().zip(&places.after).filter(|(after, _)| after.each) {
         let other = &entries[after.job.0 as usize];
         if other.is_sound && other.array().count() != count {
             let message = format!("'{}' has {} tasks and '{name}' has {count}", other.job.name, other.array().count());
-            problems.add(place.clone(), message, "each needs the same number of both");
+            problems.add(place.clone(), message, "each = true requires both jobs to have the same number of tasks");
         }
     }
     if let Run::Kernels { kernel, .. } = &entry.job.run {
         let place = places.of("kernel");
         if kernels::find(kernel).is_some_and(|kernel| kernel.outputs().is_empty()) {
-            let message = format!("{kernel} writes no file, and a kernel's job of a batch file leaves one");
-            problems.add(place, message, format!("run it by itself: titan run {kernel}"));
+            let message = format!("{kernel} writes no file, but a kernel job in a batch file must have an output");
+            problems.add(place, message, format!("run the kernel directly: titan run {kernel}"));
         } else if entry.job.outputs.len() != 1 {
-            let message = format!("a job of {kernel} has one output, and this has {}", entry.job.outputs.len());
-            problems.add(place, message, "write outputs = [\"FILE\"]");
+            let message = format!("a {kernel} job must have exactly one output, found {}", entry.job.outputs.len());
+            problems.add(place, message, "use outputs = [\"FILE\"]");
         }
     }
 }
@@ -224,8 +227,8 @@ fn note_cycle(entries: &[Entry], first: usize, done: &[bool], problems: &mut Pro
     let first = &entries[cycle[0]];
     let mut places = first.job.after.iter().zip(&first.places.after);
     let place = places.find(|(after, _)| !done[after.job.0 as usize]).map(|(_, place)| place.clone());
-    let message = format!("these jobs wait for each other: {}", names.join(" after "));
-    problems.add(place.unwrap_or_default(), message, "leave one of them out");
+    let message = format!("dependency cycle: {}", names.join(" after "));
+    problems.add(place.unwrap_or_default(), message, "remove one of these dependencies");
     cycle.to_vec()
 }
 
@@ -287,7 +290,7 @@ impl Made {
         let (entry, is_glob) = (&entries[number], output.has_glob());
         let simple = |message, label: &str| Problem { span: span.clone(), message, label: label.into(), related: None };
         if is_glob && !entry.job.is_command() {
-            return Some(simple("a kernel's output is one file or folder, no pattern".into(), "name it"));
+            return Some(simple("a kernel output cannot be a glob pattern".into(), "name one file or directory"));
         }
         let most = if is_glob { MAX_PATTERNS } else { MAX_LOOKED_AT };
         let count = entry.array().count();
@@ -317,12 +320,17 @@ impl Made {
                         u64::from(index) + 1,
                         entry.job.name
                     );
-                    let related = entries[other].places.outputs.first().cloned().map(|place| (place, "the other"));
+                    let related = entries[other]
+                        .places
+                        .outputs
+                        .first()
+                        .cloned()
+                        .map(|place| (place, "the other job declares its outputs"));
                     let related = related.filter(|_| other != number);
                     let label = match (other == number, task == index) {
-                        (true, true) => "leave one of them out",
-                        (true, false) => "name an axis in it whose values differ",
-                        (false, _) => "give each a name of its own",
+                        (true, true) => "remove the duplicate output",
+                        (true, false) => "add a placeholder for an axis whose values differ between tasks",
+                        (false, _) => "give each output a unique path",
                     };
                     return Some(Problem { related, ..simple(message, label) });
                 }
@@ -372,19 +380,22 @@ impl Made {
         let unawaited = whole.iter().find(may_wait).or_else(|| part.iter().find(may_wait).filter(|_| !is_here()));
         match unawaited {
             Some(maker) if entries[*maker].job.service.is_some() => Err((
-                format!("'{shown}' is what the service '{}' keeps, which comes when it ends", entries[*maker].job.name),
-                "write it where it runs, or ask the service for it".to_owned(),
+                format!(
+                    "'{shown}' is an output of service '{}', which is only downloaded when the service stops",
+                    entries[*maker].job.name
+                ),
+                "create the file on the host where it is needed, or request the data from the service".to_owned(),
             )),
             Some(maker) => {
                 let name = &entries[*maker].job.name;
                 Err((
-                    format!("'{shown}' is made by '{name}', which isn't waited for"),
+                    format!("'{shown}' is produced by '{name}', which is not a dependency of this job"),
                     format!("add after = [\"{name}\"]"),
                 ))
             }
             // A pattern is looked at when its task is ready.
             None if !self.is_all || input.is_glob || is_here() => Ok(()),
-            None => Err((format!("'{shown}' isn't there, and no job makes it"), String::new())),
+            None => Err((format!("'{shown}' does not exist, and no job produces it"), String::new())),
         }
     }
 
@@ -427,15 +438,15 @@ impl Given<'_> {
         match self {
             Self::Path(path) => Input::new(&path.path(values, sequence), path.has_glob()),
             Self::Mapped { from, .. } if from.has_glob() => {
-                return Err(("a pattern can't get another name".into(), "name one file or folder".into()));
+                return Err(("a glob pattern cannot be renamed with 'to'".into(), "name one file or directory".into()));
             }
             Self::Mapped { from, to } => {
                 let to = to.text(values, sequence);
                 let shown = printable(&String::from_utf8_lossy(&to));
                 if Input::new(&to, false).is_err() || has_anchor(&to) {
                     return Err((
-                        format!("'{shown}' is no path below the task's folder"),
-                        "write a name, or FOLDER/NAME".into(),
+                        format!("'{shown}' is not a path inside the task directory"),
+                        "use a relative path such as NAME or DIR/NAME".into(),
                     ));
                 }
                 Input::from_anywhere(&from.text(values, sequence))

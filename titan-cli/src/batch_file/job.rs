@@ -49,6 +49,7 @@ const JOB: Rules = Rules {
         "rerun",
         "after",
     ],
+    aliases: &[],
     instead_of: &[
         ("script", "shell"),
         ("run", "shell"),
@@ -67,12 +68,17 @@ const JOB: Rules = Rules {
     ],
 };
 
-const INPUT: Rules = Rules { name: "an input", keys: &["from", "to", "job"], instead_of: &[("path", "from")] };
-const AFTER: Rules =
-    Rules { name: "an entry of after", keys: &["job", "each", "when"], instead_of: &[("name", "job"), ("on", "when")] };
+const INPUT: Rules =
+    Rules { name: "an input", keys: &["from", "to", "job"], aliases: &[], instead_of: &[("path", "from")] };
+const AFTER: Rules = Rules {
+    name: "an 'after' entry",
+    keys: &["job", "each", "when"],
+    aliases: &[],
+    instead_of: &[("name", "job"), ("on", "when")],
+};
 
-/// Words for `when`, and whether they accept any end of the other job.
-const WHEN: [(&str, bool); 2] = [("completed", false), ("ended", true)];
+/// Words for `when`, and whether they accept any end of the other job. `ended` is the old name of `finished`.
+const WHEN: [(&str, bool); 3] = [("completed", false), ("finished", true), ("ended", true)];
 
 /// The jobs and services of a file, as far as others have to know them.
 #[derive(Debug, Default)]
@@ -116,16 +122,20 @@ fn names(jobs: &[&Spanned<DeValue<'_>>], services: usize, problems: &mut Problem
         let is_name = name.starts_with(|c: char| c.is_ascii_alphabetic())
             && name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_' || b == b'-');
         if !is_name {
-            let message = format!("'{}' can't name a job", shorten(&name));
-            problems.add(span.clone(), message, "write letters, digits, '_' and '-', beginning with a letter");
+            let message = format!("'{}' is not a valid job name", shorten(&name));
+            problems.add(span.clone(), message, "use letters, digits, '_' and '-', starting with a letter");
         }
         let variable = name.to_ascii_uppercase().replace('-', "_");
         if number < services
             && let (other, first) = variables.entry(variable).or_insert_with(|| (name.clone(), span.clone()))
             && *other != name
         {
-            let message = format!("'{}' and '{}' would have the same variables", shorten(other), shorten(&name));
-            let related = Some((first.clone(), "the other"));
+            let message = format!(
+                "services '{}' and '{}' would use the same environment variable names",
+                shorten(other),
+                shorten(&name)
+            );
+            let related = Some((first.clone(), "the other service is defined"));
             problems.add_related(Problem {
                 span: span.clone(),
                 message,
@@ -136,8 +146,8 @@ fn names(jobs: &[&Spanned<DeValue<'_>>], services: usize, problems: &mut Problem
         match names.entry(name) {
             btree_map::Entry::Vacant(free) => drop(free.insert((number, span))),
             btree_map::Entry::Occupied(taken) => {
-                let message = format!("there are two jobs '{}'", shorten(taken.key()));
-                let related = Some((taken.get().1.clone(), "the first"));
+                let message = format!("duplicate job name '{}'", shorten(taken.key()));
+                let related = Some((taken.get().1.clone(), "first defined"));
                 problems.add_related(Problem { span, message, label: String::new(), related });
             }
         }
@@ -158,7 +168,7 @@ pub(super) struct Reader<'t, 'p, 'n> {
 pub(super) fn name(section: &mut Section<'_, '_>, missing: &str) -> String {
     if !section.has("name") {
         let span = section.span();
-        section.problems().add(span, missing, "write name = \"…\"");
+        section.problems().add(span, missing, "add name = \"…\"");
     }
     section.string("name").unwrap_or_default()
 }
@@ -174,7 +184,7 @@ pub(super) fn read<'t>(
 ) -> Option<Entry> {
     let before = problems.count();
     let mut section = Section::open_value(&JOB, value, problems)?;
-    let name = name(&mut section, "a job needs a name");
+    let name = name(&mut section, "job has no name");
     let before_axes = section.problems().count();
     let axes = axes(&mut section, anchor, sets);
     let has_axes = section.problems().count() == before_axes;
@@ -183,7 +193,7 @@ pub(super) fn read<'t>(
     let rerun = section.parsed("rerun", |text| match text {
         "anytime" => Ok(Rerun::Anytime),
         "lost" => Ok(Rerun::Lost),
-        _ => Err("is none of them: write \"anytime\" or \"lost\"".to_owned()),
+        _ => Err("unknown mode: expected \"anytime\" or \"lost\"".to_owned()),
     });
     let mut reader = Reader { section, others, anchor, axes, own: None };
     if link && has_axes {
@@ -191,7 +201,7 @@ pub(super) fn read<'t>(
     }
     let mut places = reader.places(&JOB);
     let mut run = reader.run().unwrap_or_default();
-    let (inputs, outputs) = (reader.inputs(), reader.outputs("outputs"));
+    let (inputs, outputs) = (reader.inputs(), reader.outputs());
     let stdin = reader.section.string("stdin");
     let stdin = stdin.and_then(|text| reader.parse_path(&text, reader.section.value_span("stdin")));
     let env = reader.variables(&shared);
@@ -238,7 +248,7 @@ fn axes(section: &mut Section<'_, '_>, anchor: Anchor<'_>, sets: &mut Sets) -> V
     match value.get_ref().as_table() {
         Some(table) => axis::read_axes(table, anchor, sets, section.problems()),
         None => {
-            section.refuse("array", "array must be a table", "write array = { n = { range = [1, 9] } }");
+            section.refuse("array", "array must be a table", "for example array = { n = { range = [1, 9] } }");
             Vec::new()
         }
     }
@@ -255,7 +265,7 @@ impl Reader<'_, '_, '_> {
             job: self.section.span(),
             keys: given.map(|key| (*key, self.section.value_span(key))).collect(),
             inputs: items("inputs"),
-            outputs: if self.own.is_some() { items("keep") } else { items("outputs") },
+            outputs: items("outputs"),
             after: Vec::new(),
         }
     }
@@ -264,8 +274,8 @@ impl Reader<'_, '_, '_> {
         let counts: Vec<String> =
             self.axes.iter().map(|axis| format!("{} has {}", axis.name, axis.set.count())).collect();
         if self.axes.windows(2).any(|pair| pair[0].set.count() != pair[1].set.count()) {
-            let message = format!("linked axes must be of one length: {}", counts.join(", "));
-            self.section.refuse("array", message, "leave out link for a product");
+            let message = format!("linked axes must have the same length: {}", counts.join(", "));
+            self.section.refuse("array", message, "remove link to run every combination of values");
         }
     }
 
@@ -321,7 +331,10 @@ impl Reader<'_, '_, '_> {
         let has_services = !self.others.services.is_empty();
         if let Some(text) = texts.into_iter().find(|text| has_services && setup.contains(text)) {
             let place = if self.section.has("setup") { self.section.key_span("setup") } else { self.section.span() };
-            self.note(place, &format!("'{text}' isn't known in a setup: use it in the command, or in env"));
+            self.note(
+                place,
+                &format!("'{text}' is not available in setup: use this placeholder in the command or in env"),
+            );
         }
         Some(setup.into_bytes())
     }
@@ -332,8 +345,8 @@ impl Reader<'_, '_, '_> {
         self.section.problems().add(place, wrong, remedy);
     }
 
-    pub(super) fn outputs(&mut self, key: &str) -> Vec<Pattern> {
-        let Some(texts) = self.section.strings(key) else { return Vec::new() };
+    pub(super) fn outputs(&mut self) -> Vec<Pattern> {
+        let Some(texts) = self.section.strings("outputs") else { return Vec::new() };
         texts.iter().filter_map(|text| self.parse_path(text.get_ref(), text.span())).collect()
     }
 
@@ -344,7 +357,7 @@ impl Reader<'_, '_, '_> {
             let is_told = !self.section.problems().are_enough();
             let near = is_told.then(|| nearest(name, self.others.names.keys().map(String::as_str))).flatten();
             let remedy = near.map(|near| format!(": did you mean '{near}'?")).unwrap_or_default();
-            self.note(place, &format!("there is no job '{}'{remedy}", shorten(name)));
+            self.note(place, &format!("unknown job '{}'{remedy}", shorten(name)));
         }
         found
     }
@@ -352,7 +365,7 @@ impl Reader<'_, '_, '_> {
     pub(super) fn inputs(&mut self) -> Vec<InputSpec> {
         let Some(value) = self.section.value("inputs") else { return Vec::new() };
         let Some(items) = value.get_ref().as_array() else {
-            let remedy = array_remedy(value.get_ref(), &[',']).unwrap_or_else(|| "write [\"FILE\", …]".to_owned());
+            let remedy = array_remedy(value.get_ref(), &[',']).unwrap_or_else(|| "use [\"FILE\", …]".to_owned());
             self.section.refuse("inputs", "inputs must be an array", remedy);
             return Vec::new();
         };
@@ -367,7 +380,10 @@ impl Reader<'_, '_, '_> {
                 let (from, to, job) = (entry.string("from"), entry.string("to"), entry.string("job"));
                 match (from, to, job) {
                     (None, None, Some(job)) if self.others.services.contains_key(&job) => {
-                        let problem = format!("'{job}' is a service: what it keeps comes when it ends, after this job");
+                        let problem = format!(
+                            "'{job}' is a service: its outputs are only downloaded when it stops, \
+                             after this job has finished"
+                        );
                         self.note(item.span(), &problem);
                         None
                     }
@@ -380,13 +396,13 @@ impl Reader<'_, '_, '_> {
                         Some(InputSpec::Mapped { from: from?, to: to? })
                     }
                     _ => {
-                        self.note(item.span(), "an input is a path, { from = …, to = … } or { job = … }");
+                        self.note(item.span(), "an input must be a path, { from = …, to = … } or { job = … }");
                         None
                     }
                 }
             }
             _ => {
-                self.note(item.span(), "an input is a path, { from = …, to = … } or { job = … }");
+                self.note(item.span(), "an input must be a path, { from = …, to = … } or { job = … }");
                 None
             }
         }
@@ -409,7 +425,7 @@ impl Reader<'_, '_, '_> {
     fn named_after(&mut self) -> (Vec<Dependency>, Vec<Range<usize>>) {
         let Some(value) = self.section.value("after") else { return Default::default() };
         let Some(items) = value.get_ref().as_array() else {
-            let remedy = array_remedy(value.get_ref(), &[',', ' ']).unwrap_or_else(|| "write [\"JOB\"]".to_owned());
+            let remedy = array_remedy(value.get_ref(), &[',', ' ']).unwrap_or_else(|| "use [\"JOB\"]".to_owned());
             self.section.refuse("after", "after must be an array", remedy);
             return Default::default();
         };
@@ -424,17 +440,17 @@ impl Reader<'_, '_, '_> {
                 let mut entry = Section::open_value(&AFTER, item, self.section.problems())?;
                 let when = entry.parsed("when", |text| {
                     let known = WHEN.iter().find(|(word, _)| *word == text).map(|(_, any_end)| *any_end);
-                    known.ok_or_else(|| "is none of them: write \"completed\" or \"ended\"".to_owned())
+                    known.ok_or_else(|| "unknown condition: expected \"completed\" or \"finished\"".to_owned())
                 });
                 let Some(job) = entry.string("job") else {
-                    self.note(place, "an entry of after names a job: write { job = \"…\" }");
+                    self.note(place, "a dependency must name a job: use { job = \"…\" }");
                     return None;
                 };
                 (job, entry.boolean("each").unwrap_or(false), when.unwrap_or(false))
             }
         };
         if (each || any_end) && self.others.services.contains_key(&job) {
-            self.note(place, &format!("'{job}' is a service, which is needed as a whole: write \"{job}\""));
+            self.note(place, &format!("'{job}' is a service, so 'each' and 'when' do not apply: use \"{job}\""));
             return None;
         }
         let job = self.job_index(&job, place)?;

@@ -110,11 +110,12 @@ impl Entry {
 }
 
 /// Advice for a key that belongs to jobs.
-const FOR_ALL: &str = "write it below [defaults]: it holds for all jobs there";
+const FOR_ALL: &str = "move this key under [defaults] to apply it to all jobs";
 
 const FILE: Rules = Rules {
     name: "a batch file",
     keys: &["name", "base", "defaults", "job", "service"],
+    aliases: &[],
     instead_of: &[
         ("jobs", "job"),
         ("default", "defaults"),
@@ -131,7 +132,7 @@ const FILE: Rules = Rules {
         ("priority", FOR_ALL),
         ("workdir", FOR_ALL),
         ("setup", FOR_ALL),
-        ("host", "hosts stand in a file of their own: titan batch --cluster cluster.toml"),
+        ("host", "define hosts in a cluster file: titan batch --cluster cluster.toml"),
     ],
 };
 
@@ -162,7 +163,9 @@ pub(crate) fn read(path: &Path, surroundings: &Surroundings) -> Result<BatchFile
     let file = path.display().to_string();
     let text = match &surroundings.recorded {
         Some(recorded) => recorded.text.clone(),
-        None => read_long_text(path, &file, MOST_FILE_BYTES, "name a batch file, as in: titan batch nightly.toml")?,
+        None => {
+            read_long_text(path, &file, MOST_FILE_BYTES, "pass a batch file, for example: titan batch nightly.toml")?
+        }
     };
     parse(path, &file, &text, surroundings)
 }
@@ -178,12 +181,16 @@ fn parse(path: &Path, file: &str, text: &str, surroundings: &Surroundings) -> Re
     let base = Anchor { folder, home }.path(&top.path("base").unwrap_or_default());
     let base = if base.as_os_str().is_empty() { PathBuf::from(".") } else { base };
     if top.has("base") && !base.is_dir() {
-        top.refuse("base", format!("there is no folder {}", printable(&base.to_string_lossy())), "make it first");
+        top.refuse(
+            "base",
+            format!("base directory {} does not exist", printable(&base.to_string_lossy())),
+            "create the directory first",
+        );
     }
     let defaults = top.value("defaults");
     let (jobs, services) = (tables(&mut top, "job"), tables(&mut top, "service"));
     if jobs.is_none() && services.is_none() {
-        problems.add(0..0, "there is no job", "begin one with [[job]]");
+        problems.add(0..0, "the batch file defines no jobs", "add a [[job]] table");
     }
     let (jobs, services) = (jobs.unwrap_or_default(), services.unwrap_or_default());
     let others = job::Others::of(&services, &jobs, &mut problems);
@@ -206,7 +213,7 @@ fn tables<'t>(top: &mut Section<'t, '_>, key: &str) -> Option<Vec<&'t Spanned<De
     match top.value(key)?.get_ref() {
         DeValue::Array(tables) if !tables.is_empty() => Some(tables.iter().collect()),
         _ => {
-            top.refuse(key, format!("{key} must be an array of tables"), format!("write [[{key}]]"));
+            top.refuse(key, format!("{key} must be an array of tables"), format!("use [[{key}]]"));
             Some(Vec::new())
         }
     }

@@ -80,8 +80,8 @@ pub(super) fn check(Entry { job, places, .. }: &Entry, hosts: &[KnownHost], prob
         (
             places.of("where"),
             Request { wanted: request.wanted.clone(), ..none() },
-            "these labels".to_owned(),
-            "labels are keys of the cluster file: labels = [\"audio\"]".to_owned(),
+            "the required labels".to_owned(),
+            "set host labels in the cluster file: labels = [\"audio\"]".to_owned(),
         ),
     ];
     let of_resources = request.resources.iter().map(|(name, count)| {
@@ -89,7 +89,7 @@ pub(super) fn check(Entry { job, places, .. }: &Entry, hosts: &[KnownHost], prob
         let has = |capacity: &Capacity| -> u64 { capacity.resources.get(name).copied().unwrap_or(0).into() };
         let largest = match hosts.iter().any(|host| has(&host.capacity) > 0) {
             true => most(hosts, has, |count| count.to_string()),
-            false => format!("resources are keys of the cluster file: resources = {{ {name} = {count} }}"),
+            false => format!("declare host resources in the cluster file: resources = {{ {name} = {count} }}"),
         };
         (places.of("resources"), Request { resources, ..none() }, format!("{count} of '{name}'"), largest)
     });
@@ -100,12 +100,12 @@ pub(super) fn check(Entry { job, places, .. }: &Entry, hosts: &[KnownHost], prob
         }
     }
     if problems.count() == before {
-        let message = format!("no host has all that a task of '{}' asks for", job.name);
-        problems.add(places.of("name"), message, "each of it is somewhere, but not together");
+        let message = format!("no single host meets all requirements of job '{}'", job.name);
+        problems.add(places.of("name"), message, "each requirement is met by some host, but no host meets all of them");
     }
 }
 
 fn most(hosts: &[KnownHost], of: impl Fn(&Capacity) -> u64, shown: impl Fn(u64) -> String) -> String {
     let most = hosts.iter().map(|host| of(&host.capacity)).max().unwrap_or(0);
-    format!("the largest has {}", shown(most))
+    format!("the largest host has {}", shown(most))
 }

@@ -26,7 +26,7 @@ impl Reader<'_, '_, '_> {
         let kinds = ["command", "shell", "kernel"];
         let given: Vec<&str> = kinds.into_iter().filter(|key| self.section.has(key)).collect();
         if self.section.has("params") && !given.contains(&"kernel") {
-            self.section.refuse("params", "params are a kernel's", "leave them out, or write kernel = \"…\"");
+            self.section.refuse("params", "params requires a kernel", "remove params, or add kernel = \"…\"");
         }
         match given[..] {
             ["command"] => self.command(),
@@ -34,12 +34,12 @@ impl Reader<'_, '_, '_> {
             ["kernel"] => self.kernel(),
             [] => {
                 let place = self.section.span();
-                self.note(place, "a job needs something to run: write command, shell or kernel");
+                self.note(place, "job has nothing to run: add command, shell or kernel");
                 None
             }
             _ => {
                 let place = self.section.key_span(given[1]);
-                self.note(place, &format!("a job has only one of {}: leave out the others", given.join(" and ")));
+                self.note(place, &format!("{} cannot be used together: keep only one", given.join(" and ")));
                 None
             }
         }
@@ -47,13 +47,13 @@ impl Reader<'_, '_, '_> {
 
     fn command(&mut self) -> Option<Run> {
         if let Some(DeValue::String(line)) = self.section.value("command").map(Spanned::get_ref) {
-            let label = format!("write [\"PROGRAM\", \"ARGUMENT\", …], or for sh: shell = {}", quoted(line));
-            self.section.refuse("command", "a command is an array of strings, not a string", label);
+            let label = format!("use [\"PROGRAM\", \"ARGUMENT\", …], or to run it in sh: shell = {}", quoted(line));
+            self.section.refuse("command", "command must be an array of strings, not a string", label);
             return None;
         }
         let words = self.section.words("command")?;
         if words.first().is_none_or(|word| word.get_ref().is_empty()) {
-            self.section.refuse("command", "a command needs a program", "write [\"PROGRAM\", \"ARGUMENT\", …]");
+            self.section.refuse("command", "command must start with a program", "use [\"PROGRAM\", \"ARGUMENT\", …]");
             return None;
         }
         let templates: Vec<Option<Pattern>> =
@@ -64,7 +64,7 @@ impl Reader<'_, '_, '_> {
     fn shell(&mut self) -> Option<Run> {
         let text = self.section.string("shell")?;
         if text.trim().is_empty() {
-            self.section.refuse("shell", "an empty line does nothing", "write what sh is to run");
+            self.section.refuse("shell", "shell command is empty", "add a command for sh to run");
             return None;
         }
         self.shell_line(&text, self.section.value_span("shell")).map(Run::Shell)
@@ -82,16 +82,16 @@ impl Reader<'_, '_, '_> {
         let Some(kernel) = kernels::find(&name) else {
             let remedy = match nearest(&name, names()) {
                 Some(near) => format!("did you mean '{near}'?"),
-                None => format!("there are {}", names().collect::<Vec<_>>().join(", ")),
+                None => format!("expected one of {}", names().collect::<Vec<_>>().join(", ")),
             };
-            self.section.refuse("kernel", format!("there is no kernel '{}'", shorten(&name)), remedy);
+            self.section.refuse("kernel", format!("unknown kernel '{}'", shorten(&name)), remedy);
             return None;
         };
         let table = self.section.value("params").map(|table| table.get_ref().as_table());
         let options = match table {
             Some(Some(table)) => table.iter().filter_map(|(option, value)| self.param(kernel, option, value)).collect(),
             Some(None) => {
-                self.section.refuse("params", "params must be a table", "write { size = \"1920x1080\" }");
+                self.section.refuse("params", "params must be a table", "for example { size = \"1920x1080\" }");
                 Vec::new()
             }
             None => Vec::new(),
@@ -116,7 +116,7 @@ impl Reader<'_, '_, '_> {
             other => written(other),
         };
         let Some(text) = text else {
-            self.note(value.span(), "a param is a string, a number or true or false");
+            self.note(value.span(), "a kernel parameter must be a string, a number or a boolean");
             return None;
         };
         Some((option.to_owned(), self.parse(&text, value.span())?))
@@ -144,7 +144,7 @@ pub(super) fn read_named_files(run: &mut Run, array: &mut Array, anchor: Anchor<
             bytes += texts.last().map_or(0, Vec::len);
             if bytes > MOST_NAMED_BYTES {
                 return Err(format!(
-                    "{name}: the files of all runs are larger than {}",
+                    "{name}: the total size of the files for all runs exceeds {}",
                     human_size(MOST_NAMED_BYTES as u64)
                 ));
             }

@@ -26,14 +26,14 @@ const SERVICE: Rules = Rules {
         "command",
         "shell",
         "replicas",
-        "enough",
+        "min_ready",
         "ports",
         "ready",
-        "alive",
+        "liveness",
         "restart",
         "stop",
         "inputs",
-        "keep",
+        "outputs",
         "env",
         "workdir",
         "setup",
@@ -44,6 +44,7 @@ const SERVICE: Rules = Rules {
         "after",
         "stateful",
     ],
+    aliases: &[("enough", "min_ready"), ("alive", "liveness"), ("keep", "outputs")],
     instead_of: &[
         ("script", "shell"),
         ("run", "shell"),
@@ -52,32 +53,43 @@ const SERVICE: Rules = Rules {
         ("depends", "after"),
         ("port", "ports"),
         ("healthcheck", "ready"),
-        ("health", "alive"),
+        ("health", "liveness"),
         ("scale", "replicas"),
         ("count", "replicas"),
-        ("outputs", "keep"),
+        ("output", "outputs"),
         ("retries", "restart"),
         ("retry_wait", "restart"),
         ("volumes", "workdir"),
         ("environment", "env"),
-        ("image", "there are no images: name a command that starts the container, such as [\"podman\", \"run\", …]"),
-        ("timeout", "a service runs as long as it is needed; ready = { timeout = \"1m\" } is for its start"),
+        (
+            "image",
+            "container images are not supported: use a command that starts the container, \
+             such as [\"podman\", \"run\", …]",
+        ),
+        ("timeout", "a service runs as long as jobs need it; for a startup timeout, use ready = { timeout = \"1m\" }"),
     ],
 };
 
 const READY: Rules = Rules {
     name: "ready",
     keys: &["port", "http", "status", "command", "shell", "timeout"],
+    aliases: &[],
     instead_of: &[("tcp", "port"), ("path", "http"), ("url", "http")],
 };
 const ALIVE: Rules = Rules {
-    name: "alive",
-    keys: &["port", "http", "status", "command", "shell", "every", "tries"],
-    instead_of: &[("tcp", "port"), ("path", "http"), ("url", "http"), ("interval", "every"), ("retries", "tries")],
+    name: "liveness",
+    keys: &["port", "http", "status", "command", "shell", "interval", "failure_threshold"],
+    aliases: &[("every", "interval"), ("tries", "failure_threshold")],
+    instead_of: &[("tcp", "port"), ("path", "http"), ("url", "http"), ("retries", "failure_threshold")],
 };
-const RESTART: Rules =
-    Rules { name: "restart", keys: &["most", "wait"], instead_of: &[("times", "most"), ("backoff", "wait")] };
-const STOP: Rules = Rules { name: "stop", keys: &["signal", "grace"], instead_of: &[("timeout", "grace")] };
+const RESTART: Rules = Rules {
+    name: "restart",
+    keys: &["max", "wait"],
+    aliases: &[("most", "max")],
+    instead_of: &[("times", "max"), ("backoff", "wait")],
+};
+const STOP: Rules =
+    Rules { name: "stop", keys: &["signal", "grace"], aliases: &[], instead_of: &[("timeout", "grace")] };
 
 /// Axis by which replicas are told apart.
 const REPLICA: &str = "replica";
@@ -110,9 +122,9 @@ pub(super) fn read<'t>(
 ) -> Option<Entry> {
     let before = problems.count();
     let mut section = Section::open_value(&SERVICE, value, problems)?;
-    let name = job::name(&mut section, "a service needs a name");
+    let name = job::name(&mut section, "service has no name");
     let replicas = section.integer("replicas", 1..=MAX_REPLICAS).unwrap_or(1);
-    let enough = section.integer("enough", 1..=replicas).unwrap_or(1);
+    let enough = section.integer("min_ready", 1..=replicas).unwrap_or(1);
     // What a job may take, and how often it is tried, says nothing of services.
     let shared = Settings { env: defaults.env.clone(), setup: defaults.setup.clone(), ..Settings::default() };
     let shared = Settings::of(&mut section, &Settings { wanted: defaults.wanted.clone(), ..shared });
@@ -126,7 +138,7 @@ pub(super) fn read<'t>(
     let mut reader = Reader { section, others, anchor, axes, own };
     let mut places = reader.places(&SERVICE);
     let run = reader.run().unwrap_or_default();
-    let (inputs, outputs) = (reader.inputs(), reader.outputs("keep"));
+    let (inputs, outputs) = (reader.inputs(), reader.outputs());
     let env: Vec<Variable> = reader.variables(&shared);
     let (workdir, setup) = (reader.workdir(&shared), reader.setup(&shared));
     let (ready, ready_within) = reader.ready(&ports);
@@ -171,7 +183,7 @@ pub(super) fn port_names(service: &DeValue<'_>) -> Vec<String> {
 }
 
 fn ports(section: &mut Section<'_, '_>) -> Vec<Port> {
-    const REMEDY: &str = "write ports = [\"http\"], or with fixed numbers { http = 8080 }";
+    const REMEDY: &str = "use ports = [\"http\"], or { http = 8080 } for fixed port numbers";
     let Some(value) = section.value("ports") else { return Vec::new() };
     let named: Vec<(String, std::ops::Range<usize>, Option<&DeValue<'_>>)> = match value.get_ref() {
         DeValue::Array(names) => {
@@ -195,10 +207,10 @@ fn ports(section: &mut Section<'_, '_>) -> Vec<Port> {
             && name.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'_');
         if !is_name || ports.iter().any(|port| port.name == name) {
             let (message, remedy) = match name.is_empty() {
-                true => ("a port needs a name".to_owned(), REMEDY),
+                true => ("port has no name".to_owned(), REMEDY),
                 false => (
-                    format!("'{}' can't name a port", shorten(&name)),
-                    "write small letters, digits and '_', each name once",
+                    format!("invalid or duplicate port name '{}'", shorten(&name)),
+                    "use a unique name of lowercase letters, digits and '_'",
                 ),
             };
             section.problems().add(place.clone(), message, remedy);
@@ -209,7 +221,7 @@ fn ports(section: &mut Section<'_, '_>) -> Vec<Port> {
             Some(value) => whole(value).and_then(|number| u16::try_from(number).ok()).filter(|number| *number > 0),
         };
         if number.is_none() {
-            section.problems().add(place, "a port is a number from 1 to 65535, or \"any\"", "");
+            section.problems().add(place, "a port must be a number from 1 to 65535, or \"any\"", "");
         }
         ports.push(Port { name, number: number.unwrap_or(0) });
     }
@@ -223,7 +235,7 @@ fn restart(section: &mut Section<'_, '_>, usual: u32) -> (u32, Duration) {
         Some(value) if value.get_ref().as_table().is_some() => {
             let table = Section::open_value(&RESTART, value, section.problems());
             let Some(mut table) = table else { return (usual, RESTART_WAIT) };
-            let most = table.integer("most", 0..=RESTARTS_ALONE).unwrap_or(usual);
+            let most = table.integer("max", 0..=RESTARTS_ALONE).unwrap_or(usual);
             (most, table.duration("wait").unwrap_or(RESTART_WAIT))
         }
         Some(_) => (section.integer("restart", 0..=RESTARTS_ALONE).unwrap_or(usual), RESTART_WAIT),
@@ -236,7 +248,7 @@ fn stop(section: &mut Section<'_, '_>) -> (i32, Duration) {
         let found = SIGNALS.iter().find(|(signal, _)| name.trim_start_matches("SIG") == *signal);
         found.map(|(_, number)| *number).ok_or_else(|| {
             let near = nearest(&name, SIGNALS.iter().map(|(name, _)| *name)).unwrap_or("TERM");
-            format!("is no signal that can end a service: write \"{near}\"")
+            format!("unsupported stop signal: did you mean \"{near}\"?")
         })
     };
     let usual = SIGNALS[0].1;
@@ -266,7 +278,7 @@ impl Said {
             port: table.string("port"),
             http: table.parsed("http", |path| match path.starts_with('/') && !path.contains(char::is_whitespace) {
                 true => Ok(path.to_owned()),
-                false => Err("is no path of a page: write \"/health\"".to_owned()),
+                false => Err("not a URL path: expected a path such as \"/health\"".to_owned()),
             }),
             status: table.integer("status", 100..=599).unwrap_or(0) as u16,
             command: table.words("command"),
@@ -286,15 +298,18 @@ impl Reader<'_, '_, '_> {
     }
 
     fn alive(&mut self, ports: &[Port]) -> Option<Alive> {
-        let value = self.section.value("alive")?;
+        let value = self.section.value("liveness")?;
         let mut table = Section::open_value(&ALIVE, value, self.section.problems())?;
-        let every = table.timeout("every").unwrap_or(ALIVE_EVERY);
-        let tries = table.integer("tries", 1..=1_000).unwrap_or(ALIVE_TRIES);
+        let every = table.timeout("interval").unwrap_or(ALIVE_EVERY);
+        let tries = table.integer("failure_threshold", 1..=1_000).unwrap_or(ALIVE_TRIES);
         let said = Said::of(&mut table);
         let usual = || ports.first().map(|port| Check::Connect(port.name.clone()));
         let check = self.check(said, value, ports).or_else(usual);
         if check.is_none() {
-            self.note(value.span(), "a service without ports has nothing to check: write command or shell");
+            self.note(
+                value.span(),
+                "the liveness check has no port to connect to: add command or shell, or declare ports",
+            );
         }
         Some(Alive { check: check?, every, tries })
     }
@@ -305,7 +320,7 @@ impl Reader<'_, '_, '_> {
         let place = value.span();
         let kinds = [http.is_some() || port.is_some(), command.is_some(), shell.is_some()];
         if kinds.iter().filter(|is_given| **is_given).count() > 1 {
-            self.note(place, "a check is one of port, http, command and shell: leave out the others");
+            self.note(place, "a check must use only one of port, http, command or shell: remove the others");
             return None;
         }
         if let Some(words) = command {
@@ -321,8 +336,8 @@ impl Reader<'_, '_, '_> {
         let named = port.as_deref().or_else(|| ports.first().map(|port| port.name.as_str()));
         let Some(port) = named.filter(|name| ports.iter().any(|port| port.name == *name)) else {
             let problem = match port {
-                Some(port) => format!("the service has no port '{}': name it in ports", shorten(&port)),
-                None => "the service has no ports: write ports = [\"http\"]".to_owned(),
+                Some(port) => format!("the service has no port '{}': add it to ports", shorten(&port)),
+                None => "the service has no ports: add ports = [\"http\"]".to_owned(),
             };
             self.note(place, &problem);
             return None;

@@ -25,6 +25,7 @@ const DEFAULTS: Rules = Rules {
         "workdir",
         "setup",
     ],
+    aliases: &[],
     instead_of: &[("cores", "cpus"), ("resource", "resources"), ("dir", "workdir")],
 };
 
@@ -75,7 +76,7 @@ fn priority(section: &mut Section<'_, '_>) -> Option<i32> {
     let value = section.value("priority")?.get_ref();
     let number = whole(value).and_then(|number| i32::try_from(number).ok());
     if number.is_none() {
-        section.refuse("priority", "priority must be a whole number", "higher goes first; 0 is the default");
+        section.refuse("priority", "priority must be an integer", "higher priorities run first; the default is 0");
     }
     number
 }

@@ -56,7 +56,7 @@ pub(super) fn parse(text: &str, axes: &AxisNames<'_>) -> Result<Pattern, String>
 pub(super) fn parse_shell(text: &str, axes: &AxisNames<'_>) -> Result<ShellLine, String> {
     ShellLine::new(parse(text, axes)?).map_err(|refusal| {
         let reason = refusal.reason.replace("v={}", "v={…}");
-        format!("the value at place {} of the line can't be put there, since {reason}", refusal.place + 1)
+        format!("cannot safely quote placeholder {} in the shell command: {reason}", refusal.place + 1)
     })
 }
 
@@ -90,8 +90,8 @@ fn hole(text: &str, axes: &AxisNames<'_>) -> Result<Option<(Hole, usize)>, Strin
     let (name, rest) = inner.split_at(name_end.unwrap_or(inner.len()));
     let is_name = name.starts_with(|c: char| c.is_ascii_lowercase());
     let refuse = |near: Option<String>| {
-        let near = near.map(|near| format!("did you mean {{{near}}}? or ")).unwrap_or_default();
-        format!("'{{{}}}' is no axis of this job: {near}write {{{{{inner}}}}} for braces", shorten(inner))
+        let near = near.map(|near| format!("did you mean {{{near}}}? otherwise ")).unwrap_or_default();
+        format!("'{{{}}}' is not an axis of this job: {near}use {{{{{inner}}}}} for literal braces", shorten(inner))
     };
     let Some((part, width)) = form(rest).filter(|_| is_name) else {
         return match meant(inner, &axes.names) {
@@ -108,8 +108,12 @@ fn hole(text: &str, axes: &AxisNames<'_>) -> Result<Option<(Hole, usize)>, Strin
 /// Parses what a text in braces says of services. None: it says nothing of them, or the file has none.
 fn of_services(inner: &str, axes: &AxisNames<'_>) -> Result<Option<Hole>, String> {
     let has_none = |what: &str, name: &str, there: Vec<&str>| {
-        let near = nearest(name, there.iter().copied()).map(|near| format!("did you mean {near}? or "));
-        format!("there is no {what} '{}': {}write {{{{{inner}}}}} for braces", shorten(name), near.unwrap_or_default())
+        let near = nearest(name, there.iter().copied()).map(|near| format!("did you mean {near}? otherwise "));
+        format!(
+            "unknown {what} '{}': {}use {{{{{inner}}}}} for literal braces",
+            shorten(name),
+            near.unwrap_or_default()
+        )
     };
     if let Some(ports) = axes.ports {
         if inner == "address" {
@@ -124,7 +128,9 @@ fn of_services(inner: &str, axes: &AxisNames<'_>) -> Result<Option<Hole>, String
     }
     let services = axes.services.filter(|services| !services.is_empty());
     if axes.ports.is_none() && services.is_some() && inner.starts_with("port.") {
-        return Err(format!("a job has no ports: write {{service.NAME.PORT}}, or {{{{{inner}}}}} for braces"));
+        return Err(format!(
+            "only services have ports: use {{service.NAME.PORT}}, or {{{{{inner}}}}} for literal braces"
+        ));
     }
     let Some((services, named)) = services.zip(inner.strip_prefix("service.")) else { return Ok(None) };
     let (name, port) = named.split_once('.').map_or((named, None), |(name, port)| (name, Some(port)));
@@ -212,9 +218,12 @@ mod tests {
     #[test]
     fn a_word_that_is_no_axis_is_refused_with_the_way_out() {
         let refusal = parse("{wave}", &axes()).unwrap_err();
-        assert_eq!(refusal, "'{wave}' is no axis of this job: did you mean {wav}? or write {{wave}} for braces");
+        assert_eq!(
+            refusal,
+            "'{wave}' is not an axis of this job: did you mean {wav}? otherwise use {{wave}} for literal braces"
+        );
         let refusal = parse("{frame:04}", &axes()).unwrap_err();
-        assert_eq!(refusal, "'{frame:04}' is no axis of this job: write {{frame:04}} for braces");
+        assert_eq!(refusal, "'{frame:04}' is not an axis of this job: use {{frame:04}} for literal braces");
     }
 
     #[test]
@@ -229,7 +238,10 @@ mod tests {
             ("{n:03d}", "{n:03}"),
         ] {
             let refusal = parse(text, &axes()).unwrap_err();
-            assert!(refusal.contains(&format!("did you mean {meant}? or write {{{text}}} for braces")), "{refusal}");
+            assert!(
+                refusal.contains(&format!("did you mean {meant}? otherwise use {{{text}}} for literal braces")),
+                "{refusal}"
+            );
             assert!(parse(meant, &axes()).is_ok() && parse(&format!("{{{text}}}"), &axes()).is_ok());
             let forgiving = AxisNames { forgives: true, ..axes() };
             assert_eq!(parse(text, &forgiving).unwrap().text(&[], 1), text.as_bytes());
@@ -241,7 +253,7 @@ mod tests {
         let line = parse_shell("echo {n} \"{wav}\" '{wav}' ${{x}}", &axes()).unwrap();
         let values = [b"it's".to_vec(), b"a b".to_vec()];
         assert_eq!(line.word(&values, 1).text, br#"echo 'it'\''s' ""'a b'"" 'a b' ${x}"#);
-        assert!(parse_shell("echo `echo {n}`", &axes()).unwrap_err().contains("it is in backquotes"));
+        assert!(parse_shell("echo `echo {n}`", &axes()).unwrap_err().contains("inside backticks"));
     }
 
     proptest! {

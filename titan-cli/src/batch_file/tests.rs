@@ -114,7 +114,7 @@ fn a_batch_of_titan_0_1_0_has_the_numbers_that_it_began_with() {
 #[test]
 fn a_batch_that_was_accepted_once_is_gone_on_with() {
     let text = "[[job]]\nname = 'a'\nshell = 'x {N} { n }'\narray = { n = [1] }\ntimeout = 0\nmemory = 16";
-    for said in ["did you mean {n}?", "would end every task at once", "no program runs in that"] {
+    for said in ["did you mean {n}?", "would expire immediately", "too little to run a program"] {
         assert_refused(text, said);
     }
     let recorded = Some(RecordedFile { text: text.to_owned(), ..RecordedFile::default() });
@@ -154,13 +154,16 @@ fn values_of_a_file_are_the_same_however_it_was_saved() {
     }
     std::fs::write(folder.path().join("v.txt"), utf16("a\nb\n")).unwrap();
     let refusal = read_text_in(folder.path(), text).unwrap_err();
-    assert!(refusal.contains("v.txt holds a NUL byte") && refusal.contains("save it as UTF-8"), "{refusal}");
+    assert!(refusal.contains("v.txt contains a NUL byte") && refusal.contains("save the file as UTF-8"), "{refusal}");
 }
 
 #[test]
 fn a_folder_to_run_in_has_to_be_there() {
-    assert_refused("[[job]]\nname = 'a'\nshell = 'x'\nworkdir = '/no/where'", "there is no folder /no/where to run in");
-    assert_refused("base = 'no'\n[[job]]\nname = 'a'\nshell = 'x'", "there is no folder");
+    assert_refused(
+        "[[job]]\nname = 'a'\nshell = 'x'\nworkdir = '/no/where'",
+        "working directory /no/where does not exist",
+    );
+    assert_refused("base = 'no'\n[[job]]\nname = 'a'\nshell = 'x'", "/no does not exist");
     let made = "[[job]]\nname = 'm'\nshell = 'mkdir w'\n[[job]]\nname = 'a'\nshell = 'x'\nworkdir = 'w'\nafter = ['m']";
     read_text_in(folder().path(), made).unwrap();
 }
@@ -187,10 +190,10 @@ fn a_long_chain_of_jobs_is_read() {
 
 #[test]
 fn a_job_has_one_thing_to_run() {
-    assert_refused("[[job]]\nname = 'a'", "a job needs something to run");
-    assert_refused("[[job]]\nname = 'a'\nshell = 'x'\ncommand = ['x']", "a job has only one of command and shell");
-    assert_refused("[[job]]\nname = 'a'\ncommand = []", "a command needs a program");
-    assert_refused("[[job]]\nname = 'a'\nshell = 'x'\nparams = {}", "params are a kernel's");
+    assert_refused("[[job]]\nname = 'a'", "job has nothing to run");
+    assert_refused("[[job]]\nname = 'a'\nshell = 'x'\ncommand = ['x']", "command and shell cannot be used together");
+    assert_refused("[[job]]\nname = 'a'\ncommand = []", "command must start with a program");
+    assert_refused("[[job]]\nname = 'a'\nshell = 'x'\nparams = {}", "params requires a kernel");
 }
 
 #[test]
@@ -198,38 +201,38 @@ fn a_kernels_job_is_checked_against_the_kernel() {
     assert_refused("[[job]]\nname = 'a'\nkernel = 'mandelbort'", "did you mean 'mandelbrot'?");
     let text = "[[job]]\nname = 'a'\nkernel = 'mandelbrot'\nparams = { widht = 1 }\noutputs = ['x']";
     assert_refused(text, "did you mean 'width'?");
-    assert_refused("[[job]]\nname = 'a'\nkernel = 'mandelbrot'", "has one output, and this has 0");
+    assert_refused("[[job]]\nname = 'a'\nkernel = 'mandelbrot'", "must have exactly one output, found 0");
     assert_refused("[[job]]\nname = 'a'\nkernel = 'noop'\noutputs = ['x']", "noop writes no file");
 }
 
 #[test]
 fn names_are_letters_and_digits_and_differ() {
-    assert_refused("[[job]]\nname = '1a'\nshell = 'x'", "'1a' can't name a job");
-    assert_refused("[[job]]\nname = 'a'\nshell = 'x'\n[[job]]\nname = 'a'\nshell = 'y'", "there are two jobs 'a'");
-    assert_refused("[[job]]\nshell = 'x'", "a job needs a name");
+    assert_refused("[[job]]\nname = '1a'\nshell = 'x'", "'1a' is not a valid job name");
+    assert_refused("[[job]]\nname = 'a'\nshell = 'x'\n[[job]]\nname = 'a'\nshell = 'y'", "duplicate job name 'a'");
+    assert_refused("[[job]]\nshell = 'x'", "job has no name");
 }
 
 #[test]
 fn sets_that_make_no_sense_are_refused() {
     let job = |set: &str| format!("[[job]]\nname = 'a'\nshell = 'x {{n}}'\narray = {{ n = {set} }}");
     for (set, said) in [
-        ("5", "a set is an array or a table"),
-        ("[[1]]", "a value of a set is a string or a number"),
+        ("5", "an axis must be an array or a table"),
+        ("[[1]]", "an axis value must be a string or a number"),
         ("{}", "exactly one of range"),
         ("{ range = [1, 2], glob = '*' }", "exactly one of range"),
-        ("{ range = [1.5, 2] }", "two whole numbers"),
-        ("{ range = [1, 9], step = -1 }", "step can't lead from 1 to 9"),
-        ("{ linear = [1, 2] }", "linear needs a count"),
-        ("{ geometric = [0, 2], count = 3 }", "of one sign"),
+        ("{ range = [1.5, 2] }", "two integers"),
+        ("{ range = [1, 9], step = -1 }", "invalid step for a range from 1 to 9"),
+        ("{ linear = [1, 2] }", "linear requires a count"),
+        ("{ geometric = [0, 2], count = 3 }", "have the same sign"),
         ("{ glob = '*.none' }", "no file matches *.none"),
         ("{ lines = 'none' }", "cannot read none"),
         ("{ rnage = [1, 2] }", "did you mean 'range'?"),
     ] {
         assert_refused(&job(set), said);
     }
-    assert_refused("[[job]]\nname = 'a'\nshell = 'x'\narray = { N = [1] }", "'N' can't name an axis");
+    assert_refused("[[job]]\nname = 'a'\nshell = 'x'\narray = { N = [1] }", "'N' is not a valid axis name");
     let linked = "[[job]]\nname = 'a'\nshell = 'x'\nlink = true\narray = { n = [1], m = [1, 2] }";
-    assert_refused(linked, "linked axes must be of one length: n has 1, m has 2");
+    assert_refused(linked, "linked axes must have the same length: n has 1, m has 2");
 }
 
 #[test]
@@ -237,13 +240,13 @@ fn what_waits_and_what_is_waited_for_must_fit() {
     let two = |after: &str| {
         format!("[[job]]\nname = 'a'\nshell = 'x'\narray = {{ n = [1, 2] }}\n[[job]]\nname = 'b'\nshell = 'y'\n{after}")
     };
-    assert_refused(&two("after = ['aa']"), "there is no job 'aa'");
+    assert_refused(&two("after = ['aa']"), "unknown job 'aa'");
     assert_refused(&two("after = [{ job = 'a', each = true }]"), "'a' has 2 tasks and 'b' has 1");
-    assert_refused(&two("after = [{ job = 'a', when = 'soon' }]"), "is none of them");
-    assert_refused(&two("after = [{ each = true }]"), "an entry of after names a job");
+    assert_refused(&two("after = [{ job = 'a', when = 'soon' }]"), "unknown condition");
+    assert_refused(&two("after = [{ each = true }]"), "a dependency must name a job");
     let cycle = "[[job]]\nname = 'a'\nshell = 'x'\nafter = ['b']\n[[job]]\nname = 'b'\nshell = 'x'\nafter = ['a']";
-    assert_refused(cycle, "these jobs wait for each other: a after b after a");
-    assert_refused("[[job]]\nname = 'a'\nshell = 'x'\nafter = ['a']", "these jobs wait for each other: a after a");
+    assert_refused(cycle, "dependency cycle: a after b after a");
+    assert_refused("[[job]]\nname = 'a'\nshell = 'x'\nafter = ['a']", "dependency cycle: a after a");
 }
 
 #[test]
@@ -251,9 +254,9 @@ fn files_that_two_make_or_nobody_makes_are_refused() {
     let array = "[[job]]\nname = 'a'\nshell = 'x {n}'\narray = { n = [1, 2] }\n";
     assert_refused(&format!("{array}outputs = ['out']"), "task 1 of 'a' and task 2 of 'a' have the same output out");
     let two = format!("{array}outputs = ['o{{n}}']\n[[job]]\nname = 'b'\nshell = 'y'\n");
-    assert_refused(&format!("{two}inputs = ['o1']"), "'o1' is made by 'a', which isn't waited for");
-    assert_refused(&format!("{two}inputs = ['o3']"), "'o3' isn't there, and no job makes it");
-    assert_refused(&format!("{two}inputs = ['/etc/passwd']"), "outside of the current folder");
+    assert_refused(&format!("{two}inputs = ['o1']"), "'o1' is produced by 'a', which is not a dependency of this job");
+    assert_refused(&format!("{two}inputs = ['o3']"), "'o3' does not exist, and no job produces it");
+    assert_refused(&format!("{two}inputs = ['/etc/passwd']"), "outside the current directory");
     let folder = folder();
     assert!(read_text_in(folder.path(), &format!("{two}inputs = ['o1', 'stamp.sh']\nafter = ['a']")).is_ok());
 }
@@ -268,9 +271,9 @@ fn what_is_given_may_be_a_part_of_what_another_makes_or_hold_it() {
     {
         let waits = given(&format!("{keys}\nafter = ['a']"));
         assert!(read_text_in(folder.path(), &waits).is_ok(), "{keys}: {:?}", read_text_in(folder.path(), &waits).err());
-        assert_refused(&given(keys), "is made by 'a', which isn't waited for");
+        assert_refused(&given(keys), "is produced by 'a', which is not a dependency of this job");
     }
-    assert_refused(&given("stdin = 'nowhere'"), "'nowhere' isn't there, and no job makes it");
+    assert_refused(&given("stdin = 'nowhere'"), "'nowhere' does not exist, and no job produces it");
     assert_refused(&given("outputs = ['./e//2']"), "have the same output e/2");
 }
 
@@ -281,7 +284,7 @@ fn a_file_from_anywhere_gets_the_name_that_it_is_given_if_that_is_one() {
     let folder = folder();
     read_text_in(folder.path(), &job("h/osts")).unwrap();
     for to in ["../x", ".", "/x", ""] {
-        assert_refused(&job(to), "no path below the task's folder");
+        assert_refused(&job(to), "not a path inside the task directory");
     }
 }
 
@@ -308,8 +311,8 @@ fn what_a_job_makes_itself_or_later_is_nothing_to_wait_for() {
 #[test]
 fn a_file_of_values_without_end_is_refused() {
     let job = |set: &str| format!("[[job]]\nname = 'a'\nshell = 'x'\narray = {{ n = {set} }}");
-    assert_refused(&job("{ lines = '/dev/zero' }"), "is longer than 512");
-    assert_refused(&job("[\"a\\u0000b\"]"), "a NUL byte in a value");
+    assert_refused(&job("{ lines = '/dev/zero' }"), "is larger than 512");
+    assert_refused(&job("[\"a\\u0000b\"]"), "a value cannot contain a NUL byte");
 }
 
 #[test]
@@ -326,7 +329,7 @@ fn a_program_that_lies_here_and_is_not_given_is_refused() {
     let job = |keys: &str| format!("[[job]]\nname = 'a'\ncommand = ['./stamp.sh']\n{keys}");
     assert_refused(
         &job("outputs = ['x']"),
-        "'./stamp.sh' is a file here, but tasks of 'a' run in folders of their own",
+        "'./stamp.sh' is a local file, but tasks of 'a' run in scratch directories",
     );
     let folder = folder();
     for keys in ["", "outputs = ['x']\ninputs = ['stamp.sh']", "outputs = ['x']\ninputs = ['*.sh']"] {
@@ -339,18 +342,20 @@ fn what_is_wrong_with_one_job_hides_nothing_of_others() {
     let text = "[[job]]\nname = 'a'\nshell = 'x'\nfoo = 1\noutputs = ['o']\n[[job]]\nname = 'b'\nshell = 'x {f}'\n\
                 array = { f = { glob = 'no*' } }\n[[job]]\nname = 'c'\nshell = 'x'\nafter = ['d']\n\
                 [[job]]\nname = 'd'\nshell = 'x'\nafter = ['c']\ninputs = ['o']\nworkdir = '/tmp'";
-    for words in ["unknown key 'foo'", "no file matches no*", "wait for each other: c after d", "files and a workdir"] {
+    for words in
+        ["unknown key 'foo'", "no file matches no*", "dependency cycle: c after d", "declared files and a workdir"]
+    {
         assert_refused(text, words);
     }
     let folder = folder();
     let told = read_text_in(folder.path(), text).unwrap_err().to_string();
-    assert!(!told.contains("is no axis") && !told.contains("nobody makes"), "{told}");
+    assert!(!told.contains("is not an axis") && !told.contains("no job produces"), "{told}");
 }
 
 #[test]
 fn more_tasks_than_anybody_means_need_a_yes() {
     let text = "[[job]]\nname = 'a'\nshell = 'x'\narray = { n = { range = [1, 4000] }, m = { range = [1, 4000] } }";
-    assert_refused(text, "if that is meant, say --yes");
+    assert_refused(text, "pass --yes to confirm");
     let yes = Surroundings { yes: true, ..Surroundings::default() };
     assert!(parse(Path::new("b.toml"), "b.toml", text, &yes).is_ok());
 }
@@ -372,10 +377,10 @@ fn a_request_that_no_host_can_meet_is_refused() {
         parse(Path::new("b.toml"), "b.toml", &text, &surroundings).map(drop).map_err(|error| error.to_string())
     };
     for (keys, refusals) in [
-        ("cpus = 64\nmemory = '1TiB'", &["no host has 64 cores", "no host has 1.0 TiB", "the largest has 4"][..]),
-        ("resources = { gpu = 3 }", &["no host has 3 of 'gpu'", "the largest has 2"]),
-        ("where = 'name=three'", &["no host has these labels"]),
-        ("resources = { gpu = 1 }\nwhere = 'audio'", &["no host has all that a task of 'a' asks for"]),
+        ("cpus = 64\nmemory = '1TiB'", &["no host has 64 cores", "no host has 1.0 TiB", "the largest host has 4"][..]),
+        ("resources = { gpu = 3 }", &["no host has 3 of 'gpu'", "the largest host has 2"]),
+        ("where = 'name=three'", &["no host has the required labels"]),
+        ("resources = { gpu = 1 }\nwhere = 'audio'", &["no single host meets all requirements of job 'a'"]),
     ] {
         let error = check(keys).unwrap_err();
         assert!(refusals.iter().all(|refusal| error.contains(refusal)), "{error}");
@@ -384,4 +389,61 @@ fn a_request_that_no_host_can_meet_is_refused() {
     for keys in ["cpus = 4\nmemory = '1GiB'", "where = 'os=linux,audio'", "where = '!audio'\nresources = { gpu = 2 }"] {
         assert_eq!(check(keys), Ok(()), "{keys}");
     }
+}
+
+fn service(keys: &str) -> String {
+    format!("[[service]]\nname = 's'\nshell = 'x'\nports = ['p']\nreplicas = 3\n{keys}\n")
+}
+
+#[test]
+fn old_and_new_names_give_the_same_batch() {
+    let jobs = |text: &str| -> Vec<Job> {
+        read_text_in(Path::new("."), text).unwrap().entries.into_iter().map(|entry| entry.job).collect()
+    };
+    for (old, new, unset) in [
+        ("enough = 2", "min_ready = 2", ""),
+        ("keep = ['log{replica}']", "outputs = ['log{replica}']", ""),
+        ("alive = {}", "liveness = {}", ""),
+        ("alive = { every = '7s' }", "liveness = { interval = '7s' }", "liveness = {}"),
+        ("liveness = { tries = 9 }", "alive = { failure_threshold = 9 }", "liveness = {}"),
+        ("restart = { most = 7 }", "restart = { max = 7 }", "restart = {}"),
+    ] {
+        assert_eq!(jobs(&service(old)), jobs(&service(new)), "{new}");
+        assert_ne!(jobs(&service(new)), jobs(&service(unset)), "{new}");
+    }
+    let after = |when: &str| {
+        let first = "[[job]]\nname = 'a'\nshell = 'x'\n";
+        jobs(&format!("{first}[[job]]\nname = 'b'\nshell = 'x'\nafter = [{{ job = 'a', when = '{when}' }}]"))
+    };
+    assert_eq!(after("ended"), after("finished"));
+    assert_ne!(after("finished"), after("completed"));
+}
+
+#[test]
+fn a_key_and_its_alias_cannot_both_be_set() {
+    insta::assert_snapshot!(refused(&service("min_ready = 2\nenough = 2")), @"
+    error: both 'min_ready' and its alias 'enough' are set in [[service]]
+     --> b.toml:7:1
+      |
+    7 | enough = 2
+      | ^^^^^^ remove 'enough'
+      = note: the other key is on line 6
+    ");
+    assert_refused(&service("restart = { most = 1, max = 1 }"), "both 'max' and its alias 'most' are set in restart");
+}
+
+#[test]
+fn only_new_names_are_suggested() {
+    assert_refused(&service("enuogh = 2"), "did you mean 'min_ready'?");
+    assert_refused(&service("restart = { other = 1 }"), "expected one of max, wait");
+    assert_refused(&service("alive = { other = 1 }"), "command, shell, interval, failure_threshold");
+    let listed = refused(&service("other = 1"));
+    assert!(listed.contains("min_ready") && !["enough", "alive", "keep"].iter().any(|old| listed.contains(old)));
+}
+
+#[test]
+fn an_error_under_an_old_name_uses_that_name_and_its_location() {
+    assert_refused(&service("enough = 4"), "enough = 4 is out of range\n --> b.toml:6:10");
+    assert_refused(&service("alive = { every = 'x' }"), "invalid value 'x' for every");
+    assert_refused(&service("keep = ['log']"), "have the same output log\n --> b.toml:6:9");
 }

@@ -14,7 +14,7 @@ use crate::exit::Failure;
 /// Name of a cluster file in the places where titan looks for one by itself.
 const FILE_NAME: &str = "cluster.toml";
 /// Advice about a file that nobody named.
-const LOOKED_FOR: &str = "titan looks for hosts here; --cluster names another file";
+const LOOKED_FOR: &str = "this is a default location for the cluster file; use --cluster to select another file";
 
 /// A cluster file that was found and read.
 #[derive(Debug)]
@@ -31,8 +31,10 @@ impl ClusterFile {
     pub(super) fn find(named: Option<&Path>, surroundings: &Surroundings) -> Result<Option<Self>, Failure> {
         let Some((path, origin)) = locate(named, surroundings) else { return Ok(None) };
         let (trust, hint) = match origin {
-            Origin::Argument => (Trust::Named, "--cluster takes a file such as 'titan init' writes"),
-            Origin::Environment => (Trust::Named, "$TITAN_CLUSTER names this file"),
+            Origin::Argument => {
+                (Trust::Named, "check the --cluster path, or run 'titan init' to create a cluster file")
+            }
+            Origin::Environment => (Trust::Named, "check the path in $TITAN_CLUSTER"),
             Origin::CurrentDirectory => (Trust::Found, LOOKED_FOR),
             Origin::UserConfig => (Trust::Named, LOOKED_FOR),
         };

@@ -43,11 +43,11 @@ pub(super) fn parse(lists: &[String]) -> Result<Vec<Listed>, Failure> {
     for list in lists {
         for item in list.split(',').map(|item| item.trim_matches(' ')) {
             if item.is_empty() {
-                let hint = "(hint: write HOST, USER@HOST:PORT, or ':' for this machine)";
-                return Err(wrong(&format!(" '{}' names an empty host {hint}", shorten(list))));
+                let hint = "(hint: use HOST, USER@HOST:PORT, or ':' for the local machine)";
+                return Err(wrong(&format!(" '{}' contains an empty host name {hint}", shorten(list))));
             }
             if hosts.len() == MOST_HOSTS {
-                return Err(wrong(&format!(" names more than {MOST_HOSTS} hosts")));
+                return Err(wrong(&format!(" lists more than {MOST_HOSTS} hosts")));
             }
             hosts.push(parse_host(item)?);
         }
@@ -60,8 +60,8 @@ fn parse_host(item: &str) -> Result<Listed, Failure> {
     let (slots, host) = match item.split_once('/') {
         Some((digits, host)) if digits.bytes().all(|digit| digit.is_ascii_digit()) => {
             let slots = digits.parse().ok().filter(|slots| (1..=MOST_SLOTS).contains(slots));
-            let hint = format!("(hint: write SLOTS/HOST with SLOTS from 1 to {MOST_SLOTS})");
-            let refusal = || wrong(&format!(": '{}' has no valid number of slots {hint}", text()));
+            let hint = format!("(hint: use SLOTS/HOST with SLOTS from 1 to {MOST_SLOTS})");
+            let refusal = || wrong(&format!(": '{}' has an invalid number of slots {hint}", text()));
             (Some(slots.ok_or_else(refusal)?), host)
         }
         _ => (None, item),
@@ -93,7 +93,9 @@ pub(super) fn choose(list: &[Listed], file: Option<&ClusterFile>, jobs: Option<J
         if !names.insert(host.name.clone()) {
             let name = shorten(&host.name);
             let short = if name == LOCAL_NAME { THIS_MACHINE } else { &name };
-            return Err(wrong(&format!(" names '{name}' twice (hint: for more tasks at once there write N/{short})")));
+            return Err(wrong(&format!(
+                " lists '{name}' twice (hint: to run N concurrent tasks on this host, use N/{short})"
+            )));
         }
         hosts.push(super::with_slots(host, written.slots, jobs));
     }
@@ -127,7 +129,7 @@ fn meant(text: &str, file: Option<&ClusterFile>) -> Result<Host, Failure> {
 fn with_login(mut entry: Host, destination: &Destination, file: &ClusterFile) -> Result<Host, Failure> {
     let Reach::Ssh { user, port, .. } = &mut entry.reach else {
         let name = shorten(&destination.host);
-        let problem = format!("'{name}' in {} isn't reached by ssh (hint: leave out user and port)", file.shown);
+        let problem = format!("'{name}' in {} is not an ssh host (hint: remove the user and port)", file.shown);
         return Err(Failure::plain(exit::USAGE, problem));
     };
     *user = destination.user.clone().or(user.take());
@@ -141,7 +143,7 @@ fn unknown(name: &str, file: &ClusterFile) -> Failure {
         None => {
             let told: Vec<_> = file.cluster.names().take(NAMES_TOLD).map(shorten).collect();
             let more = if file.cluster.hosts.len() > NAMES_TOLD { ", …" } else { "" };
-            format!("its hosts are {}{more}", told.join(", "))
+            format!("available hosts are {}{more}", told.join(", "))
         }
     };
     Failure::plain(exit::USAGE, format!("no host '{}' in {} (hint: {hint})", shorten(name), file.shown))
@@ -172,14 +174,14 @@ mod tests {
     #[test]
     fn a_refusal_says_what_to_write() {
         let say = |list: &str| parse(&[list.to_owned()]).expect_err("refused").message.expect("it says why");
-        insta::assert_snapshot!(say("a,,b"), @"error: --hosts 'a,,b' names an empty host (hint: write HOST, USER@HOST:PORT, or ':' for this machine)");
-        insta::assert_snapshot!(say(""), @"error: --hosts '' names an empty host (hint: write HOST, USER@HOST:PORT, or ':' for this machine)");
-        insta::assert_snapshot!(say("0/a"), @"error: --hosts: '0/a' has no valid number of slots (hint: write SLOTS/HOST with SLOTS from 1 to 4096)");
-        insta::assert_snapshot!(say("4/"), @"error: --hosts: '4/' names no host (hint: write [USER@]HOST[:PORT])");
-        insta::assert_snapshot!(say("/a"), @"error: --hosts: '/a' has no valid number of slots (hint: write SLOTS/HOST with SLOTS from 1 to 4096)");
-        insta::assert_snapshot!(say("a,-oProxyCommand=x"), @"error: --hosts: '-oProxyCommand=x' begins with '-', which ssh would take for an option");
-        insta::assert_snapshot!(say("a\x1b"), @r"error: --hosts: 'a\u{1b}' holds a control character (hint: write USER@HOST:PORT, or a name from your ssh config)");
-        insta::assert_snapshot!(say(&"a,".repeat(10_001)), @"error: --hosts names more than 10000 hosts");
+        insta::assert_snapshot!(say("a,,b"), @"error: --hosts 'a,,b' contains an empty host name (hint: use HOST, USER@HOST:PORT, or ':' for the local machine)");
+        insta::assert_snapshot!(say(""), @"error: --hosts '' contains an empty host name (hint: use HOST, USER@HOST:PORT, or ':' for the local machine)");
+        insta::assert_snapshot!(say("0/a"), @"error: --hosts: '0/a' has an invalid number of slots (hint: use SLOTS/HOST with SLOTS from 1 to 4096)");
+        insta::assert_snapshot!(say("4/"), @"error: --hosts: '4/' is missing the host (hint: use [USER@]HOST[:PORT])");
+        insta::assert_snapshot!(say("/a"), @"error: --hosts: '/a' has an invalid number of slots (hint: use SLOTS/HOST with SLOTS from 1 to 4096)");
+        insta::assert_snapshot!(say("a,-oProxyCommand=x"), @"error: --hosts: '-oProxyCommand=x' starts with '-', which ssh would parse as an option");
+        insta::assert_snapshot!(say("a\x1b"), @r"error: --hosts: 'a\u{1b}' contains a control character (hint: use USER@HOST:PORT or an alias from your ssh config)");
+        insta::assert_snapshot!(say(&"a,".repeat(10_001)), @"error: --hosts lists more than 10000 hosts");
     }
 
     proptest! {

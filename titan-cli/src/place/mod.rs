@@ -28,31 +28,31 @@ use file::ClusterFile;
 pub(crate) use list::THIS_MACHINE;
 
 /// Line for a command that runs on this machine because nobody named a host.
-pub(crate) const DEFAULT: &str = "hosts: this machine (no cluster file, no --hosts)";
+pub(crate) const DEFAULT: &str = "hosts: localhost (no cluster file, no --hosts)";
 /// Most agents on this machine: each is a process with pipes of its own.
 const MOST_AGENTS: u32 = 1024;
 /// Not a doc comment: its brackets would be links.
 const HOSTS_HELP: &str =
-    "Hosts, separated by commas: [SLOTS/][USER@]HOST[:PORT], `:` is this machine; with --cluster, names from that file";
+    "Comma-separated hosts, each [SLOTS/][USER@]HOST[:PORT] or `:` for localhost; with --cluster, names from that file";
 
 /// Where to run; the same for every command.
 #[derive(Debug, Clone, Default, Args)]
 #[command(next_help_heading = "Where to run")]
 pub(crate) struct PlaceOptions {
-    /// The file that names the hosts [default: $TITAN_CLUSTER, ./cluster.toml, then the user's own]
+    /// Cluster file [default: $TITAN_CLUSTER, ./cluster.toml, then ~/.config/titan/cluster.toml]
     #[arg(long, value_name = "FILE", global = true)]
     pub(crate) cluster: Option<PathBuf>,
     #[arg(short = 'S', long, alias = "sshlogin", value_name = "LIST", global = true, help = HOSTS_HELP)]
     pub(crate) hosts: Vec<String>,
-    /// This machine: N agents that divide its cores, or one with all
+    /// Run locally, with one agent using all cores or N agents sharing them
     #[arg(long, value_name = "N", num_args = 0..=1, value_parser = parse_local, global = true)]
     #[expect(clippy::option_option, reason = "not given, given, given with a number")]
     pub(crate) local: Option<Option<u32>>,
-    /// Nodes of Slurm, with srun's own options: '-p batch -c 8 -t 1h -N 4'; without them, those of the job that titan runs in
+    /// Run on Slurm nodes, with srun options such as '-p batch -c 8 -t 1h -N 4' [default: the current allocation]
     #[arg(long, value_name = "OPTIONS", num_args = 0..=1, value_parser = parse_slurm, require_equals = true, global = true)]
     #[expect(clippy::option_option, reason = "not given, given, given with options")]
     pub(crate) slurm: Option<Option<String>>,
-    /// Tasks at once on each host: N, N% of its cores, +N or -N [default: 100%]
+    /// Number of concurrent tasks per host: N, or relative to its cores as N%, +N or -N [default: 100%]
     #[arg(
         short,
         long,
@@ -84,20 +84,21 @@ impl PlaceOptions {
     }
 }
 
-/// Reads the number of `--local=N`. The error completes a sentence that begins with the value.
+/// Reads the number of `--local=N`. The error is a clause that follows the value after a colon.
 fn parse_local(text: &str) -> Result<u32, String> {
     if text.is_empty() || !text.bytes().all(|digit| digit.is_ascii_digit()) {
         return Err(
-            "isn't a number of agents: write --local=N, or put the kernel first (titan run KERNEL --local), or for map: --local -- COMMAND".to_owned()
+            "expected a number of agents: use --local=N, 'titan run KERNEL --local' or 'titan map --local -- COMMAND'"
+                .to_owned(),
         );
     }
     let count = text.parse().ok().filter(|count| (1..=MOST_AGENTS).contains(count));
-    count.ok_or_else(|| format!("isn't from 1 to {MOST_AGENTS} agents"))
+    count.ok_or_else(|| format!("expected 1 to {MOST_AGENTS} agents"))
 }
 
-/// Reads the value of `--slurm`. The error completes a sentence that begins with the value.
+/// Reads the value of `--slurm`. The error is a clause that follows the value after a colon.
 fn parse_slurm(text: &str) -> Result<String, String> {
-    Asked::parse(text).map(|_| text.to_owned()).map_err(|problem| format!("can't be asked of Slurm: {problem}"))
+    Asked::parse(text).map(|_| text.to_owned())
 }
 
 /// Everything beside the arguments that decides where a command runs.
@@ -119,7 +120,7 @@ pub(crate) struct Surroundings {
 impl Surroundings {
     pub(crate) fn of_this_process() -> Result<Self, Failure> {
         let current_dir = env::current_dir()
-            .map_err(|error| Failure::plain(exit::USAGE, format!("the current directory can't be found: {error}")))?;
+            .map_err(|error| Failure::plain(exit::USAGE, format!("cannot determine the current directory: {error}")))?;
         Ok(Self {
             titan_cluster: env::var_os("TITAN_CLUSTER").map(PathBuf::from),
             current_dir,
@@ -162,8 +163,8 @@ impl Place {
         let file = if only_local { None } else { ClusterFile::find(options.cluster.as_deref(), surroundings)? };
         let mut hosts = match &file {
             Some(file) if list.is_empty() && file.cluster.hosts.is_empty() && needs_host => {
-                let hint = "(hint: add a [[host]] with ssh = \"alias\", or run here with --hosts :)";
-                return Err(Failure::plain(exit::USAGE, format!("{} has no host {hint}", file.shown)));
+                let hint = "(hint: add a [[host]] with ssh = \"alias\", or run locally with --hosts :)";
+                return Err(Failure::plain(exit::USAGE, format!("{} defines no hosts {hint}", file.shown)));
             }
             Some(file) if list.is_empty() => {
                 file.cluster.hosts.iter().map(|host| with_slots(host.clone(), None, options.jobs)).collect()
@@ -177,7 +178,10 @@ impl Place {
             None => Vec::new(),
         };
         if let Some(twice) = agents.iter().find(|agent| hosts.iter().any(|host| host.name == agent.name)) {
-            let problem = format!("'{}' is given twice, once by --local (hint: leave one out)", twice.name);
+            let problem = format!(
+                "'{}' is already a host, and --local adds it again (hint: remove the host or --local)",
+                twice.name
+            );
             return Err(Failure::plain(exit::USAGE, problem));
         }
         hosts.extend(agents);
@@ -207,7 +211,9 @@ impl Place {
         let Some(choice) = batch.choice.clone() else { return Ok(None) };
         if let Some(file) = choice.file.as_ref().filter(|file| !batch.folder.join(file).exists()) {
             let file = printable(&file.to_string_lossy());
-            crate::tell::warnings(!is_quiet)(&format!("{file} is gone: the batch goes on with the hosts that it had"));
+            crate::tell::warnings(!is_quiet)(&format!(
+                "{file} no longer exists: resuming the batch with its previous hosts"
+            ));
             return Ok(None);
         }
         let options = PlaceOptions {
@@ -229,7 +235,8 @@ impl Place {
     pub(crate) fn warn_of_twins(&self) {
         if let Some([first, second]) = self.cluster.find_twice().map(|twice| twice.map(printable)) {
             crate::tell::to_stderr(&format!(
-                "titan: warning: '{first}' and '{second}' are most likely one host, which gets the tasks of two: leave one out"
+                "titan: warning: '{first}' and '{second}' appear to be the same host, which would run \
+                 twice as many tasks: remove one of them"
             ));
         }
     }
@@ -261,8 +268,8 @@ fn source(options: &PlaceOptions, hosts: &[Host], file: Option<&ClusterFile>) ->
     let count = counted(hosts.len() as u64, "host");
     let agents = options.local.map(|agents| counted(agents.unwrap_or(1).into(), "local agent"));
     let lent = options.slurm.as_ref().map(|asked| match asked {
-        Some(asked) => format!("nodes of Slurm ({})", printable(asked)),
-        None => "the nodes of this Slurm job".to_owned(),
+        Some(asked) => format!("Slurm nodes ({})", printable(asked)),
+        None => "the nodes of the current Slurm allocation".to_owned(),
     });
     let agents = [agents, lent].into_iter().flatten().reduce(|agents, lent| format!("{agents} and {lent}"));
     let hosts = match file {
@@ -270,9 +277,9 @@ fn source(options: &PlaceOptions, hosts: &[Host], file: Option<&ClusterFile>) ->
         None => format!("--hosts ({count})"),
         Some(file) if options.hosts.is_empty() => format!("{} ({count})", file.words()),
         Some(file) => match hosts.iter().filter(|host| file.cluster.find_host(&host.name).is_some()).count() {
-            0 => format!("--hosts ({count}; settings of {})", file.words()),
-            named if named == hosts.len() => format!("--hosts ({count} of {})", file.words()),
-            named => format!("--hosts ({count}, {named} of {})", file.words()),
+            0 => format!("--hosts ({count}; settings from {})", file.words()),
+            named if named == hosts.len() => format!("--hosts ({count} from {})", file.words()),
+            named => format!("--hosts ({count}, {named} from {})", file.words()),
         },
     };
     let agents = agents.map(|agents| format!(" and {agents}")).unwrap_or_default();

@@ -64,12 +64,9 @@ pub(super) fn nodes(words: Option<&str>, jobs: Option<Jobs>) -> Result<Vec<Host>
     match (words, env::var("SLURM_JOB_NODELIST")) {
         (None, Ok(list)) => Ok(own_nodes(&list)?.into_iter().map(|node| own(&asked, &like, node)).collect()),
         (None, Err(_)) => {
-            let problem = "--slurm without options means the nodes of the job that titan runs in, and it runs in none";
-            Err(Failure::hinted(
-                exit::USAGE,
-                problem,
-                "write what you would tell srun, such as --slurm='-p batch -c 8 -t 1h -N 4'",
-            ))
+            let problem =
+                "--slurm without options uses the current Slurm allocation, but Titan is not running inside one";
+            Err(Failure::hinted(exit::USAGE, problem, "pass srun options, such as --slurm='-p batch -c 8 -t 1h -N 4'"))
         }
         (Some(_), _) => Ok(asked.hosts(&like, asked.nodes.unwrap_or(1))),
     }
@@ -95,7 +92,10 @@ fn own_nodes(list: &str) -> Result<Vec<String>, Failure> {
         false => Ok(nodes),
         true => {
             let said = printable(String::from_utf8_lossy(&output.stderr).trim());
-            Err(Failure::plain(exit::USAGE, format!("--slurm: the nodes of this job aren't known: {said}")))
+            Err(Failure::plain(
+                exit::USAGE,
+                format!("--slurm: cannot list the nodes of the current allocation: {said}"),
+            ))
         }
     }
 }

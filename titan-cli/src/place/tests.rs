@@ -76,7 +76,7 @@ fn options(typed: &[&str]) -> PlaceOptions {
 fn with_nothing_it_is_this_machine() {
     let machine = Machine::new();
     insta::assert_snapshot!(machine.told(&[]), @"
-    hosts: this machine (no cluster file, no --hosts)
+    hosts: localhost (no cluster file, no --hosts)
     localhost Cores
     ");
     assert_eq!(machine.place(&[]).source, None);
@@ -147,17 +147,17 @@ fn files_are_looked_for_in_order() {
 fn a_file_that_is_merely_found_is_not_trusted_and_a_named_one_is() {
     let machine = Machine::new().with("here/cluster.toml", LAB);
     insta::assert_snapshot!(machine.refusal(&[]), @"
-    error: 'agent' isn't taken from a file that was merely found in the current directory
+    error: 'agent' is not allowed in a cluster file that was auto-discovered in the current directory
      --> ./cluster.toml:6:1
       |
     6 | agent = 'arm'
-      | ^^^^^ to trust this file, name it: --cluster ./cluster.toml
+      | ^^^^^ to trust this file, pass it explicitly: --cluster ./cluster.toml
 
-    error: 'command' isn't taken from a file that was merely found in the current directory
+    error: 'command' is not allowed in a cluster file that was auto-discovered in the current directory
      --> ./cluster.toml:9:1
       |
     9 | command = ['sh']
-      | ^^^^^^^ to trust this file, name it: --cluster ./cluster.toml
+      | ^^^^^^^ to trust this file, pass it explicitly: --cluster ./cluster.toml
     ");
     assert_eq!(machine.place(&["--cluster=./cluster.toml"]).cluster.hosts.len(), 3);
 }
@@ -166,7 +166,7 @@ fn a_file_that_is_merely_found_is_not_trusted_and_a_named_one_is() {
 fn hosts_are_names_of_the_file_that_would_be_found_or_destinations() {
     let machine = Machine::new().with("config/titan/cluster.toml", LAB);
     insta::assert_snapshot!(machine.told(&["--hosts=2/render1,ann@other:22,[::1]:22", "--hosts=:", "--local=2"]), @"
-    hosts: --hosts (4 hosts, 1 of /config/titan/cluster.toml) and 2 local agents
+    hosts: --hosts (4 hosts, 1 from /config/titan/cluster.toml) and 2 local agents
     render1 Exactly(2)
     ann@other:22 Cores
     [::1]:22 Cores
@@ -175,7 +175,7 @@ fn hosts_are_names_of_the_file_that_would_be_found_or_destinations() {
     local-2 Exactly(4)
     ");
     insta::assert_snapshot!(machine.told(&["--hosts=other"]), @"
-    hosts: --hosts (1 host; settings of /config/titan/cluster.toml)
+    hosts: --hosts (1 host; settings from /config/titan/cluster.toml)
     other Cores
     ");
     let place = machine.place(&["--hosts=ann@render2:2222"]);
@@ -201,13 +201,13 @@ fn this_machine_in_a_list_is_the_entry_of_the_file_that_is_this_machine() {
 fn hosts_beside_a_named_file_select_from_it() {
     let machine = Machine::new().with("here/lab.toml", LAB);
     insta::assert_snapshot!(machine.told(&["--cluster=lab.toml", "--hosts=box,4/render1"]), @"
-    hosts: --hosts (2 hosts of lab.toml)
+    hosts: --hosts (2 hosts from lab.toml)
     box Cores
     render1 Exactly(4)
     ");
     insta::assert_snapshot!(machine.refusal(&["--cluster=lab.toml", "--hosts=rendr1"]), @"error: no host 'rendr1' in lab.toml (hint: did you mean 'render1'?)");
-    insta::assert_snapshot!(machine.refusal(&["--cluster=lab.toml", "--hosts=ann@elsewhere"]), @"error: no host 'elsewhere' in lab.toml (hint: its hosts are render1, render2, box)");
-    insta::assert_snapshot!(machine.refusal(&["--cluster=lab.toml", "--hosts=ann@box"]), @"error: 'box' in lab.toml isn't reached by ssh (hint: leave out user and port)");
+    insta::assert_snapshot!(machine.refusal(&["--cluster=lab.toml", "--hosts=ann@elsewhere"]), @"error: no host 'elsewhere' in lab.toml (hint: available hosts are render1, render2, box)");
+    insta::assert_snapshot!(machine.refusal(&["--cluster=lab.toml", "--hosts=ann@box"]), @"error: 'box' in lab.toml is not an ssh host (hint: remove the user and port)");
 }
 
 #[test]
@@ -224,20 +224,20 @@ fn slots_before_a_host_win_over_jobs_and_jobs_over_the_file() {
 #[test]
 fn what_can_not_be_is_refused_with_what_to_do() {
     let machine = Machine::new().with("here/empty.toml", "").with("here/cluster.toml", FOUND);
-    insta::assert_snapshot!(machine.refusal(&["--cluster=missing.toml"]), @"error: cannot read missing.toml: No such file or directory (hint: --cluster takes a file such as 'titan init' writes)");
-    insta::assert_snapshot!(machine.refusal(&["--cluster=empty.toml"]), @r#"error: empty.toml has no host (hint: add a [[host]] with ssh = "alias", or run here with --hosts :)"#);
-    insta::assert_snapshot!(machine.refusal(&["--hosts=a,2/a"]), @"error: --hosts names 'a' twice (hint: for more tasks at once there write N/a)");
-    insta::assert_snapshot!(machine.refusal(&["--hosts=::1,[::1]"]), @"error: --hosts names '::1' twice (hint: for more tasks at once there write N/::1)");
-    insta::assert_snapshot!(machine.refusal(&["--hosts=:", "--local"]), @"error: 'localhost' is given twice, once by --local (hint: leave one out)");
-    insta::assert_snapshot!(machine.refusal(&["--hosts=a b"]), @"error: --hosts: 'a b' holds a blank (hint: write USER@HOST:PORT, or a name from your ssh config)");
+    insta::assert_snapshot!(machine.refusal(&["--cluster=missing.toml"]), @"error: cannot read missing.toml: No such file or directory (hint: check the --cluster path, or run 'titan init' to create a cluster file)");
+    insta::assert_snapshot!(machine.refusal(&["--cluster=empty.toml"]), @r#"error: empty.toml defines no hosts (hint: add a [[host]] with ssh = "alias", or run locally with --hosts :)"#);
+    insta::assert_snapshot!(machine.refusal(&["--hosts=a,2/a"]), @"error: --hosts lists 'a' twice (hint: to run N concurrent tasks on this host, use N/a)");
+    insta::assert_snapshot!(machine.refusal(&["--hosts=::1,[::1]"]), @"error: --hosts lists '::1' twice (hint: to run N concurrent tasks on this host, use N/::1)");
+    insta::assert_snapshot!(machine.refusal(&["--hosts=:", "--local"]), @"error: 'localhost' is already a host, and --local adds it again (hint: remove the host or --local)");
+    insta::assert_snapshot!(machine.refusal(&["--hosts=a b"]), @"error: --hosts: 'a b' contains whitespace (hint: use USER@HOST:PORT or an alias from your ssh config)");
 }
 
 #[test]
 fn a_word_after_local_that_is_no_number_is_told_what_to_write() {
     assert_eq!(parse_local("4"), Ok(4));
-    insta::assert_snapshot!(parse_local("mandelbrot").expect_err("refused"), @"isn't a number of agents: write --local=N, or put the kernel first (titan run KERNEL --local), or for map: --local -- COMMAND");
+    insta::assert_snapshot!(parse_local("mandelbrot").expect_err("refused"), @"expected a number of agents: use --local=N, 'titan run KERNEL --local' or 'titan map --local -- COMMAND'");
     for text in ["0", "1025", "99999999999"] {
-        assert_eq!(parse_local(text), Err("isn't from 1 to 1024 agents".to_owned()));
+        assert_eq!(parse_local(text), Err("expected 1 to 1024 agents".to_owned()));
     }
 }
 

@@ -1,64 +1,64 @@
-//! Destination of an ssh connection: `[USER@]HOST[:PORT]`, as it is written in lists of hosts and in cluster files.
+//! Parsing of ssh destinations, `[USER@]HOST[:PORT]`, as used in host lists and cluster files.
 //!
-//! Decides which texts may be passed to ssh as a host or a user. ssh itself finds out if such a host exists.
+//! Checks that the host and user are safe to pass to ssh. Does not check that the host exists.
 
 use std::fmt;
 use std::net::Ipv6Addr;
 
 use crate::text::shorten;
 
-/// The parts of `[USER@]HOST[:PORT]`. None of them can be taken for an option.
+/// A parsed `[USER@]HOST[:PORT]`. No component can be mistaken for an ssh option.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Destination {
-    /// The user to log in as; otherwise ssh decides.
+    /// Login user name. If `None`, ssh uses its default.
     pub user: Option<String>,
-    /// A name that ssh knows, or an address; an IPv6 address is without brackets.
+    /// Host name, ssh alias or IP address (IPv6 without brackets).
     pub host: String,
-    /// The port; otherwise ssh decides.
+    /// Port. If `None`, ssh uses its default.
     pub port: Option<u16>,
 }
 
-/// Reason why a text isn't a [`Destination`].
+/// Error returned for an invalid [`Destination`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DestinationError {
-    /// Nothing was written, or nothing before the `@` or the `:`.
-    #[error("'{text}' names no {part} (hint: write [USER@]HOST[:PORT])")]
+    /// The host or user is empty.
+    #[error("'{text}' is missing the {part} (hint: use [USER@]HOST[:PORT])")]
     Empty {
-        /// The text as it was written.
+        /// The invalid input.
         text: String,
-        /// The part that is missing.
+        /// The missing component: `host` or `user`.
         part: &'static str,
     },
-    /// ssh would take it for an option.
-    #[error("'{text}' begins with '-', which ssh would take for an option")]
+    /// The host or user starts with `-`, so ssh would parse it as an option.
+    #[error("'{text}' starts with '-', which ssh would parse as an option")]
     LeadingDash {
-        /// The text as it was written.
+        /// The invalid input.
         text: String,
     },
-    /// A character that no name of a host or user can have.
-    #[error("'{text}' holds {what} (hint: write USER@HOST:PORT, or a name from your ssh config)")]
+    /// The input contains a character that is not allowed in host or user names.
+    #[error("'{text}' contains {what} (hint: use USER@HOST:PORT or an alias from your ssh config)")]
     Character {
-        /// The text as it was written.
+        /// The invalid input.
         text: String,
-        /// The kind of character.
+        /// Description of the character.
         what: &'static str,
     },
-    /// The port after the colon isn't a number from 1 to 65535.
-    #[error("'{text}' has no valid port (hint: write a number from 1 to 65535)")]
+    /// The port is not a number from 1 to 65535.
+    #[error("'{text}' has an invalid port (hint: use a number from 1 to 65535)")]
     Port {
-        /// The text as it was written.
+        /// The invalid input.
         text: String,
     },
-    /// Brackets that don't hold an IPv6 address, or more than one colon outside of them.
-    #[error("'{text}' isn't an IPv6 address (hint: write it as ::1, or with a port as [::1]:22)")]
+    /// The host has brackets or several colons but is not a valid IPv6 address.
+    #[error("'{text}' is not a valid IPv6 address (hint: use the form ::1, or [::1]:22 with a port)")]
     Ipv6 {
-        /// The text as it was written.
+        /// The invalid input.
         text: String,
     },
 }
 
 impl Destination {
-    /// Takes a text apart and checks each part.
+    /// Parses and validates a destination.
     pub fn parse(text: &str) -> Result<Self, DestinationError> {
         let shown = || shorten(text);
         if let Some(what) = text.chars().find_map(forbidden) {
@@ -96,7 +96,7 @@ impl fmt::Display for Destination {
 fn forbidden(c: char) -> Option<&'static str> {
     match c {
         _ if c.is_control() => Some("a control character"),
-        _ if c.is_whitespace() => Some("a blank"),
+        _ if c.is_whitespace() => Some("whitespace"),
         '/' => Some("a '/'"),
         _ => None,
     }
@@ -164,16 +164,16 @@ mod tests {
     #[test]
     fn a_refusal_names_the_reason() {
         let say = |text| Destination::parse(text).expect_err("refused").to_string();
-        insta::assert_snapshot!(say(""), @"'' names no host (hint: write [USER@]HOST[:PORT])");
-        insta::assert_snapshot!(say("@render1"), @"'@render1' names no user (hint: write [USER@]HOST[:PORT])");
-        insta::assert_snapshot!(say("-oProxyCommand=x"), @"'-oProxyCommand=x' begins with '-', which ssh would take for an option");
-        insta::assert_snapshot!(say("ann@-render1"), @"'ann@-render1' begins with '-', which ssh would take for an option");
-        insta::assert_snapshot!(say("a\x1b[2J"), @r"'a\u{1b}[2J' holds a control character (hint: write USER@HOST:PORT, or a name from your ssh config)");
-        insta::assert_snapshot!(say("ssh://render1"), @"'ssh://render1' holds a '/' (hint: write USER@HOST:PORT, or a name from your ssh config)");
-        insta::assert_snapshot!(say("render1:0"), @"'render1:0' has no valid port (hint: write a number from 1 to 65535)");
-        insta::assert_snapshot!(say("render1:+22"), @"'render1:+22' has no valid port (hint: write a number from 1 to 65535)");
-        insta::assert_snapshot!(say("a:b:c"), @"'a:b:c' isn't an IPv6 address (hint: write it as ::1, or with a port as [::1]:22)");
-        insta::assert_snapshot!(say("[::1]22"), @"'[::1]22' isn't an IPv6 address (hint: write it as ::1, or with a port as [::1]:22)");
+        insta::assert_snapshot!(say(""), @"'' is missing the host (hint: use [USER@]HOST[:PORT])");
+        insta::assert_snapshot!(say("@render1"), @"'@render1' is missing the user (hint: use [USER@]HOST[:PORT])");
+        insta::assert_snapshot!(say("-oProxyCommand=x"), @"'-oProxyCommand=x' starts with '-', which ssh would parse as an option");
+        insta::assert_snapshot!(say("ann@-render1"), @"'ann@-render1' starts with '-', which ssh would parse as an option");
+        insta::assert_snapshot!(say("a\x1b[2J"), @r"'a\u{1b}[2J' contains a control character (hint: use USER@HOST:PORT or an alias from your ssh config)");
+        insta::assert_snapshot!(say("ssh://render1"), @"'ssh://render1' contains a '/' (hint: use USER@HOST:PORT or an alias from your ssh config)");
+        insta::assert_snapshot!(say("render1:0"), @"'render1:0' has an invalid port (hint: use a number from 1 to 65535)");
+        insta::assert_snapshot!(say("render1:+22"), @"'render1:+22' has an invalid port (hint: use a number from 1 to 65535)");
+        insta::assert_snapshot!(say("a:b:c"), @"'a:b:c' is not a valid IPv6 address (hint: use the form ::1, or [::1]:22 with a port)");
+        insta::assert_snapshot!(say("[::1]22"), @"'[::1]22' is not a valid IPv6 address (hint: use the form ::1, or [::1]:22 with a port)");
     }
 
     proptest! {

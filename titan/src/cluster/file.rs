@@ -15,6 +15,7 @@ use crate::toml_file::{ConfigError, Problem, Problems, Rules, Section, parse_doc
 const FILE: Rules = Rules {
     name: "the file",
     keys: &["host", "defaults", "scheduler", "ssh", "state"],
+    aliases: &[],
     instead_of: &[
         ("hosts", "host"),
         ("default", "defaults"),
@@ -25,14 +26,14 @@ const FILE: Rules = Rules {
 };
 
 impl Cluster {
-    /// Reads the text of a cluster file, which messages call `path`. All problems are reported at once.
+    /// Parses the text of a cluster file and reports all errors together. `path` is used only in error messages.
     ///
-    /// Paths are left as they were written; see [`Cluster::anchor_paths`].
+    /// Paths are not resolved; see [`Cluster::anchor_paths`].
     pub fn parse(text: &str, path: &Path, trust: Trust) -> Result<Self, ConfigError> {
         Self::parse_with(Problems::default(), text, path, trust)
     }
 
-    /// Reads the file of a batch that has begun. The titan that began it may have refused less.
+    /// Parses the cluster file of a batch that has already started, skipping checks that older versions of Titan lacked.
     pub fn parse_accepted(text: &str, path: &Path, trust: Trust) -> Result<Self, ConfigError> {
         Self::parse_with(Problems::of_accepted(), text, path, trust)
     }
@@ -69,11 +70,11 @@ fn host_tables<'t>(file: &mut Section<'t, '_>) -> &'t [Spanned<DeValue<'t>>] {
         DeValue::Array(hosts) => hosts,
         DeValue::Table(_) => {
             let span = file.key_span("host");
-            file.problems().add(span, "hosts are a list of tables", "write [[host]], with two brackets");
+            file.problems().add(span, "host must be an array of tables", "use double brackets: [[host]]");
             &[]
         }
         _ => {
-            file.refuse("host", "hosts are a list of tables", "write a table [[host]] for each host");
+            file.refuse("host", "host must be an array of tables", "add a [[host]] table for each host");
             &[]
         }
     }
@@ -95,9 +96,9 @@ fn read_hosts(
             if let Some(first) = first_places.insert(host.name.clone(), span.clone()) {
                 problems.add_related(Problem {
                     span: span.clone(),
-                    message: format!("two hosts are named '{}'", shorten(&host.name)),
-                    label: "give each a name of its own: name = \"…\"".to_owned(),
-                    related: Some((first, "the other is")),
+                    message: format!("duplicate host name '{}'", shorten(&host.name)),
+                    label: "give each host a unique name: name = \"…\"".to_owned(),
+                    related: Some((first, "first defined")),
                 });
             }
             hosts.push(host);

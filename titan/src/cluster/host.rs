@@ -32,6 +32,7 @@ pub(super) const RULES: Rules = Rules {
         "agent",
         "workdir",
     ],
+    aliases: &[],
     instead_of: &[
         ("host", "ssh"),
         ("hostname", "ssh"),
@@ -42,36 +43,41 @@ pub(super) const RULES: Rules = Rules {
         ("jobs", "slots"),
         ("mem", "memory"),
         ("tags", "labels"),
-        ("gpus", "write resources = { gpu = 1 }"),
-        ("gpu", "write resources = { gpu = 1 }"),
+        ("gpus", "use resources = { gpu = 1 }"),
+        ("gpu", "use resources = { gpu = 1 }"),
         ("module", "setup"),
-        ("docker", "write container = \"docker:NAME\""),
-        ("podman", "write container = \"podman:NAME\""),
+        ("docker", "use container = \"docker:NAME\""),
+        ("podman", "use container = \"podman:NAME\""),
         ("sbatch", "slurm"),
         ("srun", "slurm"),
-        ("partition", "write slurm = \"-p NAME\""),
-        ("time", "write slurm = \"-t 1h\""),
+        ("partition", "use slurm = \"-p NAME\""),
+        ("time", "use slurm = \"-t 1h\""),
         ("cwd", "workdir"),
-        ("port", "write ssh = \"HOST:PORT\" with each host"),
-        ("user", "write ssh = \"USER@HOST\" with each host"),
-        ("username", "write ssh = \"USER@HOST\" with each host"),
-        ("login", "write ssh = \"USER@HOST\" with each host"),
-        ("key", "write IdentityFile in your ~/.ssh/config"),
-        ("keyfile", "write IdentityFile in your ~/.ssh/config"),
-        ("identity_file", "write IdentityFile in your ~/.ssh/config"),
-        ("jump", "write ProxyJump in your ~/.ssh/config"),
-        ("proxy_jump", "write ProxyJump in your ~/.ssh/config"),
-        ("jump_hosts", "write ProxyJump in your ~/.ssh/config"),
+        ("port", "use ssh = \"HOST:PORT\" in each [[host]]"),
+        ("user", "use ssh = \"USER@HOST\" in each [[host]]"),
+        ("username", "use ssh = \"USER@HOST\" in each [[host]]"),
+        ("login", "use ssh = \"USER@HOST\" in each [[host]]"),
+        ("key", "set IdentityFile in ~/.ssh/config"),
+        ("keyfile", "set IdentityFile in ~/.ssh/config"),
+        ("identity_file", "set IdentityFile in ~/.ssh/config"),
+        ("jump", "set ProxyJump in ~/.ssh/config"),
+        ("proxy_jump", "set ProxyJump in ~/.ssh/config"),
+        ("jump_hosts", "set ProxyJump in ~/.ssh/config"),
         (
             "password",
-            "titan never asks: log in with a key, or open the connection yourself and write control = \"user\" in [ssh]",
+            "passwords are not supported: use an ssh key, or open the connection yourself and \
+             set control = \"user\" in [ssh]",
         ),
     ],
 };
 
 /// The keys of `[defaults]`.
-pub(super) const DEFAULTS_RULES: Rules =
-    Rules { name: "[defaults]", keys: &["slots", "memory", "env", "setup", "workdir"], instead_of: RULES.instead_of };
+pub(super) const DEFAULTS_RULES: Rules = Rules {
+    name: "[defaults]",
+    keys: &["slots", "memory", "env", "setup", "workdir"],
+    aliases: &[],
+    instead_of: RULES.instead_of,
+};
 
 /// The keys that say how a host is reached. Each host has exactly one of them.
 const REACH_KEYS: [&str; 5] = ["ssh", "local", "command", "container", "slurm"];
@@ -136,7 +142,7 @@ pub(super) fn read(section: &mut Section<'_, '_>, defaults: &Defaults, trust: Tr
         for (key, _) in affecting.into_iter().filter(|(_, is_set)| *is_set) {
             // The defaults may have set it.
             let span = section.key_span(if section.has(key) { key } else { "local" });
-            Trust::refuse(section.problems(), span, &format!("'{key}' for this machine"));
+            Trust::refuse(section.problems(), span, &format!("'{key}' for the local machine"));
         }
     }
     let host = Host {
@@ -172,7 +178,7 @@ fn explain_login(section: &mut Section<'_, '_>) {
         return;
     }
     for key in USER.iter().chain(&["port"]).filter(|key| section.has(key)).collect::<Vec<_>>() {
-        section.explain(key, format!("write ssh = {} and leave this out", quoted(&whole)));
+        section.explain(key, format!("remove this key and use ssh = {}", quoted(&whole)));
     }
 }
 
@@ -185,8 +191,8 @@ fn pool(section: &mut Section<'_, '_>) -> Option<(Asked, u32)> {
             let span = section.key_span(key);
             section.problems().add(
                 span,
-                format!("'{key}' is for nodes of Slurm"),
-                "write slurm = \"-p NAME\" too, or leave it out",
+                format!("'{key}' only applies to Slurm hosts"),
+                "add slurm = \"-p NAME\", or remove this key",
             );
         }
     }
@@ -208,13 +214,13 @@ fn reach(section: &mut Section<'_, '_>, pool: Option<&(Asked, u32)>) -> Option<R
             let span = section.span();
             let remedy =
                 "add ssh = \"alias\", local = true, or command = [\"docker\", \"exec\", \"-i\", \"c1\", \"sh\"]";
-            section.problems().add(span, "this host doesn't say how it is reached", remedy);
+            section.problems().add(span, "host has no connection method", remedy);
             None
         }
         [first, second, ..] => {
             let span = section.key_span(second);
-            let message = format!("a host can't have both '{first}' and '{second}'");
-            section.problems().add(span, message, "write two hosts, or leave one out");
+            let message = format!("a host cannot have both '{first}' and '{second}'");
+            section.problems().add(span, message, "remove one key, or define two hosts");
             None
         }
         [_] => None,
@@ -230,14 +236,14 @@ fn local(section: &mut Section<'_, '_>) -> Option<Reach> {
     if section.boolean("local")? {
         return Some(Reach::Local);
     }
-    section.refuse("local", "this host doesn't say how it is reached", "write local = true, or ssh = \"alias\"");
+    section.refuse("local", "host has no connection method", "set local = true or ssh = \"alias\"");
     None
 }
 
 /// Returns the command that gives a shell in a container: `docker:NAME`, `podman:NAME` or `kubectl:[NAMESPACE/]POD`.
 fn container(text: &str) -> Result<Vec<String>, String> {
-    let remedy = "write \"docker:NAME\", \"podman:NAME\" or \"kubectl:NAMESPACE/POD\"";
-    let (engine, name) = text.split_once(':').ok_or(format!("names no engine: {remedy}"))?;
+    let remedy = "expected \"docker:NAME\", \"podman:NAME\" or \"kubectl:NAMESPACE/POD\"";
+    let (engine, name) = text.split_once(':').ok_or(format!("missing container engine: {remedy}"))?;
     let is_name = |name: &str| {
         name.starts_with(|c: char| c.is_ascii_alphanumeric())
             && name.bytes().all(|b| b.is_ascii_alphanumeric() || b"_.-".contains(&b))
@@ -248,8 +254,10 @@ fn container(text: &str) -> Result<Vec<String>, String> {
         ("kubectl", Some((space, pod))) if is_name(space) && is_name(pod) => {
             vec!["kubectl", "exec", "-i", "-n", space, pod, "--", "sh"]
         }
-        ("docker" | "podman" | "kubectl", _) => return Err(format!("doesn't name a container: {remedy}")),
-        _ => return Err(format!("names an engine that titan doesn't know: {remedy}, or command = [\"…\", \"sh\"]")),
+        ("docker" | "podman" | "kubectl", _) => return Err(format!("invalid container name: {remedy}")),
+        _ => {
+            return Err(format!("unknown container engine: {remedy}, or use command = [\"…\", \"sh\"]"));
+        }
     };
     Ok(words.into_iter().map(str::to_owned).collect())
 }
@@ -259,14 +267,14 @@ fn command(section: &mut Section<'_, '_>) -> Option<Reach> {
     if words.first().is_none_or(|program| program.get_ref().is_empty()) {
         section.refuse(
             "command",
-            "a command begins with a program",
-            "such as [\"docker\", \"exec\", \"-i\", \"c1\", \"sh\"]",
+            "command must start with a program",
+            "for example [\"docker\", \"exec\", \"-i\", \"c1\", \"sh\"]",
         );
         return None;
     }
     for word in &words {
         if let Err(problem) = no_nul(word.get_ref()) {
-            section.problems().add(word.span(), format!("this word {problem}"), "");
+            section.problems().add(word.span(), format!("invalid argument: {problem}"), "");
         }
     }
     Some(Reach::Command(words.into_iter().map(toml::Spanned::into_inner).collect()))
@@ -283,7 +291,7 @@ fn default_name(section: &mut Section<'_, '_>, reach: &Reach) -> Option<String> 
     };
     if check_name(name).is_err() {
         let span = name_span(section);
-        let message = format!("'{}' can't be the name of this host", shorten(name));
+        let message = format!("'{}' is not a valid host name", shorten(name));
         section.problems().add(span, message, "add name = \"…\"");
         return None;
     }
@@ -295,18 +303,18 @@ fn is_shell_or_option(word: &str) -> bool {
     word.starts_with('-') || ["sh", "ash", "bash", "dash", "zsh"].contains(&name)
 }
 
-/// Refuses names that can't be written in `--hosts` or can't be shown. The error completes a sentence.
+/// Refuses names that can't be written in `--hosts` or can't be shown.
 fn check_name(name: &str) -> Result<(), String> {
     let looks_like_slots = name.split_once('/').is_some_and(|(slots, _)| slots.bytes().all(|b| b.is_ascii_digit()));
     let problem = match name {
-        "" => "is empty",
-        _ if name.len() > MOST_NAME_BYTES => "is too long",
-        _ if name.starts_with('-') => "begins with '-': it would be taken for an option",
-        _ if name.chars().any(char::is_control) => "holds a control character",
-        _ if name.contains(',') => "holds a ',': in --hosts that separates hosts",
-        _ if name == ":" => "means this machine in --hosts: choose another name",
-        _ if looks_like_slots => "has slots before a '/': in --hosts that means SLOTS/HOST",
-        _ if name.trim() != name => "begins or ends with a blank",
+        "" => "the name is empty",
+        _ if name.len() > MOST_NAME_BYTES => "the name is too long",
+        _ if name.starts_with('-') => "the name starts with '-': it would be parsed as an option",
+        _ if name.chars().any(char::is_control) => "the name contains a control character",
+        _ if name.contains(',') => "the name contains ',': --hosts uses commas to separate hosts",
+        _ if name == ":" => "':' means the local machine in --hosts: choose another name",
+        _ if looks_like_slots => "the name starts with a number and '/': --hosts would parse it as SLOTS/HOST",
+        _ if name.trim() != name => "the name starts or ends with whitespace",
         _ => return Ok(()),
     };
     Err(problem.to_owned())
@@ -315,7 +323,7 @@ fn check_name(name: &str) -> Result<(), String> {
 fn labels(section: &mut Section<'_, '_>) -> Vec<String> {
     let written = section.names("labels").unwrap_or_default();
     if written.len() > MOST_LABELS {
-        section.refuse("labels", format!("a host can't have more than {MOST_LABELS} labels"), "");
+        section.refuse("labels", format!("a host cannot have more than {MOST_LABELS} labels"), "");
         return Vec::new();
     }
     let mut labels: Vec<String> = Vec::new();
@@ -335,16 +343,16 @@ fn labels(section: &mut Section<'_, '_>) -> Vec<String> {
 fn check_label(label: &str) -> Result<(), (&'static str, &'static str)> {
     let key = label.split('=').next().unwrap_or_default();
     if key.is_empty() {
-        return Err(("has no name", "write \"audio\" or \"site=lab\""));
+        return Err(("has no name", "expected a label such as \"audio\" or \"site=lab\""));
     }
     if label.starts_with('!') || label.contains(',') || label.chars().any(|c| c.is_control() || c.is_whitespace()) {
         return Err((
-            "begins with '!', or holds a comma, a blank or a control character",
-            "--where couldn't ask for it",
+            "starts with '!' or contains a comma, whitespace or a control character",
+            "--where cannot match this label",
         ));
     }
     if label.contains('=') && OWN_LABELS.contains(&key) {
-        return Err(("is one that titan gives to every host itself", "choose another name"));
+        return Err(("is reserved: Titan sets name, os and arch on every host", "choose another name"));
     }
     Ok(())
 }

@@ -1,8 +1,8 @@
-//! Labels of a host that `where` can ask for.
+//! Host labels that `where` conditions match.
 
 use std::collections::BTreeMap;
 
-/// Collects a host's labels: its name, the architecture and system of its target triple, and its own labels.
+/// Returns all labels of a host: `name`, `arch` and `os` (from the target triple), plus the custom labels in `own`.
 pub fn labels(name: &str, target: &str, own: &[String]) -> BTreeMap<String, String> {
     let (arch, rest) = target.split_once('-').unwrap_or((target, ""));
     // Of `unknown-linux-gnu` this is `linux`.

@@ -1,6 +1,7 @@
-//! The cluster file: which machines there are, how each is reached, and how work is given to them.
+//! Cluster configuration: the hosts, how to connect to them, and the scheduler settings.
 //!
-//! Defines the meaning and the default of every key. Whoever runs a batch chooses the file and its hosts; the launchers reach a host.
+//! Create a [`Cluster`] with [`Cluster::local`] or [`Cluster::from_hosts`], or load a cluster file with
+//! [`Cluster::read`]. `cluster.toml.example` documents every key and its default.
 
 pub mod destination;
 #[cfg(test)]
@@ -38,37 +39,37 @@ use crate::{Error, as_text};
 use destination::Destination;
 use slots::Slots;
 
-/// Name of this machine where no other was written.
+/// Default host name of the local machine.
 pub const LOCAL_NAME: &str = "localhost";
 
 /// Number of cores that another host is assumed to have, as long as its agent hasn't told it.
 const GUESSED_CORES: u32 = 8;
 
-/// The meaning of a cluster file: valid in itself, with all defaults filled in.
+/// A validated cluster configuration with all defaults applied.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Cluster {
-    /// The hosts in the order in which they were written, each with a name of its own. May be empty.
+    /// The hosts, in the order they were defined. Names are unique. May be empty.
     pub hosts: Vec<Host>,
-    /// Settings for giving out work.
+    /// Scheduler settings.
     pub scheduler: Scheduler,
-    /// Settings of ssh, for every host that is reached by it.
+    /// Settings for all ssh hosts.
     pub ssh: SshOptions,
-    /// Settings for keeping batches that have ended.
+    /// Retention settings for finished batches.
     pub state: StateOptions,
 }
 
 impl Cluster {
-    /// Makes a cluster of this machine alone, with all of its cores.
-    pub fn here() -> Self {
+    /// Creates a cluster that consists of the local machine and uses all its cores.
+    pub fn local() -> Self {
         Self { hosts: vec![Host::new(LOCAL_NAME, Reach::Local)], ..Self::default() }
     }
 
-    /// Makes a cluster of hosts as one would give them to ssh: `[USER@]HOST[:PORT]`.
+    /// Creates a cluster from ssh destinations of the form `[USER@]HOST[:PORT]`.
     ///
     /// # Errors
-    /// A name can't be one of a host.
-    pub fn of_hosts<H: AsRef<str>>(hosts: impl IntoIterator<Item = H>) -> Result<Self, Error> {
+    /// Returns an error if a destination is invalid.
+    pub fn from_hosts<H: AsRef<str>>(hosts: impl IntoIterator<Item = H>) -> Result<Self, Error> {
         let host = |name: H| {
             let destination = Destination::parse(name.as_ref()).map_err(Error::asked)?;
             Ok(Host::new(destination.to_string(), Reach::from(destination)))
@@ -76,36 +77,55 @@ impl Cluster {
         Ok(Self { hosts: hosts.into_iter().map(host).collect::<Result<_, Error>>()?, ..Self::default() })
     }
 
-    /// Reads a cluster file, such as `titan init` writes.
+    /// Loads a cluster file, such as one created by `titan init`.
     ///
     /// # Errors
-    /// The file can't be read, or something is wrong with it.
+    /// Returns an error if the file cannot be read or is invalid.
     pub fn read(path: impl AsRef<Path>) -> Result<Self, Error> {
         let path = path.as_ref();
-        let text = read_text(path, &path.display().to_string(), "titan init writes one").map_err(Error::asked)?;
+        let text = read_text(path, &path.display().to_string(), "run 'titan init' to create a cluster file")
+            .map_err(Error::asked)?;
         let mut cluster = Self::parse(&text, path, Trust::Named).map_err(Error::asked)?;
         let home = dirs::home_dir();
         cluster.anchor_paths(Anchor { folder: folder_of(&std::path::absolute(path)?), home: home.as_deref() });
         Ok(cluster)
     }
 
-    /// True if all hosts are this machine.
-    pub fn is_here(&self) -> bool {
+    /// Returns `true` if every host is the local machine.
+    pub fn is_local(&self) -> bool {
         self.hosts.iter().all(|host| host.reach == Reach::Local)
     }
 
-    /// Finds the host with this name.
+    /// Alias of [`Cluster::local`].
+    #[doc(hidden)]
+    pub fn here() -> Self {
+        Self::local()
+    }
+
+    /// Alias of [`Cluster::from_hosts`].
+    #[doc(hidden)]
+    pub fn of_hosts<H: AsRef<str>>(hosts: impl IntoIterator<Item = H>) -> Result<Self, Error> {
+        Self::from_hosts(hosts)
+    }
+
+    /// Alias of [`Cluster::is_local`].
+    #[doc(hidden)]
+    pub fn is_here(&self) -> bool {
+        self.is_local()
+    }
+
+    /// Returns the host with the given name.
     pub fn find_host(&self, name: &str) -> Option<&Host> {
         self.hosts.iter().find(|host| host.name == name)
     }
 
-    /// Returns the nodes of the pool with this name.
+    /// Returns the nodes of the Slurm pool with the given name.
     pub fn pool(&self, name: &str) -> impl Iterator<Item = &Host> {
         self.hosts.iter().filter(move |host| matches!(&host.reach, Reach::Slurm(node) if node.pool == name))
     }
 
-    /// Finds two entries that ssh most likely takes to one host, and returns them as the user wrote them. Host names ignore capitals and a
-    /// dot at the end.
+    /// Returns two differently spelled ssh destinations that probably refer to the same host. The comparison ignores
+    /// case and a trailing dot.
     pub fn find_twice(&self) -> Option<[&str; 2]> {
         let mut seen: HashMap<(String, Option<u16>), &str> = HashMap::new();
         let destinations = self.hosts.iter().filter_map(|host| match &host.reach {
@@ -123,47 +143,47 @@ impl Cluster {
         None
     }
 
-    /// The names of all hosts, in order.
+    /// Returns the host names in order.
     pub fn names(&self) -> impl Iterator<Item = &str> {
         self.hosts.iter().map(|host| host.name.as_str())
     }
 
-    /// Returns the part of this machine's memory that each of its agents may count on, in bytes.
+    /// Returns the local machine's memory divided by the number of local agents, in bytes.
     pub fn local_share_bytes(&self) -> u64 {
         let agents = self.hosts.iter().filter(|host| host.reach == Reach::Local).count() as u64;
         titan_agent::machine::memory_bytes() / agents.max(1)
     }
 }
 
-/// One machine, or one agent on this machine.
+/// A machine that runs tasks, or one agent on the local machine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Host {
-    /// The name in messages and in `--hosts`; no two hosts of a cluster share one.
+    /// Name used in messages and in `--hosts`. Unique within a cluster.
     pub name: String,
-    /// Way to reach its agent.
+    /// How to connect to the host.
     pub reach: Reach,
-    /// Number of tasks that it runs at once.
+    /// Number of concurrent tasks.
     pub slots: Slots,
-    /// Memory that its tasks may ask for, in bytes; if unset, the amount that the agent finds.
+    /// Total memory that tasks can request, in bytes. Defaults to the amount the agent detects.
     pub memory: Option<u64>,
-    /// Counted resources that tasks can ask for, by name: GPUs, licences.
+    /// Countable resources that tasks can request, such as GPUs or licenses, by name.
     pub resources: BTreeMap<String, u32>,
-    /// Labels that `--where` can ask for: `audio`, `site=lab`.
+    /// Labels for `--where` to match, such as `audio` or `site=lab`.
     pub labels: Vec<String>,
-    /// Variables for its tasks, the file's defaults included.
+    /// Environment variables for tasks, including those from `[defaults]`.
     pub env: BTreeMap<String, String>,
-    /// Script that runs once under `sh` before the first task. Tasks inherit the environment that it leaves.
+    /// Script that runs once in `sh` before the first task. Tasks inherit the resulting environment.
     pub setup: Option<String>,
-    /// The agent's executable, on this machine, if the built-in one isn't right for that host.
+    /// Local path of the agent executable to use if the built-in agent cannot run on this host.
     #[serde(with = "as_text")]
     pub agent: Option<PathBuf>,
-    /// Folder on that host in which tasks run.
+    /// Working directory for tasks, as a path on the host.
     #[serde(with = "as_text")]
     pub workdir: Option<PathBuf>,
 }
 
 impl Host {
-    /// Makes a host of which only the name and the way to reach it are known.
+    /// Creates a host with the given name and connection method, and default settings.
     pub fn new(name: impl Into<String>, reach: Reach) -> Self {
         Self {
             name: name.into(),
@@ -179,7 +199,7 @@ impl Host {
         }
     }
 
-    /// Estimates the number of its slots before its agent has told them.
+    /// Estimates the number of slots before the agent has reported its core count.
     pub fn guessed_slots(&self) -> u32 {
         let cores = match &self.reach {
             Reach::Local => titan_agent::machine::cores(),
@@ -190,26 +210,26 @@ impl Host {
     }
 }
 
-/// Way to reach an agent.
+/// How Titan connects to a host and starts its agent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Reach {
-    /// The agent is started on this machine.
+    /// Run the agent on the local machine.
     Local,
-    /// ssh connects to the host. The user's own ssh config decides what isn't set here.
+    /// Connect over ssh. Unset fields fall back to the user's ssh config.
     Ssh {
-        /// A name that ssh knows, or an address (IPv6 without brackets); never begins with `-`.
+        /// Host name, ssh alias or IP address (IPv6 without brackets). Never starts with `-`.
         destination: String,
-        /// The user to log in as.
+        /// Login user name.
         user: Option<String>,
-        /// The port.
+        /// Port of the ssh server.
         port: Option<u16>,
     },
-    /// A command gives a shell on its stdin. It has at least one word.
+    /// Run a command that starts a shell reading from stdin. Contains at least the program name.
     Command(Vec<String>),
-    /// Slurm lends a node.
+    /// Allocate a node through Slurm.
     Slurm(slurm::SlurmNode),
-    /// The deputy with this number leads to the agent. Only a titan that runs the batch for deputies goes that way.
+    /// Connect through the host daemon with this index. Used only by the manager of a detached batch.
     Deputy(u16),
 }
 
@@ -219,12 +239,13 @@ impl From<Destination> for Reach {
     }
 }
 
-/// Trust in a cluster file. It depends on how the file was chosen, and decides what the file may say.
+/// Trust level of a cluster file. It depends on how the file was selected and determines which keys are allowed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Trust {
-    /// The user named it, or it is the user's own: it may say everything.
+    /// The file was selected explicitly or is in the user's config directory. All keys are allowed.
     Named,
-    /// It happened to lie in the current directory: it may not make this machine run or send anything.
+    /// The file was auto-discovered in the current directory. Keys that would run a local program or upload a local
+    /// file are not allowed.
     Found,
 }
 
@@ -240,7 +261,8 @@ impl Trust {
     }
 
     fn refuse(problems: &mut Problems, span: Range<usize>, what: &str) {
-        let message = format!("{what} isn't taken from a file that was merely found in the current directory");
-        problems.add(span, message, "to trust this file, name it: --cluster ./cluster.toml");
+        let message =
+            format!("{what} is not allowed in a cluster file that was auto-discovered in the current directory");
+        problems.add(span, message, "to trust this file, pass it explicitly: --cluster ./cluster.toml");
     }
 }

@@ -10,8 +10,8 @@ use crate::toml_file::anchor::Anchor;
 use crate::toml_file::{ConfigError, Problems, parse_document};
 
 impl Cluster {
-    /// Makes every path that is on this machine absolute, as far as the anchor is. Folders of tasks stay as they were written; only
-    /// `~/` is replaced, for hosts that are this machine.
+    /// Resolves local paths against `anchor`. Task working directories are left unchanged, except that `~/` is
+    /// expanded for local hosts.
     pub fn anchor_paths(&mut self, anchor: Anchor<'_>) {
         let ssh = &mut self.ssh;
         let ssh_paths = [&mut ssh.keyfile, &mut ssh.control_directory, &mut ssh.config_file];
@@ -25,10 +25,10 @@ impl Cluster {
         }
     }
 
-    /// Refuses folders of tasks that don't exist, if all hosts are this machine. `text` is the text of the cluster file.
+    /// Checks that the task working directories exist if all hosts are local. `text` is the cluster file's content.
     ///
     /// # Errors
-    /// One problem for each such folder, with its place.
+    /// Reports each missing directory with its location in the file.
     pub fn check_folders(&self, text: &str, file: &str) -> Result<(), ConfigError> {
         let mut missing = Vec::new();
         for (number, host) in self.hosts.iter().enumerate() {
@@ -46,7 +46,7 @@ impl Cluster {
         for (number, workdir) in missing {
             let place = workdir_place(document.get_ref(), number).unwrap_or_default();
             let folder = printable(&workdir.to_string_lossy());
-            problems.add(place, format!("there is no folder {folder} to run in"), "make it first");
+            problems.add(place, format!("working directory {folder} does not exist"), "create the directory first");
         }
         problems.unless_any(file, text, ())
     }

@@ -29,6 +29,7 @@ pub(super) const RULES: Rules = Rules {
         "speculate",
         "ports",
     ],
+    aliases: &[],
     instead_of: &[("interval", "tick"), ("heartbeat_interval", "heartbeat"), ("timeout", "unhealthy_after")],
 };
 
@@ -37,36 +38,36 @@ const SHORTEST_PERIOD: Duration = Duration::from_millis(10);
 /// The most tries, losses or workers that a key can ask for.
 const MOST: u32 = 1_000_000;
 
-/// Settings for giving out work, and for how long a silent host is tolerated.
+/// Scheduling and failure detection settings: the `[scheduler]` table.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Scheduler {
-    /// Policy that chooses the worker for a task.
+    /// Scheduling policy that selects the worker for a task.
     pub policy: Policy,
-    /// Time between two ticks, at which the manager looks for what only time can tell, such as silence.
+    /// Interval at which the manager checks for timeouts and missed heartbeats.
     pub tick: Duration,
-    /// Time between two heartbeats of an agent.
+    /// Heartbeat interval.
     pub heartbeat: Duration,
-    /// Silence after which a worker is UNHEALTHY and gets no more tasks.
+    /// Time without a heartbeat after which a worker becomes UNHEALTHY and receives no more tasks.
     pub unhealthy_after: Duration,
-    /// Time that an agent goes on without its manager. Zero: it ends with its channel.
+    /// How long an agent keeps running without contact with its manager. If zero, it exits when it is disconnected.
     pub lease: Duration,
-    /// Time to wait while no host is up. If unset: the length of the lease, at least 10 s; at the start only where an
-    /// agent may still run.
+    /// How long to wait when no host is up. Defaults to the lease, with a minimum of 10 s. At startup, the default
+    /// applies only if an agent may still be running.
     pub wait_for_hosts: Option<Duration>,
-    /// Time that a host with repeated faults of its own gets no tasks, the first time. Zero: it goes on getting them.
+    /// Initial quarantine period, during which a host with repeated failures receives no tasks. Zero disables it.
     pub quarantine: Duration,
-    /// Further tries after the first that FAILED; if unset, the kind of job decides.
+    /// Number of retries for a failed task. The default depends on the job type.
     pub retries: Option<u32>,
-    /// Time that a task waits for its next try, the first time; if unset, only tasks that couldn't begin wait.
+    /// Initial retry backoff. If `None`, only tasks that failed to start are delayed.
     pub retry_wait: Option<Duration>,
-    /// Number of attempts lost with their workers after which a task is FAILED.
+    /// Number of attempts lost to worker failures after which a task is FAILED.
     pub crash_limit: u32,
-    /// Number of workers that have to be HEALTHY before any task starts.
+    /// Minimum number of HEALTHY workers before any task starts.
     pub min_workers: u32,
-    /// Ports on which a deputy may listen, if the batch goes on without this machine. None: any.
+    /// Ports that host daemons can listen on in a detached batch. If `None`, any free port is used.
     pub ports: Option<Ports>,
-    /// True if stragglers at the end of a batch get a second attempt, where they may run twice.
+    /// Whether to use speculative execution for idempotent straggler tasks at the end of a batch.
     pub speculates: bool,
 }
 
@@ -91,8 +92,8 @@ impl Default for Scheduler {
 }
 
 impl Scheduler {
-    /// Refuses durations that don't fit together. Checks the values of a file, and the result after arguments have
-    /// changed them.
+    /// Checks that the intervals and timeouts are consistent with each other. Call this again after changing any of
+    /// them.
     pub fn check(&self) -> Result<(), SchedulerError> {
         let Self { tick, heartbeat, unhealthy_after, lease, .. } = *self;
         let refuse = |keys, problem, remedy| Err(SchedulerError { keys, problem, remedy });
@@ -100,46 +101,47 @@ impl Scheduler {
         for (keys, period) in [(&["tick"], tick), (&["heartbeat"], heartbeat)] {
             if period < SHORTEST_PERIOD {
                 let [key] = keys;
-                let remedy = format!("write at least {}: {key} = \"1s\"", shown(SHORTEST_PERIOD));
+                let remedy = format!("use at least {}, such as {key} = \"1s\"", shown(SHORTEST_PERIOD));
                 return refuse(keys, format!("{key} = {} is too short", shown(period)), remedy);
             }
         }
         // A worker would be given up before its next heartbeat is due.
         if unhealthy_after <= heartbeat {
             let (silence, period) = (shown(unhealthy_after), shown(heartbeat));
-            let problem = format!("unhealthy_after = {silence} isn't longer than heartbeat = {period}");
+            let problem = format!("unhealthy_after = {silence} must be longer than heartbeat = {period}");
             let enough = shown(heartbeat.saturating_mul(3));
-            let remedy =
-                format!("write unhealthy_after = \"{enough}\" (--unhealthy-after {enough}), or a shorter heartbeat");
+            let remedy = format!(
+                "set unhealthy_after = \"{enough}\" (--unhealthy-after {enough}), or shorten the heartbeat interval"
+            );
             return refuse(&["unhealthy_after", "heartbeat"], problem, remedy);
         }
         // An agent could end its tasks while its manager still counts on them.
         let least = unhealthy_after.saturating_add(heartbeat);
         if !lease.is_zero() && lease <= least {
             let (lease, sum) = (shown(lease), shown(least));
-            let problem = format!("lease = {lease} isn't longer than unhealthy_after + heartbeat = {sum}");
+            let problem = format!("lease = {lease} must be longer than unhealthy_after + heartbeat = {sum}");
             let enough = shown(least.saturating_add(least / 2));
             let remedy =
-                format!("write lease = \"{enough}\" (--lease {enough}), or 0: the agent ends with its channel");
+                format!("set lease = \"{enough}\" (--lease {enough}), or 0 to stop agents as soon as they disconnect");
             return refuse(&["lease", "unhealthy_after", "heartbeat"], problem, remedy);
         }
         Ok(())
     }
 }
 
-/// Reads `auto` (true) or `off` (false).
+/// Parses a speculative execution mode: `auto` (`true`) or `off` (`false`).
 ///
 /// # Errors
-/// The text is neither.
+/// Returns an error for any other value.
 pub fn parse_speculate(text: &str) -> Result<bool, String> {
     match text {
         "auto" => Ok(true),
         "off" => Ok(false),
-        _ => Err("is none of them: write \"auto\" or \"off\"".to_owned()),
+        _ => Err("unknown mode: expected \"auto\" or \"off\"".to_owned()),
     }
 }
 
-/// Reason why the durations of a [`Scheduler`] don't fit together.
+/// Error returned when the intervals and timeouts of a [`Scheduler`] are inconsistent.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{problem}")]
 pub struct SchedulerError {
@@ -150,18 +152,18 @@ pub struct SchedulerError {
 }
 
 impl SchedulerError {
-    /// Says what to write instead, in a file or as an option.
+    /// Returns a suggested fix, as a cluster file key or a command-line option.
     pub fn remedy(&self) -> &str {
         &self.remedy
     }
 }
 
-/// Reads a policy's name. The error completes a sentence that begins with the value.
+/// Parses the name of a scheduling policy. The error describes why the value is invalid.
 pub fn parse_policy(text: &str) -> Result<Policy, String> {
     let names = Policy::ALL.map(Policy::name);
     Policy::find(text).ok_or_else(|| match nearest(text, names) {
-        Some(near) => format!("is no policy: did you mean '{near}'?"),
-        None => format!("is no policy: there are {}", names.join(", ")),
+        Some(near) => format!("unknown policy: did you mean '{near}'?"),
+        None => format!("unknown policy: expected one of {}", names.join(", ")),
     })
 }
 
@@ -209,7 +211,7 @@ mod tests {
 
     #[test]
     fn a_period_that_leaves_no_time_for_work_is_refused_with_the_remedy() {
-        insta::assert_snapshot!(refusal(|s| s.heartbeat = Duration::ZERO), @r#"heartbeat = 0s is too short: write at least 10ms: heartbeat = "1s""#);
+        insta::assert_snapshot!(refusal(|s| s.heartbeat = Duration::ZERO), @r#"heartbeat = 0s is too short: use at least 10ms, such as heartbeat = "1s""#);
     }
 
     #[test]
@@ -223,6 +225,6 @@ mod tests {
         for policy in Policy::ALL {
             assert_eq!(parse_policy(policy.name()), Ok(policy));
         }
-        insta::assert_snapshot!(parse_policy("roundrobin").expect_err("refused"), @"is no policy: did you mean 'round-robin'?");
+        insta::assert_snapshot!(parse_policy("roundrobin").expect_err("refused"), @"unknown policy: did you mean 'round-robin'?");
     }
 }

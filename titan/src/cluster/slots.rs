@@ -1,28 +1,28 @@
-//! Number of tasks that a host runs at once: `-j N|N%|+N|-N`, and the default when nothing was given.
+//! Number of concurrent tasks per host: `-j N|N%|+N|-N` and its default.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// The most slots of one host: far beyond what a machine can run, and few enough that counting them costs nothing.
+/// Maximum number of slots per host.
 pub const MOST_SLOTS: u32 = titan_proto::message::MAX_SLOTS;
 
-/// Value of `-j`. The number of slots that it means depends on the cores of each host.
+/// A `-j` value. The resulting number of slots can depend on the host's core count.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Jobs {
-    /// `N`: exactly N slots, independent of the cores.
+    /// `N`: exactly N slots, regardless of the core count.
     Count(u32),
     /// `N%` of the cores.
     Percent(u32),
-    /// `+N`: N slots more than there are cores.
+    /// `+N`: the core count plus N.
     More(u32),
-    /// `-N`: N slots fewer than there are cores.
+    /// `-N`: the core count minus N.
     Fewer(u32),
 }
 
 impl Jobs {
-    /// Returns the number of slots of a host with this many usable cores, at least one.
+    /// Returns the number of slots for a host with `cores` usable cores. The result is at least 1.
     pub fn resolve(self, cores: u32) -> u32 {
         let slots = match self {
             Self::Count(count) => count,
@@ -34,7 +34,7 @@ impl Jobs {
     }
 }
 
-/// Reads the value of `-j`. The error completes a sentence that begins with the value.
+/// Parses a `-j` value. The error describes why the value is invalid.
 pub fn parse_jobs(text: &str) -> Result<Jobs, String> {
     let kind: (&str, fn(u32) -> Jobs) = if let Some(percent) = text.strip_suffix('%') {
         (percent, Jobs::Percent)
@@ -48,11 +48,10 @@ pub fn parse_jobs(text: &str) -> Result<Jobs, String> {
     let (digits, jobs_of) = kind;
     let number = number(digits)?;
     match jobs_of(number) {
-        Jobs::Count(0) | Jobs::Percent(0) => Err(
-            "is no slots at all: write the number of tasks to run at once, such as 4 (-j0 doesn't mean unlimited here)"
-                .to_owned(),
-        ),
-        Jobs::Count(count) if count > MOST_SLOTS => Err(format!("is more than {MOST_SLOTS} tasks at once")),
+        Jobs::Count(0) | Jobs::Percent(0) => {
+            Err("expected at least 1 concurrent task, such as 4 (-j0 does not mean unlimited in Titan)".to_owned())
+        }
+        Jobs::Count(count) if count > MOST_SLOTS => Err(format!("the maximum is {MOST_SLOTS} concurrent tasks")),
         jobs => Ok(jobs),
     }
 }
@@ -60,9 +59,9 @@ pub fn parse_jobs(text: &str) -> Result<Jobs, String> {
 /// Digits only: `str::parse` would take a second sign.
 fn number(digits: &str) -> Result<u32, String> {
     if digits.is_empty() || !digits.bytes().all(|digit| digit.is_ascii_digit()) {
-        return Err("isn't N, N%, +N or -N: write a number such as 4, or 50% of the cores".to_owned());
+        return Err("expected N, N%, +N or -N, such as 4, or 50% for half of the cores".to_owned());
     }
-    digits.parse().map_err(|_| "is too large".to_owned())
+    digits.parse().map_err(|_| "the number is too large".to_owned())
 }
 
 impl fmt::Display for Jobs {
@@ -76,21 +75,21 @@ impl fmt::Display for Jobs {
     }
 }
 
-/// The slots of one host, as far as they are known before its agent has reported its cores.
+/// The configured slots of a host, before its agent has reported the core count.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Slots {
-    /// One for each core that the agent may use.
+    /// One slot per usable core.
     #[default]
     Cores,
-    /// A number that was written down for this host.
+    /// A fixed number of slots.
     Exactly(u32),
-    /// The value of `-j`, applied to the agent's cores.
+    /// A `-j` value, applied to the host's core count.
     Jobs(Jobs),
 }
 
 impl Slots {
-    /// The number of slots once the agent has told its usable cores, at least one.
+    /// Returns the number of slots for a host with `cores` usable cores. The result is at least 1.
     pub fn resolve(self, cores: u32) -> u32 {
         match self {
             Self::Cores => cores.clamp(1, MOST_SLOTS),
@@ -117,8 +116,8 @@ mod tests {
 
     #[test]
     fn zero_is_refused_with_what_to_write() {
-        insta::assert_snapshot!(parse_jobs("0").expect_err("refused"), @"is no slots at all: write the number of tasks to run at once, such as 4 (-j0 doesn't mean unlimited here)");
-        insta::assert_snapshot!(parse_jobs("many").expect_err("refused"), @"isn't N, N%, +N or -N: write a number such as 4, or 50% of the cores");
+        insta::assert_snapshot!(parse_jobs("0").expect_err("refused"), @"expected at least 1 concurrent task, such as 4 (-j0 does not mean unlimited in Titan)");
+        insta::assert_snapshot!(parse_jobs("many").expect_err("refused"), @"expected N, N%, +N or -N, such as 4, or 50% for half of the cores");
         for text in ["", "0%", "%", "+", "-", "--1", "+-1", "1.5", "4 ", "99999999999", "65537", "-50%"] {
             assert!(parse_jobs(text).is_err(), "{text:?}");
         }

@@ -1,4 +1,4 @@
-//! Nodes of Slurm: a pool of hosts, each of them a job of its own. Its user writes what `srun` would be told.
+//! Slurm pools: groups of hosts configured with `srun` options. Each node is allocated as a separate Slurm job.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,50 +9,50 @@ use super::{Host, Reach};
 use crate::text::shorten;
 use crate::units::parse_duration;
 
-/// Name of a pool that has no other.
+/// Default pool name.
 pub const NAME: &str = "slurm";
-/// Most nodes of a pool.
+/// Maximum number of nodes in a pool.
 pub const MOST_NODES: u32 = 1_000;
-/// Time after which a node that has nothing to do is given back, unless something else is said.
+/// Default idle timeout after which a node is released.
 pub const IDLE: Duration = Duration::from_secs(120);
 
 /// Options that titan says itself, since each node is a job with one task.
 const OWN: [(&str, &str, &str); 8] = [
-    ("-n", "--ntasks", "titan starts one agent on each node: -N says how many nodes, -c how many cores of each"),
-    ("", "--ntasks-per-node", "titan starts one agent on each node: -c says how many cores"),
-    ("-J", "--job-name", "jobs have the name of their batch"),
-    ("-i", "--input", "titan speaks with its agent there"),
-    ("-o", "--output", "titan speaks with its agent there"),
-    ("", "--pty", "titan speaks with its agent there"),
-    ("-l", "--label", "titan speaks with its agent there"),
-    ("-D", "--chdir", "--workdir says where tasks run"),
+    ("-n", "--ntasks", "Titan starts one agent per node; use -N for the number of nodes and -c for the cores per node"),
+    ("", "--ntasks-per-node", "Titan starts one agent per node; use -c for the cores per node"),
+    ("-J", "--job-name", "Slurm jobs are named after their batch"),
+    ("-i", "--input", "Titan uses the job's stdin and stdout to communicate with its agent"),
+    ("-o", "--output", "Titan uses the job's stdin and stdout to communicate with its agent"),
+    ("", "--pty", "Titan uses the job's stdin and stdout to communicate with its agent"),
+    ("-l", "--label", "Titan uses the job's stdin and stdout to communicate with its agent"),
+    ("-D", "--chdir", "use --workdir to set the working directory of tasks"),
 ];
 
-/// What is asked of Slurm for each node of a pool.
+/// The Slurm allocation request for one node of a pool.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SlurmNode {
     /// Name of the pool.
     pub pool: String,
-    /// Words for `srun`, without those that titan says itself.
+    /// Arguments for `srun`, excluding those that Titan adds.
     pub words: Vec<String>,
-    /// Time limit of its job, and the user's own words for that, such as `-t 1h`.
+    /// Time limit of the job, and the option as the user specified it, such as `-t 1h`.
     pub time: Option<(Duration, String)>,
-    /// Time after which the node is given back if it has nothing to do.
+    /// Idle timeout after which the node is released.
     pub idle: Duration,
-    /// Cores of a node, if they are known before it is there.
+    /// Number of cores, if known before the node is allocated.
     pub cores: Option<u32>,
-    /// A node of the job that titan itself runs in. It isn't asked for.
+    /// Name of a node in the allocation that Titan is running in. If set, no new allocation is requested.
     pub node: Option<String>,
 }
 
-/// The meaning of the words for `srun`.
+/// Parsed `srun` options.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Asked {
-    /// What is asked for each node.
+    /// The allocation request for each node.
     pub node: SlurmNode,
-    /// Number of nodes that they ask for.
+    /// Number of nodes requested with `-N`.
     pub nodes: Option<u32>,
-    /// Counted resources of each node.
+    /// Countable resources per node, such as GPUs.
     pub resources: BTreeMap<String, u32>,
 }
 
@@ -61,7 +61,7 @@ pub struct Asked {
 const END_JOB: &str = "sh; scontrol update JobId=$SLURM_JOB_ID TimeLimit=1 >/dev/null 2>&1";
 
 impl SlurmNode {
-    /// Returns the command that starts a job of this name with a shell on its node.
+    /// Returns the `srun` command that starts a shell on the node, with `job` as the Slurm job name.
     pub fn command(&self, job: &str) -> Vec<String> {
         // Without -u it would pass on whole lines alone.
         let mut words = ["srun", "-u", "-N1", "-n1"].map(str::to_owned).to_vec();
@@ -80,9 +80,9 @@ impl SlurmNode {
 }
 
 impl Asked {
-    /// Reads words for `srun`. The error says what to write.
+    /// Parses `srun` options. The error describes the problem and how to fix it.
     pub fn parse(text: &str) -> Result<Self, String> {
-        let words = shlex::split(text).ok_or("a quote in it isn't closed")?;
+        let words = shlex::split(text).ok_or("unclosed quote")?;
         let node =
             SlurmNode { pool: NAME.to_owned(), words: Vec::new(), time: None, idle: IDLE, cores: None, node: None };
         let mut asked = Self { node, nodes: None, resources: BTreeMap::new() };
@@ -90,7 +90,7 @@ impl Asked {
         while let Some(word) = words.next() {
             if !word.starts_with('-') {
                 return Err(format!(
-                    "'{}' is no option: write what you would tell srun, such as \"-p batch -c 8 -t 1h\"",
+                    "'{}' is not an option: expected srun options, such as \"-p batch -c 8 -t 1h\"",
                     shorten(&word)
                 ));
             }
@@ -98,18 +98,21 @@ impl Asked {
             if let Some((.., why)) =
                 OWN.iter().find(|(short, long, _)| *long == name || (!short.is_empty() && *short == name))
             {
-                return Err(format!("leave out {name}: {why}"));
+                return Err(format!("{name} is not allowed: {why}"));
             }
             let mut value = || {
                 let next = joined.clone().or_else(|| words.next_if(|next| !next.starts_with('-')));
-                next.ok_or_else(|| format!("{name} needs a value"))
+                next.ok_or_else(|| format!("{name} requires a value"))
             };
             match name.as_str() {
                 "-N" | "--nodes" => asked.nodes = Some(number(&name, &value()?)?),
                 "-t" | "--time" => {
                     let text = value()?;
                     let time = time(&text).ok_or_else(|| {
-                        format!("{name} {}: write a time such as 1h, 90m or 2-12:00:00", shorten(&text))
+                        format!(
+                            "invalid time limit in {name} {}: expected a time such as 1h, 90m or 2-12:00:00",
+                            shorten(&text)
+                        )
                     })?;
                     asked.node.words.push(format!("--time={}", time.as_secs().div_ceil(60)));
                     asked.node.time = Some((time, format!("-t {text}")));
@@ -146,7 +149,7 @@ impl Asked {
         Ok(asked)
     }
 
-    /// Returns the hosts of a pool: one, or that many with numbers in their names. All are as this one.
+    /// Returns the `nodes` hosts of a pool, with `like` as the template. Names are numbered if there are several.
     pub fn hosts(&self, like: &Host, nodes: u32) -> Vec<Host> {
         let mut resources = self.resources.clone();
         resources.extend(like.resources.clone());
@@ -176,7 +179,7 @@ fn split(word: &str) -> (String, Option<String>) {
 
 fn number(name: &str, text: &str) -> Result<u32, String> {
     let number = text.parse().ok().filter(|number| (1..=MOST_NODES).contains(number));
-    number.ok_or_else(|| format!("{name} {}: write a number from 1 to {MOST_NODES}", shorten(text)))
+    number.ok_or_else(|| format!("invalid count in {name} {}: expected a number from 1 to {MOST_NODES}", shorten(text)))
 }
 
 /// Reads a time as Slurm does (`90`: minutes, `1:30:00`, `2-12`), or with a unit as titan does.
@@ -223,13 +226,13 @@ mod tests {
     #[test]
     fn what_titan_says_itself_is_refused_with_the_reason() {
         for (text, problem) in [
-            ("-n 4", "leave out -n: titan starts one agent on each node"),
-            ("--ntasks=4", "leave out --ntasks"),
-            ("batch", "'batch' is no option"),
-            ("-N", "-N needs a value"),
-            ("-N many", "write a number from 1 to 1000"),
-            ("-t soon", "write a time such as 1h"),
-            ("-p 'a", "a quote in it isn't closed"),
+            ("-n 4", "-n is not allowed: Titan starts one agent per node"),
+            ("--ntasks=4", "--ntasks is not allowed"),
+            ("batch", "'batch' is not an option"),
+            ("-N", "-N requires a value"),
+            ("-N many", "expected a number from 1 to 1000"),
+            ("-t soon", "expected a time such as 1h"),
+            ("-p 'a", "unclosed quote"),
         ] {
             let said = Asked::parse(text).unwrap_err();
             assert!(said.contains(problem), "{text}: {said}");

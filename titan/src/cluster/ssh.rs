@@ -27,6 +27,7 @@ pub(super) const RULES: Rules = Rules {
         "compression",
         "jump_hosts",
     ],
+    aliases: &[],
     instead_of: &[
         ("timeout", "connect_timeout"),
         ("identity", "keyfile"),
@@ -44,36 +45,36 @@ const SHORTEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// Largest value of `max_logins`: no sshd lets in more at once without being told to.
 const MOST_LOGINS: u32 = 1_000;
 
-/// Settings of ssh. The user's own ssh config decides those that are none.
+/// Settings for ssh: the `[ssh]` table. Fields that are `None` fall back to the user's ssh config.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SshOptions {
-    /// Owner of the connection that is used.
+    /// Whether Titan or the user opens the connections.
     pub control: Control,
-    /// Time that a connection may take; at least a second.
+    /// Connection timeout. At least one second.
     pub connect_timeout: Duration,
-    /// Time that a host's whole start may take, with login, upload and agent; at least a second.
+    /// Timeout for starting a host, including login, agent upload and agent startup. At least one second.
     pub start_timeout: Duration,
-    /// Time between two questions of ssh to a silent host if it is still there; at least a second.
+    /// Interval between ssh keepalive messages (`ServerAliveInterval`). At least one second.
     pub server_alive_interval: Option<Duration>,
-    /// Most logins at once to one sshd or jump host.
+    /// Maximum number of concurrent logins per ssh server or jump host.
     pub max_logins: u32,
-    /// The user to log in as, where a host doesn't say it.
+    /// Default login user name.
     pub user: Option<String>,
-    /// The port, where a host doesn't say it.
+    /// Default port.
     pub port: Option<u16>,
-    /// The private key.
+    /// Path of the private key.
     #[serde(with = "as_text")]
     pub keyfile: Option<PathBuf>,
-    /// Config file that replaces the user's ssh config.
+    /// Config file to use instead of the user's ssh config.
     #[serde(with = "as_text")]
     pub config_file: Option<PathBuf>,
-    /// Folder for the sockets of connections.
+    /// Directory for ssh control sockets.
     #[serde(with = "as_text")]
     pub control_directory: Option<PathBuf>,
-    /// True if ssh compresses.
+    /// Whether to enable ssh compression.
     pub compression: Option<bool>,
-    /// Jump hosts, the first one first, each `[USER@]HOST[:PORT]`.
+    /// Jump hosts in connection order, each `[USER@]HOST[:PORT]`.
     pub jump_hosts: Vec<String>,
 }
 
@@ -96,13 +97,13 @@ impl Default for SshOptions {
     }
 }
 
-/// Owner of the ssh connection that is used.
+/// Whether Titan or the user opens the ssh connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Control {
-    /// Titan opens a connection of its own for each host.
+    /// Titan opens one connection per host.
     Own,
-    /// The user has opened the connection and keeps it open.
+    /// Titan reuses a connection that the user has opened and keeps open (`ControlMaster`).
     User,
 }
 
@@ -131,7 +132,7 @@ pub(super) fn read(section: &mut Section<'_, '_>, trust: Trust) -> SshOptions {
 fn timeout(section: &mut Section<'_, '_>, key: &str) -> Option<Duration> {
     let timeout = section.duration(key)?;
     if timeout < SHORTEST_TIMEOUT {
-        section.refuse(key, format!("{key} is too short"), "write \"1s\" or more");
+        section.refuse(key, format!("{key} is too short"), "the minimum is \"1s\"");
         return None;
     }
     Some(timeout)
@@ -141,14 +142,14 @@ fn parse_control(text: &str) -> Result<Control, String> {
     match text {
         "own" => Ok(Control::Own),
         "user" => Ok(Control::User),
-        _ => Err("isn't a kind of control: write \"own\" or \"user\"".to_owned()),
+        _ => Err("unknown control mode: expected \"own\" or \"user\"".to_owned()),
     }
 }
 
 fn parse_user(user: &str) -> Result<String, String> {
     match Destination::parse(&format!("{user}@host")) {
         Ok(_) => Ok(user.to_owned()),
-        Err(_) => Err("isn't a user that ssh could log in as".to_owned()),
+        Err(_) => Err("not a valid ssh user name".to_owned()),
     }
 }
 
@@ -158,7 +159,11 @@ fn jump_hosts(section: &mut Section<'_, '_>) -> Vec<String> {
         // ssh takes the jump hosts as a list with commas, so a comma would make two of one.
         match Destination::parse(jump.get_ref()) {
             Ok(_) if jump.get_ref().contains(',') => {
-                section.problems().add(jump.span(), "two jump hosts in one", "put each in quotes of its own");
+                section.problems().add(
+                    jump.span(),
+                    "a jump host cannot contain a comma",
+                    "list each jump host as a separate string",
+                );
             }
             Ok(_) => jumps.push(jump.into_inner()),
             Err(error) => section.problems().add(jump.span(), error.to_string(), ""),

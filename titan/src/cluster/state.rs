@@ -7,14 +7,18 @@ use serde::{Deserialize, Serialize};
 use crate::toml_file::{Rules, Section};
 
 /// The keys of `[state]`.
-pub(super) const RULES: Rules =
-    Rules { name: "[state]", keys: &["keep"], instead_of: &[("keep_for", "keep"), ("ttl", "keep"), ("days", "keep")] };
+pub(super) const RULES: Rules = Rules {
+    name: "[state]",
+    keys: &["keep"],
+    aliases: &[],
+    instead_of: &[("keep_for", "keep"), ("ttl", "keep"), ("days", "keep")],
+};
 
-/// Settings for keeping batches that have ended.
+/// Retention settings for finished batches: the `[state]` table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct StateOptions {
-    /// Time that COMPLETED batches are kept.
+    /// Retention period for COMPLETED batches.
     pub keep: Duration,
 }
 

@@ -21,6 +21,14 @@ fn an_empty_file_is_the_defaults() {
 }
 
 #[test]
+fn old_method_names_are_aliases() {
+    let (local, remote) = (Cluster::local(), Cluster::from_hosts(["ann@a:22", "b"]).unwrap());
+    assert_eq!(Cluster::here(), local);
+    assert_eq!(Cluster::of_hosts(["ann@a:22", "b"]).unwrap(), remote);
+    assert!(local.is_local() && local.is_here() && !remote.is_local() && !remote.is_here());
+}
+
+#[test]
 fn each_kind_of_host_has_a_name() {
     let cluster = parse(
         "[[host]]\nssh = 'ann@render1:2222'\n[[host]]\nlocal = true\n[[host]]\ncommand = ['docker', 'exec', '-i', 'c1']\n\
@@ -86,7 +94,7 @@ fn a_found_file_may_say_how_long_to_wait() {
 fn many_problems_are_told_up_to_a_bound() {
     let told = refusal(&"[[host]]\n".repeat(1000));
     assert_eq!(told.matches("error: ").count(), 101);
-    assert!(told.ends_with("error: 900 more in cluster.toml"), "{told}");
+    assert!(told.ends_with("error: 900 more errors in cluster.toml"), "{told}");
 }
 
 #[test]

@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use super::excerpt::Excerpt;
+use crate::text::counted;
 use crate::units::human_size;
 
 /// Most problems of one file that are reported; the others are only counted.
@@ -15,7 +16,10 @@ pub struct ConfigError(pub(super) String);
 
 impl ConfigError {
     pub(super) fn too_large(file: &str, most_bytes: u64) -> Self {
-        Self(format!("error: {file} is larger than {} (hint: is it the right file?)", human_size(most_bytes)))
+        Self(format!(
+            "error: {file} is larger than {} (hint: check that this is the right file)",
+            human_size(most_bytes)
+        ))
     }
 }
 
@@ -104,6 +108,6 @@ fn report(file: &str, text: &str, mut problems: Vec<Problem>) -> String {
         format!("error: {message}\n{}{}", excerpt.show(file, label), note.unwrap_or_default())
     });
     let untold = problems.len().saturating_sub(MOST_TOLD);
-    let rest = (untold > 0).then(|| format!("error: {untold} more in {file}"));
+    let rest = (untold > 0).then(|| format!("error: {} in {file}", counted(untold as u64, "more error")));
     told.chain(rest).collect::<Vec<_>>().join("\n\n")
 }

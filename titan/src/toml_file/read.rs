@@ -35,7 +35,9 @@ pub fn read_long_text(
         let good = error.utf8_error().valid_up_to();
         let line = 1 + error.as_bytes()[..good].iter().filter(|byte| **byte == b'\n').count();
         let byte = error.as_bytes()[good];
-        ConfigError(format!("error: {file} is not UTF-8: byte 0x{byte:02x} on line {line} (hint: save it as UTF-8)"))
+        ConfigError(format!(
+            "error: {file} is not valid UTF-8: byte 0x{byte:02x} on line {line} (hint: save the file as UTF-8)"
+        ))
     })
 }
 
@@ -52,12 +54,12 @@ mod tests {
 
     #[test]
     fn bytes_that_are_no_text_are_refused_with_their_line() {
-        insta::assert_snapshot!(say(b"a = 1\nb = '\xff'\n"), @"error: cluster.toml is not UTF-8: byte 0xff on line 2 (hint: save it as UTF-8)");
+        insta::assert_snapshot!(say(b"a = 1\nb = '\xff'\n"), @"error: cluster.toml is not valid UTF-8: byte 0xff on line 2 (hint: save the file as UTF-8)");
     }
 
     #[test]
     fn a_file_that_never_ends_is_refused() {
-        insta::assert_snapshot!(say(&vec![b'#'; (1 << 20) + 1]), @"error: cluster.toml is larger than 1.0 MiB (hint: is it the right file?)");
+        insta::assert_snapshot!(say(&vec![b'#'; (1 << 20) + 1]), @"error: cluster.toml is larger than 1.0 MiB (hint: check that this is the right file)");
         let endless = read_text(Path::new("/dev/zero"), "/dev/zero", "none").expect_err("refused");
         assert!(endless.to_string().contains("is larger than"));
     }

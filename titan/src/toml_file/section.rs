@@ -11,14 +11,14 @@ use std::time::Duration;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-use super::error::Problems;
+use super::error::{Problem, Problems};
 use super::scalar::{whole, written};
 use crate::suggest::nearest;
 use crate::text::shorten;
 use crate::units::{parse_duration, parse_memory, parse_size, parse_timeout};
 
 /// Description of a duration, for messages about values of other types.
-const DURATION: &str = "a duration such as \"10m\", or seconds";
+const DURATION: &str = "a duration such as \"10m\" or a number of seconds";
 
 /// Rules for a kind of table.
 #[derive(Debug)]
@@ -26,20 +26,29 @@ pub struct Rules {
     /// Name of the table in messages: `[[host]]`.
     pub name: &'static str,
     pub keys: &'static [&'static str],
+    /// Old key names, each with its current name in `keys`. Both are accepted, but only current names are listed and
+    /// suggested. [`Section`] takes the current name and finds either.
+    pub aliases: &'static [(&'static str, &'static str)],
     /// Words that users write by mistake, each with the key that they mean. Where there is no such key, a remedy of several
     /// words takes its place.
     pub instead_of: &'static [(&'static str, &'static str)],
 }
 
 impl Rules {
+    /// Returns the current name of a key that may be an alias.
+    fn current<'k>(&self, key: &'k str) -> &'k str {
+        self.aliases.iter().find(|(old, _)| *old == key).map_or(key, |(_, current)| *current)
+    }
+
     fn remedy(&self, key: &str) -> String {
         let is_known = |meant: &&str| meant.contains(' ') || self.keys.contains(meant);
         let other_word = self.instead_of.iter().find(|(word, _)| *word == key).map(|(_, meant)| *meant);
         let other_word = other_word.filter(is_known);
-        match other_word.or_else(|| nearest(key, self.keys.iter().copied())) {
+        let accepted = self.keys.iter().copied().chain(self.aliases.iter().map(|(old, _)| *old));
+        match other_word.or_else(|| nearest(key, accepted).map(|near| self.current(near))) {
             Some(remedy) if remedy.contains(' ') => remedy.to_owned(),
             Some(meant) => format!("did you mean '{meant}'?"),
-            None => format!("there are {}", self.keys.join(", ")),
+            None => format!("expected one of {}", self.keys.join(", ")),
         }
     }
 }
@@ -47,6 +56,7 @@ impl Rules {
 /// A table that is being read.
 pub struct Section<'t, 'p> {
     name: &'static str,
+    aliases: &'static [(&'static str, &'static str)],
     table: &'t DeTable<'t>,
     span: Range<usize>,
     problems: &'p mut Problems,
@@ -69,11 +79,27 @@ impl<'t, 'p> Section<'t, 'p> {
     }
 
     fn begin(rules: &Rules, table: &'t DeTable<'t>, span: Range<usize>, problems: &'p mut Problems) -> Self {
-        for key in table.keys().filter(|key| !rules.keys.contains(&key.get_ref().as_ref())) {
+        for key in table.keys().filter(|key| !rules.keys.contains(&rules.current(key.get_ref()))) {
             let message = format!("unknown key '{}' in {}", shorten(key.get_ref()), rules.name);
             problems.add(key.span(), message, rules.remedy(key.get_ref()));
         }
-        Self { name: rules.name, table, span, problems }
+        for (old, current) in rules.aliases {
+            if let (Some((alias, _)), Some((key, _))) = (table.get_key_value(*old), table.get_key_value(*current)) {
+                problems.add_related(Problem {
+                    span: alias.span(),
+                    message: format!("both '{current}' and its alias '{old}' are set in {}", rules.name),
+                    label: format!("remove '{old}'"),
+                    related: Some((key.span(), "the other key is")),
+                });
+            }
+        }
+        Self { name: rules.name, aliases: rules.aliases, table, span, problems }
+    }
+
+    /// Returns the name that the table uses for a key: its alias if only that is present.
+    fn spelling<'k>(&self, key: &'k str) -> &'k str {
+        let alias = self.aliases.iter().find(|(old, current)| *current == key && self.table.contains_key(*old));
+        alias.filter(|_| !self.table.contains_key(key)).map_or(key, |(old, _)| *old)
     }
 
     /// Returns the place of the table.
@@ -83,21 +109,21 @@ impl<'t, 'p> Section<'t, 'p> {
 
     /// True if the table has the key, with whatever value.
     pub fn has(&self, key: &str) -> bool {
-        self.table.contains_key(key)
+        self.value(key).is_some()
     }
 
     /// Returns the place of the key, or that of the table if the key is missing.
     pub fn key_span(&self, key: &str) -> Range<usize> {
-        self.table.get_key_value(key).map_or_else(|| self.span(), |(key, _)| key.span())
+        self.table.get_key_value(self.spelling(key)).map_or_else(|| self.span(), |(key, _)| key.span())
     }
 
     /// Returns the place of the key's value, or that of the table if the key is missing.
     pub fn value_span(&self, key: &str) -> Range<usize> {
-        self.table.get(key).map_or_else(|| self.span(), Spanned::span)
+        self.value(key).map_or_else(|| self.span(), Spanned::span)
     }
 
     pub fn value(&self, key: &str) -> Option<&'t Spanned<DeValue<'t>>> {
-        self.table.get(key)
+        self.table.get(self.spelling(key))
     }
 
     /// Returns all problems so far, of this table and others.
@@ -123,7 +149,7 @@ impl<'t, 'p> Section<'t, 'p> {
         }
     }
 
-    /// Reads a string that `parse` understands. The error of `parse` completes a sentence that begins with the value.
+    /// Reads a string that `parse` understands. The error of `parse` is a clause that follows the value after a colon.
     pub fn parsed<T>(&mut self, key: &str, parse: impl FnOnce(&str) -> Result<T, String>) -> Option<T> {
         let text = self.string(key)?;
         parse(&text).map_err(|problem| self.refuse_text(key, &text, &problem)).ok()
@@ -132,7 +158,7 @@ impl<'t, 'p> Section<'t, 'p> {
     /// Reads a path, and keeps it as it was written.
     pub fn path(&mut self, key: &str) -> Option<PathBuf> {
         self.parsed(key, |text| match text {
-            "" => Err("is empty".to_owned()),
+            "" => Err("the path is empty".to_owned()),
             text => no_nul(text).map(|()| PathBuf::from(text)),
         })
     }
@@ -147,19 +173,20 @@ impl<'t, 'p> Section<'t, 'p> {
 
     /// Reads a whole number within a range.
     pub fn integer(&mut self, key: &str, range: RangeInclusive<u32>) -> Option<u32> {
+        let key = self.spelling(key);
         let value = self.value(key)?.get_ref();
         let (least, most) = range.clone().into_inner();
-        let remedy = format!("write a number from {least} to {most}");
+        let remedy = format!("expected an integer from {least} to {most}");
         let Some(integer) = value.as_integer() else {
-            let message = format!("{key} in {} must be a whole number, not {}", self.name, kind_of(value));
+            let message = format!("{key} in {} must be an integer, not {}", self.name, kind_of(value));
             let meant = value.as_str().and_then(|text| text.parse().ok()).filter(|number| range.contains(number));
-            self.refuse(key, message, meant.map_or(remedy, |number| format!("write {number} without quotes")));
+            self.refuse(key, message, meant.map_or(remedy, |number| format!("remove the quotes: {number}")));
             return None;
         };
         let number = whole(value).and_then(|number| u32::try_from(number).ok());
         let fitting = number.filter(|number| range.contains(number));
         if fitting.is_none() {
-            self.refuse(key, format!("{key} can't be {}", shorten(&integer.to_string())), remedy);
+            self.refuse(key, format!("{key} = {} is out of range", shorten(&integer.to_string())), remedy);
         }
         fitting
     }
@@ -176,7 +203,7 @@ impl<'t, 'p> Section<'t, 'p> {
 
     /// Reads the memory that something may take: a string with a unit, or a number of bytes.
     pub fn memory(&mut self, key: &str) -> Option<u64> {
-        self.measure(key, "a size such as \"4GiB\", or bytes", parse_size, parse_memory)
+        self.measure(key, "a size such as \"4GiB\" or a number of bytes", parse_size, parse_memory)
     }
 
     /// Reads a value with a unit. `judge` refuses values that `parse` can read but that are certainly a mistake.
@@ -195,7 +222,7 @@ impl<'t, 'p> Section<'t, 'p> {
         };
         let value = parse(&text).map_err(|problem| self.refuse_text(key, &text, &problem)).ok()?;
         if let Err(problem) = judge(&text) {
-            let (message, remedy) = text_problem(key, &text, &problem);
+            let (message, remedy) = text_problem(self.spelling(key), &text, &problem);
             self.problems.add_mistake(self.value_span(key), message, remedy);
         }
         Some(value)
@@ -224,6 +251,7 @@ impl<'t, 'p> Section<'t, 'p> {
         between: &[char],
         read: fn(&DeValue<'_>) -> Option<String>,
     ) -> Option<Vec<Spanned<String>>> {
+        let key = self.spelling(key);
         let value = self.value(key)?.get_ref();
         let Some(items) = value.as_array() else {
             let message = format!("{key} in {} must be an array of strings, not {}", self.name, kind_of(value));
@@ -235,7 +263,8 @@ impl<'t, 'p> Section<'t, 'p> {
             match read(item.get_ref()) {
                 Some(text) => texts.push(Spanned::new(item.span(), text)),
                 None => {
-                    let message = format!("{key} must be an array of strings, and this is {}", kind_of(item.get_ref()));
+                    let message =
+                        format!("{key} must be an array of strings, but this item is {}", kind_of(item.get_ref()));
                     self.problems.add(item.span(), message, quoting_remedy(item.get_ref()));
                 }
             }
@@ -257,11 +286,14 @@ impl<'t, 'p> Section<'t, 'p> {
             match written(value.get_ref()) {
                 Some(text) => match no_nul(&text) {
                     Ok(()) => drop(variables.insert(name.get_ref().to_string(), text)),
-                    Err(problem) => self.problems.add(value.span(), format!("the value {problem}"), ""),
+                    Err(problem) => {
+                        self.problems.add(value.span(), format!("invalid environment variable: {problem}"), "")
+                    }
                 },
                 None => {
                     let other = value.get_ref();
-                    let message = format!("the value of a variable must be a string, not {}", kind_of(other));
+                    let message =
+                        format!("the value of an environment variable must be a string, not {}", kind_of(other));
                     self.problems.add(value.span(), message, quoting_remedy(other));
                 }
             }
@@ -279,15 +311,15 @@ impl<'t, 'p> Section<'t, 'p> {
         for (name, value) in table.iter() {
             let name_text = name.get_ref();
             if !is_resource_name(name_text) {
-                let message = format!("'{}' can't be the name of a resource", shorten(name_text));
-                self.problems.add(name.span(), message, "write letters, digits, '_' and '-'");
+                let message = format!("'{}' is not a valid resource name", shorten(name_text));
+                self.problems.add(name.span(), message, "use only letters, digits, '_' and '-'");
             }
             let number = whole(value.get_ref()).and_then(|number| u32::try_from(number).ok());
             match number.filter(|number| range.contains(number)) {
                 Some(number) => drop(counts.insert(name_text.to_string(), number)),
                 None => {
                     let (first, last) = (range.start(), range.end());
-                    let message = format!("a count must be a number from {first} to {last}");
+                    let message = format!("a resource count must be an integer from {first} to {last}");
                     self.problems.add(value.span(), message, "");
                 }
             }
@@ -297,7 +329,7 @@ impl<'t, 'p> Section<'t, 'p> {
 
     /// Notes that the text of a key isn't understood.
     fn refuse_text(&mut self, key: &str, text: &str, problem: &str) {
-        let (message, remedy) = text_problem(key, text, problem);
+        let (message, remedy) = text_problem(self.spelling(key), text, problem);
         self.refuse(key, message, remedy);
     }
 
@@ -308,6 +340,7 @@ impl<'t, 'p> Section<'t, 'p> {
         found: &DeValue<'_>,
         remedy: impl Into<String>,
     ) -> Option<T> {
+        let key = self.spelling(key);
         let message = format!("{key} in {} must be {expected}, not {}", self.name, kind_of(found));
         self.refuse(key, message, remedy);
         None
@@ -318,7 +351,7 @@ impl<'t, 'p> Section<'t, 'p> {
 /// write".
 fn text_problem(key: &str, text: &str, problem: &str) -> (String, String) {
     let (wrong, remedy) = problem.rsplit_once(": ").unwrap_or((problem, ""));
-    (format!("{key} = '{}' {wrong}", shorten(text)), remedy.to_owned())
+    (format!("invalid value '{}' for {key}: {wrong}", shorten(text)), remedy.to_owned())
 }
 
 /// True if the text can name a counted resource. The name becomes part of a variable's name.
@@ -328,12 +361,12 @@ pub fn is_resource_name(name: &str) -> bool {
 
 /// Refuses a NUL character, which no argument, path or variable of a process can hold.
 pub fn no_nul(text: &str) -> Result<(), String> {
-    if text.contains('\0') { Err("holds a NUL character".to_owned()) } else { Ok(()) }
+    if text.contains('\0') { Err("the string contains a NUL character".to_owned()) } else { Ok(()) }
 }
 
 fn variable_name(name: &str) -> Result<(), &'static str> {
     if name.is_empty() || name.contains('=') || name.chars().any(char::is_control) {
-        return Err("can't be the name of a variable: it is empty, or holds '=' or a control character");
+        return Err("is not a valid environment variable name: it is empty or contains '=' or a control character");
     }
     Ok(())
 }
@@ -341,9 +374,9 @@ fn variable_name(name: &str) -> Result<(), &'static str> {
 fn kind_of(value: &DeValue<'_>) -> &'static str {
     match value {
         DeValue::String(_) => "a string",
-        DeValue::Integer(_) => "a whole number",
-        DeValue::Float(_) => "a number with a point",
-        DeValue::Boolean(_) => "true or false",
+        DeValue::Integer(_) => "an integer",
+        DeValue::Float(_) => "a float",
+        DeValue::Boolean(_) => "a boolean",
         DeValue::Datetime(_) => "a date",
         DeValue::Array(_) => "an array",
         DeValue::Table(_) => "a table",
@@ -359,7 +392,9 @@ pub fn quoted(text: &str) -> String {
 fn quoting_remedy(value: &DeValue<'_>) -> &'static str {
     match value {
         DeValue::Array(_) | DeValue::Table(_) | DeValue::String(_) => "",
-        DeValue::Integer(_) | DeValue::Float(_) | DeValue::Boolean(_) | DeValue::Datetime(_) => "put it in quotes",
+        DeValue::Integer(_) | DeValue::Float(_) | DeValue::Boolean(_) | DeValue::Datetime(_) => {
+            "put the value in quotes"
+        }
     }
 }
 
@@ -368,7 +403,7 @@ fn quoting_remedy(value: &DeValue<'_>) -> &'static str {
 pub fn array_remedy(value: &DeValue<'_>, between: &[char]) -> Option<String> {
     let parts = value.as_str()?.split(between).map(str::trim).filter(|part| !part.is_empty());
     let parts: Vec<String> = parts.map(quoted).collect();
-    (!parts.is_empty()).then(|| format!("write [{}]", parts.join(", ")))
+    (!parts.is_empty()).then(|| format!("use [{}]", parts.join(", ")))
 }
 
 /// Returns the remedy for a value that was probably meant as true or false.
@@ -378,5 +413,5 @@ fn truth_remedy(value: &DeValue<'_>) -> String {
         "false" | "no" | "off" | "0" => "false",
         _ => return String::new(),
     };
-    if value.is_str() { format!("write {truth} without quotes") } else { format!("write {truth}") }
+    if value.is_str() { format!("use {truth} without quotes") } else { format!("use {truth}") }
 }

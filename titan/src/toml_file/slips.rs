@@ -36,15 +36,17 @@ fn slip(text: &str, at: usize, c: char) -> Option<Problem> {
     if is_odd_blank(c) {
         let length = rest.find(|c| !is_odd_blank(c)).unwrap_or(rest.len());
         let (what, label) = match c.is_whitespace() {
-            true if matches!(c, '\u{a0}' | '\u{2007}' | '\u{202f}') => ("a no-break space is here", "type a plain one"),
-            true => ("a blank is here that isn't a plain one", "type a plain one"),
-            false => ("a character is here that can't be seen", "delete it"),
+            true if matches!(c, '\u{a0}' | '\u{2007}' | '\u{202f}') => {
+                ("unexpected no-break space", "replace it with a regular space")
+            }
+            true => ("unexpected Unicode whitespace character", "replace it with a regular space"),
+            false => ("unexpected invisible character", "remove this character"),
         };
         return Some(problem(length, what.to_owned(), label.to_owned()));
     }
     if QUOTES.contains(c) {
         let (length, label) = quotes(rest, c);
-        return Some(problem(length, "these quotes are typographic".to_owned(), label));
+        return Some(problem(length, "typographic quotes are not valid in TOML".to_owned(), label));
     }
     let plain = match c {
         '\u{ff01}'..='\u{ff5e}' => char::from_u32(c as u32 - 0xfee0)?,
@@ -52,7 +54,7 @@ fn slip(text: &str, at: usize, c: char) -> Option<Problem> {
         c if DASHES.contains(c) => '-',
         _ => return None,
     };
-    Some(problem(c.len_utf8(), format!("'{c}' isn't a plain '{plain}'"), format!("type {plain}")))
+    Some(problem(c.len_utf8(), format!("'{c}' is not an ASCII '{plain}'"), format!("replace it with {plain}")))
 }
 
 /// Returns the length of a text in curly quotes, and the remedy. If the quotes aren't closed on their line, the length is that of
@@ -61,10 +63,10 @@ fn quotes(rest: &str, c: char) -> (usize, String) {
     let inner = &rest[c.len_utf8()..line_length(rest)];
     match inner.char_indices().find(|(_, c)| *c == '"' || QUOTES.contains(*c)) {
         Some((length, end)) => {
-            let label = format!("write straight ones: {}", super::quoted(&inner[..length]));
+            let label = format!("use straight quotes: {}", super::quoted(&inner[..length]));
             (c.len_utf8() + length + end.len_utf8(), label)
         }
-        None => (c.len_utf8(), "write a straight one: \"".to_owned()),
+        None => (c.len_utf8(), "use a straight quote: \"".to_owned()),
     }
 }
 
@@ -107,19 +109,22 @@ mod tests {
     fn only_what_is_outside_of_strings_and_comments_is_a_slip() {
         let clean = "# “a” \u{a0}\na = \"“b”\u{a0}\\\"”\"\nb = '«c»'\nc = \"\"\"\n„d“\n\"\"\"\nd = '''\n‘e’'''\n";
         assert_eq!(find(clean), []);
-        assert_eq!(labels("a = 1\u{a0}\u{a0}# b"), ["\u{a0}\u{a0} | a no-break space is here | type a plain one"]);
+        assert_eq!(
+            labels("a = 1\u{a0}\u{a0}# b"),
+            ["\u{a0}\u{a0} | unexpected no-break space | replace it with a regular space"]
+        );
     }
 
     #[test]
     fn each_says_what_to_write() {
         for (text, expected) in [
-            ("a = “b c”", "“b c” | these quotes are typographic | write straight ones: \"b c\""),
-            ("a = „b“ # c", "„b“ | these quotes are typographic | write straight ones: \"b\""),
-            ("a = ‘b\nc = ’", "‘ | these quotes are typographic | write a straight one: \""),
-            ("a = \"b”", "” | these quotes are typographic | write a straight one: \""),
-            ("a ＝ 1", "＝ | '＝' isn't a plain '=' | type ="),
-            ("a = −1", "− | '−' isn't a plain '-' | type -"),
-            ("a =\u{200b}1", "\u{200b} | a character is here that can't be seen | delete it"),
+            ("a = “b c”", "“b c” | typographic quotes are not valid in TOML | use straight quotes: \"b c\""),
+            ("a = „b“ # c", "„b“ | typographic quotes are not valid in TOML | use straight quotes: \"b\""),
+            ("a = ‘b\nc = ’", "‘ | typographic quotes are not valid in TOML | use a straight quote: \""),
+            ("a = \"b”", "” | typographic quotes are not valid in TOML | use a straight quote: \""),
+            ("a ＝ 1", "＝ | '＝' is not an ASCII '=' | replace it with ="),
+            ("a = −1", "− | '−' is not an ASCII '-' | replace it with -"),
+            ("a =\u{200b}1", "\u{200b} | unexpected invisible character | remove this character"),
         ] {
             assert_eq!(labels(text).first().map(String::as_str), Some(expected), "{text}");
         }

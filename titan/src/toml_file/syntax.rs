@@ -45,8 +45,8 @@ fn note(error: &Error, text: &str, problems: &mut Problems) {
         return;
     }
     let (message, label) = match error.message() {
-        _ if let Some(remedy) = other_word(found) => ("not a value".to_owned(), remedy),
-        "duplicate key" => (format!("'{}' is given twice", shorten(found)), "the second".to_owned()),
+        _ if let Some(remedy) = other_word(found) => ("invalid value".to_owned(), remedy),
+        "duplicate key" => (format!("duplicate key '{}'", shorten(found)), "already defined earlier".to_owned()),
         said if said.starts_with("string values must be quoted") => unquoted(found, text, &span),
         said => {
             let (message, label) = plain_words(said, text, span.start);
@@ -61,19 +61,21 @@ fn plain_words<'s>(said: &'s str, text: &str, at: usize) -> (&'s str, &'static s
     let line_start = text[..at].rfind('\n').map_or(0, |newline| newline + 1);
     let line = text[line_start..].trim_start();
     match said {
-        _ if line.starts_with("```") => ("this line isn't a part of the file", "delete it"),
-        _ if line.starts_with("//") || line.starts_with("--") => ("this is no comment", "a comment begins with #"),
+        _ if line.starts_with("```") => ("unexpected Markdown code fence", "remove this line"),
+        _ if line.starts_with("//") || line.starts_with("--") => ("invalid comment syntax", "comments start with #"),
         _ if said.contains("escape") || said.contains("unicode value") => {
-            ("a backslash has a meaning in \"…\"", "write two of them, or put the text in '…'")
+            ("invalid escape sequence in a double-quoted string", "double the backslash, or use single quotes")
         }
-        _ if said.starts_with("unexpected leading zero") => ("a number can't begin with 0", "put it in quotes"),
+        _ if said.starts_with("unexpected leading zero") => {
+            ("a number cannot have a leading zero", "put the value in quotes")
+        }
         _ if said.starts_with("unexpected key or value") && text[at..].starts_with([',', ';']) => {
-            ("nothing follows a value on its line", "delete this")
+            ("unexpected separator after a value", "remove this separator")
         }
-        _ if said.starts_with("key with no value") => ("a key without a value", "write key = value"),
-        _ if said.starts_with("unclosed array table") => (said, "a list of tables begins [[name]]"),
-        _ if said.starts_with("unclosed table") => (said, "a table begins [name]"),
-        "recursion limit" | "cannot recurse further; max recursion depth met" => ("nested too deeply", ""),
+        _ if said.starts_with("key with no value") => ("missing value for key", "expected key = value"),
+        _ if said.starts_with("unclosed array table") => (said, "an array of tables starts with [[name]]"),
+        _ if said.starts_with("unclosed table") => (said, "a table starts with [name]"),
+        "recursion limit" | "cannot recurse further; max recursion depth met" => ("values are nested too deeply", ""),
         _ => (said, ""),
     }
 }
@@ -83,16 +85,16 @@ fn other_word(found: &str) -> Option<String> {
     let truth = match found.to_ascii_lowercase().as_str() {
         "yes" | "on" | "true" => "true",
         "no" | "off" | "false" => "false",
-        "null" | "none" | "nil" => return Some("leave out the key for no value".to_owned()),
+        "null" | "none" | "nil" => return Some("TOML has no null value: omit the key instead".to_owned()),
         _ => return None,
     };
-    Some(format!("write {truth}, or \"{found}\" if it is a text"))
+    Some(format!("use {truth}, or \"{found}\" for a string"))
 }
 
 fn unquoted(found: &str, text: &str, span: &Range<usize>) -> (String, String) {
     let after = text.get(span.start..).unwrap_or_default();
     if found.is_empty() && (after.is_empty() || after.starts_with(['\n', '\r', '#'])) {
-        return ("a key without a value".to_owned(), "write the value after '='".to_owned());
+        return ("missing value for key".to_owned(), "add a value after '='".to_owned());
     }
-    ("not a value".to_owned(), "text needs quotes".to_owned())
+    ("invalid value".to_owned(), "strings must be quoted".to_owned())
 }

@@ -32,16 +32,17 @@ const LONG_NAMES: [(&str, &str); 10] = [
     ("week", "w"),
 ];
 
-/// Reads a duration. The error completes a sentence that begins with the value, such as "has no unit 'x'".
+/// Reads a duration. The error is a clause that follows the value after a colon, such as "unknown unit 'x'".
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
-    parse(text).map_err(|problem| format!("{problem}: write a duration such as \"90s\", \"10m\", \"1h30m\" or \"1d\""))
+    parse(text)
+        .map_err(|problem| format!("{problem}: expected a duration such as \"90s\", \"10m\", \"1h30m\" or \"1d\""))
 }
 
 /// Reads the time that something may take, which can't be zero. The error says what to write.
 pub fn parse_timeout(text: &str) -> Result<Duration, String> {
     match parse_duration(text)? {
         Duration::ZERO => {
-            Err("would end every task at once: leave it out for no limit, or write a long one such as \"365d\""
+            Err("a zero timeout would expire immediately: omit the timeout, or use a long one such as \"365d\""
                 .to_owned())
         }
         timeout => Ok(timeout),
@@ -58,7 +59,7 @@ fn parse(text: &str) -> Result<Duration, String> {
     }
     match u64::try_from(total_ns).map(Duration::from_nanos) {
         Ok(duration) if duration <= LONGEST => Ok(duration),
-        _ => Err(format!("is longer than {}", exact_duration(LONGEST))),
+        _ => Err(format!("the maximum is {}", exact_duration(LONGEST))),
     }
 }
 
@@ -66,7 +67,7 @@ fn parse(text: &str) -> Result<Duration, String> {
 fn in_ns(quantity: &Quantity<'_>, is_alone: bool) -> Result<u128, String> {
     let unit_ns = match quantity.unit {
         "" if is_alone => 1_000_000_000,
-        "" => return Err("has a number without a unit".to_owned()),
+        "" => return Err("missing unit after a number".to_owned()),
         unit => unit_ns(unit)?,
     };
     Ok(quantity.times(unit_ns).unwrap_or(u128::MAX))
@@ -82,7 +83,7 @@ fn unit_ns(unit: &str) -> Result<u128, String> {
     let singular = folded.strip_suffix('s').unwrap_or(&folded);
     let short = LONG_NAMES.iter().find(|(name, _)| *name == singular).and_then(|(_, short)| of_short(short));
     short.ok_or_else(|| match unit.starts_with(':') {
-        true => "is written as on a clock (01:30:00 is 1h30m)".to_owned(),
+        true => "HH:MM:SS format is not supported (for 01:30:00, use 1h30m)".to_owned(),
         false => unknown_unit(unit, &UNITS.map(|(name, _)| name)),
     })
 }
@@ -157,15 +158,15 @@ mod tests {
     #[test]
     fn a_refusal_says_what_to_write() {
         let say = |text| parse_duration(text).expect_err("refused");
-        insta::assert_snapshot!(say("5M"), @r#"has no unit 'M' (did you mean 'm'?): write a duration such as "90s", "10m", "1h30m" or "1d""#);
-        insta::assert_snapshot!(say("1h30"), @r#"has a number without a unit: write a duration such as "90s", "10m", "1h30m" or "1d""#);
-        insta::assert_snapshot!(say("3 months"), @r#"has no unit 'months' (there are ms, s, m, h, d, w): write a duration such as "90s", "10m", "1h30m" or "1d""#);
-        insta::assert_snapshot!(say("01:30:00"), @r#"is written as on a clock (01:30:00 is 1h30m): write a duration such as "90s", "10m", "1h30m" or "1d""#);
-        insta::assert_snapshot!(say("1,5h"), @r#"has a comma, where 1.5 has a point: write a duration such as "90s", "10m", "1h30m" or "1d""#);
-        insta::assert_snapshot!(say("soon"), @r#"doesn't begin with a number: write a duration such as "90s", "10m", "1h30m" or "1d""#);
-        insta::assert_snapshot!(say("-5"), @r#"can't be negative: write a duration such as "90s", "10m", "1h30m" or "1d""#);
-        insta::assert_snapshot!(say("99999999d"), @r#"is longer than 36500d: write a duration such as "90s", "10m", "1h30m" or "1d""#);
-        insta::assert_snapshot!(say("5 fortnights"), @r#"has no unit 'fortnights' (there are ms, s, m, h, d, w): write a duration such as "90s", "10m", "1h30m" or "1d""#);
+        insta::assert_snapshot!(say("5M"), @r#"unknown unit 'M' (did you mean 'm'?): expected a duration such as "90s", "10m", "1h30m" or "1d""#);
+        insta::assert_snapshot!(say("1h30"), @r#"missing unit after a number: expected a duration such as "90s", "10m", "1h30m" or "1d""#);
+        insta::assert_snapshot!(say("3 months"), @r#"unknown unit 'months' (valid units are ms, s, m, h, d, w): expected a duration such as "90s", "10m", "1h30m" or "1d""#);
+        insta::assert_snapshot!(say("01:30:00"), @r#"HH:MM:SS format is not supported (for 01:30:00, use 1h30m): expected a duration such as "90s", "10m", "1h30m" or "1d""#);
+        insta::assert_snapshot!(say("1,5h"), @r#"the decimal separator must be a period, as in 1.5: expected a duration such as "90s", "10m", "1h30m" or "1d""#);
+        insta::assert_snapshot!(say("soon"), @r#"the value does not start with a number: expected a duration such as "90s", "10m", "1h30m" or "1d""#);
+        insta::assert_snapshot!(say("-5"), @r#"the number is negative: expected a duration such as "90s", "10m", "1h30m" or "1d""#);
+        insta::assert_snapshot!(say("99999999d"), @r#"the maximum is 36500d: expected a duration such as "90s", "10m", "1h30m" or "1d""#);
+        insta::assert_snapshot!(say("5 fortnights"), @r#"unknown unit 'fortnights' (valid units are ms, s, m, h, d, w): expected a duration such as "90s", "10m", "1h30m" or "1d""#);
     }
 
     #[test]

@@ -30,26 +30,26 @@ impl<'t> Quantity<'t> {
     fn take(text: &mut &'t str) -> Result<Self, String> {
         let rest = text.trim_start();
         if rest.is_empty() {
-            return Err("is empty".to_owned());
+            return Err("the value is empty".to_owned());
         }
         if rest.starts_with('-') {
-            return Err("can't be negative".to_owned());
+            return Err("the number is negative".to_owned());
         }
         let end = rest.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(rest.len());
         let (number, rest) = rest.split_at(end);
         let (whole, fraction) = match number.split_once('.') {
             Some((whole, fraction)) if !fraction.is_empty() && !fraction.contains('.') => (whole, fraction),
-            Some(_) => return Err("isn't a number".to_owned()),
+            Some(_) => return Err("invalid number".to_owned()),
             None => (number, ""),
         };
         if whole.is_empty() {
-            return Err("doesn't begin with a number".to_owned());
+            return Err("the value does not start with a number".to_owned());
         }
-        let whole: u64 = whole.parse().map_err(|_| "is too large".to_owned())?;
+        let whole: u64 = whole.parse().map_err(|_| "the number is too large".to_owned())?;
         let parts = u128::from(whole) * PARTS_PER_ONE + billionths(fraction);
         let rest = rest.trim_start();
         if rest.starts_with(',') {
-            return Err("has a comma, where 1.5 has a point".to_owned());
+            return Err("the decimal separator must be a period, as in 1.5".to_owned());
         }
         let (unit, rest) = rest.split_at(rest.find(|c: char| c.is_ascii_digit()).unwrap_or(rest.len()));
         *text = rest;
@@ -72,8 +72,8 @@ fn billionths(fraction: &str) -> u128 {
 fn unknown_unit(unit: &str, known: &[&str]) -> String {
     let shown = shorten(unit);
     match nearest(unit, known.iter().copied()) {
-        Some(near) => format!("has no unit '{shown}' (did you mean '{near}'?)"),
-        None => format!("has no unit '{shown}' (there are {})", known.join(", ")),
+        Some(near) => format!("unknown unit '{shown}' (did you mean '{near}'?)"),
+        None => format!("unknown unit '{shown}' (valid units are {})", known.join(", ")),
     }
 }
 

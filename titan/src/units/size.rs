@@ -30,9 +30,11 @@ const OTHER_NAMES: [(&str, &str); 6] =
 /// The units in which sizes are shown to people, each 1024 times the one before.
 const SHOWN_UNITS: [&str; 7] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
 
-/// Reads a size in bytes. The error completes a sentence that begins with the value, such as "can't be negative".
+/// Reads a size in bytes. The error is a clause that follows the value after a colon, such as "invalid number".
 pub fn parse_size(text: &str) -> Result<u64, String> {
-    parse(text).map_err(|problem| format!("{problem}: write a size such as \"512MiB\", \"4G\" or \"4GB\", or bytes"))
+    parse(text).map_err(|problem| {
+        format!("{problem}: expected a size such as \"512MiB\", \"4G\" or \"4GB\", or a number of bytes")
+    })
 }
 
 /// Reads the memory that something may take: 0, as if nothing was said, or as much as some program runs in. The error
@@ -40,7 +42,7 @@ pub fn parse_size(text: &str) -> Result<u64, String> {
 pub fn parse_memory(text: &str) -> Result<u64, String> {
     match parse_size(text)? {
         bytes @ 1..LEAST_MEMORY => {
-            Err(format!("is {}, and no program runs in that: {}", counted(bytes, "byte"), meant(text.trim())))
+            Err(format!("{} is too little to run a program: {}", counted(bytes, "byte"), meant(text.trim())))
         }
         bytes => Ok(bytes),
     }
@@ -49,9 +51,9 @@ pub fn parse_memory(text: &str) -> Result<u64, String> {
 /// Guesses the unit that is missing behind a number.
 fn meant(text: &str) -> String {
     match text.parse::<f64>() {
-        Ok(number) if number < 1024.0 => format!("did you mean \"{text}G\", or \"{text}M\"?"),
+        Ok(number) if number < 1024.0 => format!("did you mean \"{text}G\" or \"{text}M\"?"),
         Ok(_) => format!("did you mean \"{text}M\"?"),
-        Err(_) => "write a size such as \"512MiB\" or \"4G\"".to_owned(),
+        Err(_) => "expected a size such as \"512MiB\" or \"4G\"".to_owned(),
     }
 }
 
@@ -59,7 +61,7 @@ fn parse(text: &str) -> Result<u64, String> {
     let mut rest = text;
     let quantity = Quantity::take(&mut rest)?;
     if !rest.is_empty() {
-        return Err("holds more than one number".to_owned());
+        return Err("the value contains more than one number".to_owned());
     }
     let find = |unit: &str| UNITS.iter().find(|(name, _)| name.eq_ignore_ascii_case(unit));
     let other = |unit: &str| OTHER_NAMES.iter().find(|(name, _)| name.eq_ignore_ascii_case(unit));
@@ -71,7 +73,7 @@ fn parse(text: &str) -> Result<u64, String> {
             .ok_or_else(|| unknown_unit(unit, &UNITS.map(|(name, _)| name)))?,
     };
     let bytes = quantity.times(unit_bytes).and_then(|bytes| u64::try_from(bytes).ok());
-    bytes.ok_or_else(|| "is too large".to_owned())
+    bytes.ok_or_else(|| "the number is too large".to_owned())
 }
 
 /// A size for people, in two or three figures: `512 B`, `3.1 GiB`.
@@ -110,19 +112,19 @@ mod tests {
     #[test]
     fn a_refusal_says_what_to_write() {
         let say = |text| parse_size(text).expect_err("refused");
-        insta::assert_snapshot!(say("4GIG"), @r#"has no unit 'GIG' (did you mean 'GiB'?): write a size such as "512MiB", "4G" or "4GB", or bytes"#);
-        insta::assert_snapshot!(say("4 Gbit"), @r#"has no unit 'Gbit' (there are B, K, M, G, T, KiB, MiB, GiB, TiB, KB, MB, GB, TB): write a size such as "512MiB", "4G" or "4GB", or bytes"#);
-        insta::assert_snapshot!(say("99999999T"), @r#"is too large: write a size such as "512MiB", "4G" or "4GB", or bytes"#);
-        insta::assert_snapshot!(say("lots"), @r#"doesn't begin with a number: write a size such as "512MiB", "4G" or "4GB", or bytes"#);
+        insta::assert_snapshot!(say("4GIG"), @r#"unknown unit 'GIG' (did you mean 'GiB'?): expected a size such as "512MiB", "4G" or "4GB", or a number of bytes"#);
+        insta::assert_snapshot!(say("4 Gbit"), @r#"unknown unit 'Gbit' (valid units are B, K, M, G, T, KiB, MiB, GiB, TiB, KB, MB, GB, TB): expected a size such as "512MiB", "4G" or "4GB", or a number of bytes"#);
+        insta::assert_snapshot!(say("99999999T"), @r#"the number is too large: expected a size such as "512MiB", "4G" or "4GB", or a number of bytes"#);
+        insta::assert_snapshot!(say("lots"), @r#"the value does not start with a number: expected a size such as "512MiB", "4G" or "4GB", or a number of bytes"#);
     }
 
     #[test]
     fn a_forgotten_unit_of_memory_is_named() {
         let say = |text| parse_memory(text).expect_err("refused");
-        insta::assert_snapshot!(say("16"), @r#"is 16 bytes, and no program runs in that: did you mean "16G", or "16M"?"#);
-        insta::assert_snapshot!(say("1.5"), @r#"is 1 byte, and no program runs in that: did you mean "1.5G", or "1.5M"?"#);
-        insta::assert_snapshot!(say("16000"), @r#"is 16000 bytes, and no program runs in that: did you mean "16000M"?"#);
-        insta::assert_snapshot!(say("16 KB"), @r#"is 16000 bytes, and no program runs in that: write a size such as "512MiB" or "4G""#);
+        insta::assert_snapshot!(say("16"), @r#"16 bytes is too little to run a program: did you mean "16G" or "16M"?"#);
+        insta::assert_snapshot!(say("1.5"), @r#"1 byte is too little to run a program: did you mean "1.5G" or "1.5M"?"#);
+        insta::assert_snapshot!(say("16000"), @r#"16000 bytes is too little to run a program: did you mean "16000M"?"#);
+        insta::assert_snapshot!(say("16 KB"), @r#"16000 bytes is too little to run a program: expected a size such as "512MiB" or "4G""#);
         for (text, bytes) in [("0", 0), ("1M", 1 << 20), ("1048576", 1 << 20), ("16G", 16 << 30)] {
             assert_eq!(parse_memory(text), Ok(bytes));
         }
