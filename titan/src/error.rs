@@ -1,46 +1,57 @@
-//! The one form that errors of the engine have: a problem, and what to do about it.
+//! The error type of this crate.
 
 use std::{fmt, io};
 
-/// A problem, and what to do about it.
+/// An error message with an optional hint on how to fix the problem.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Error {
-    /// Side that the problem is on.
+    /// The category of the error.
     pub kind: ErrorKind,
-    /// The problem, as a sentence without its full stop.
+    /// The error message, without a final period.
     pub problem: String,
-    /// Advice, if there is any that the problem doesn't say.
+    /// A hint on how to fix the problem, unless the message makes that obvious.
     pub remedy: Option<String>,
 }
 
-/// Side that a problem is on.
+/// The category of an [`Error`]: [`Usage`](Self::Usage), [`Local`](Self::Local) or [`Hosts`](Self::Hosts).
+///
+/// `Usage` and `Local` are associated constants. They work in expressions and in exhaustive `match` patterns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ErrorKind {
-    /// The request can't be met as it stands.
+    /// Same as [`ErrorKind::Usage`].
     Asked,
-    /// This machine can't store or start something.
+    /// Same as [`ErrorKind::Local`].
     Here,
-    /// No host can do it.
+    /// No usable host is available.
     Hosts,
 }
 
+// Constants, because new variants would break exhaustive matches, and renamed ones `use ErrorKind::Asked`.
+#[expect(non_upper_case_globals, reason = "these constants are used like variants")]
+impl ErrorKind {
+    /// The request is invalid or cannot be satisfied.
+    pub const Usage: Self = Self::Asked;
+    /// The local machine failed to store data or to start a process or thread.
+    pub const Local: Self = Self::Here;
+}
+
 impl Error {
-    /// Makes an error about what was asked for.
+    /// Creates an error of kind [`ErrorKind::Usage`].
     pub fn asked(problem: impl fmt::Display) -> Self {
-        Self { kind: ErrorKind::Asked, problem: problem.to_string(), remedy: None }
+        Self { kind: ErrorKind::Usage, problem: problem.to_string(), remedy: None }
     }
 
-    /// Makes an error about this machine.
+    /// Creates an error of kind [`ErrorKind::Local`].
     pub fn here(problem: impl fmt::Display) -> Self {
-        Self { kind: ErrorKind::Here, problem: problem.to_string(), remedy: None }
+        Self { kind: ErrorKind::Local, problem: problem.to_string(), remedy: None }
     }
 
-    /// Makes an error about the hosts.
+    /// Creates an error of kind [`ErrorKind::Hosts`].
     pub fn of_hosts(problem: impl fmt::Display) -> Self {
         Self { kind: ErrorKind::Hosts, problem: problem.to_string(), remedy: None }
     }
 
-    /// Adds advice.
+    /// Adds a hint on how to fix the problem.
     pub fn with_remedy(self, remedy: impl fmt::Display) -> Self {
         Self { remedy: Some(remedy.to_string()), ..self }
     }

@@ -1,32 +1,34 @@
-//! Runs commands and kernels on the machines that a person can `ssh` to, as one computer.
+//! A distributed job scheduler that runs commands and kernels on any hosts you can reach over `ssh`.
 //!
-//! A program gives a [`Command`] for many values, or a [`Kernel`], to a [`Cluster`]. Hosts need nothing but `ssh`: they run a copy of this
-//! program. What holds for the command line holds here too: a host that dies costs time and no result, outputs are whole, nothing stays
-//! behind, and `titan status`, `titan logs` and `titan resume` know the batches.
+//! Run a [`Command`] once per input value, or run a [`Kernel`], on a [`Cluster`]. Hosts need only `ssh`: Titan uploads
+//! a copy of your program and runs it as the agent. The guarantees are the same as on the command line: a host failure
+//! delays the batch but loses no results, output files are never partial, and no processes or temporary files are left
+//! behind. `titan status`, `titan logs` and `titan resume` also work on batches that a program started.
 //!
 //! ```standalone_crate
 //! use titan::{Cluster, Command};
 //!
 //! fn main() -> Result<(), titan::Error> {
 //!     titan::init();
-//! #   let folder = std::env::temp_dir().join(format!("titan-doc-{}", std::process::id()));
-//!     let cluster = Cluster::here(); // or Cluster::of_hosts(["render1", "render2"])?, or Cluster::read("cluster.toml")?
+//! #   let directory = std::env::temp_dir().join(format!("titan-doc-{}", std::process::id()));
+//!     let cluster = Cluster::local(); // or Cluster::from_hosts(["render1", "render2"])?, or Cluster::read("cluster.toml")?
 //!     let squares = Command::new("expr").args(["{}", "*", "{}"]).retries(2);
-//! #   let squares = squares.batch_dir(&folder);
-//!     for done in squares.map(&cluster, 1..=5)? {
-//!         let done = done?;
-//!         println!("{} → {} on {:?}, exit code {:?}", done.value(), done.text(), done.host, done.exit);
-//! #       assert_eq!(done.text().parse::<i32>().unwrap(), done.value().parse::<i32>().unwrap().pow(2));
+//! #   let squares = squares.batch_dir(&directory);
+//!     for task in squares.map(&cluster, 1..=5)? {
+//!         let task = task?;
+//!         println!("{} → {} on {:?}, exit code {:?}", task.value(), task.text(), task.host, task.exit);
+//! #       assert_eq!(task.text().parse::<i32>().unwrap(), task.value().parse::<i32>().unwrap().pow(2));
 //!     }
-//! #   std::fs::remove_dir_all(folder)?;
+//! #   std::fs::remove_dir_all(directory)?;
 //!     Ok(())
 //! }
 //! ```
 //!
-//! Results come as they are there, so a program can choose its next values by them: [`Command::start`], then [`Tasks::add`]. Dropping the
-//! [`Tasks`] ends what still runs. `examples/` has a search for a threshold and an optimiser.
+//! Results arrive as tasks finish, so a program can use them to choose its next values: call [`Command::start`], then
+//! [`Tasks::add`]. Dropping [`Tasks`] cancels all unfinished tasks. See `examples/` for a threshold search and an
+//! optimizer.
 //!
-//! The modules that this page doesn't list are there for titan's command line, and change with it.
+//! Modules that are not listed on this page are internal to the `titan` command and may change in any release.
 
 #![forbid(unsafe_code)]
 #![allow(rustdoc::private_intra_doc_links, reason = "lists of files name private ones too, and stay checked")]
@@ -85,4 +87,7 @@ struct Page;
 
 pub use cluster::Cluster;
 pub use error::{Error, ErrorKind};
-pub use program::{Command, Done, HostState, Kernel, Part, Parts, Tasks, Value, init};
+/// Alias of [`TaskResult`].
+#[doc(hidden)]
+pub use program::TaskResult as Done;
+pub use program::{Command, HostState, Kernel, Part, Parts, TaskResult, Tasks, Value, init};

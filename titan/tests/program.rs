@@ -7,17 +7,17 @@ use std::path::Path;
 use std::thread;
 use std::time::Duration;
 
-use titan::{Cluster, Command, Done, Kernel, Part};
+use titan::{Cluster, Command, ErrorKind, Kernel, Part, TaskResult};
 
 /// A test, which gets a folder for its batches.
 type Test = fn(&Path);
 
 fn main() {
     let unready =
-        Command::new("true").map(&Cluster::here(), ["1"]).expect_err("hosts would run this test again and again");
+        Command::new("true").map(&Cluster::local(), ["1"]).expect_err("hosts would run this test again and again");
     assert!(unready.to_string().contains("titan::init()"), "{unready}");
     titan::init();
-    let tests: [(&str, Test); 10] = [
+    let tests: [(&str, Test); 11] = [
         ("results", results),
         ("failures", failures),
         ("files", files),
@@ -28,6 +28,7 @@ fn main() {
         ("kernel", kernel),
         ("parts_of_kernels", parts_of_kernels),
         ("refusals", refusals),
+        ("old_and_new_names", old_and_new_names),
     ];
     let chosen = std::env::args().skip(1).find(|word| !word.starts_with('-'));
     for (name, test) in tests.iter().filter(|(name, _)| chosen.as_ref().is_none_or(|chosen| name.contains(chosen))) {
@@ -42,13 +43,13 @@ fn shell(line: &str, folder: &Path) -> Command {
     Command::shell(line).batch_dir(folder.join("batches"))
 }
 
-fn all(tasks: titan::Tasks) -> BTreeMap<String, Done> {
+fn all(tasks: titan::Tasks) -> BTreeMap<String, TaskResult> {
     tasks.map(|done| done.expect("a result")).map(|done| (done.value().into_owned(), done)).collect()
 }
 
 fn results(folder: &Path) {
     let command = shell("printf %s {}; printf to-stderr >&2", folder);
-    let done = all(command.map(&Cluster::here(), ["one", "two words", "'", "$HOME"]).unwrap());
+    let done = all(command.map(&Cluster::local(), ["one", "two words", "'", "$HOME"]).unwrap());
     assert_eq!(done.len(), 4);
     for (value, done) in done {
         assert!(done.is_completed);
@@ -59,36 +60,37 @@ fn results(folder: &Path) {
 }
 
 fn failures(folder: &Path) {
-    let done = all(shell("exit {}", folder).map(&Cluster::here(), [0, 3]).unwrap());
+    let done = all(shell("exit {}", folder).map(&Cluster::local(), [0, 3]).unwrap());
     assert!(done["0"].is_completed && !done["3"].is_completed);
     assert_eq!(done["3"].exit, Some(3));
     let tries = folder.join("tries");
     let command = shell("echo try >>{}; exit 1", folder).retries(2);
-    let done = all(command.map(&Cluster::here(), [tries.clone()]).unwrap());
+    let done = all(command.map(&Cluster::local(), [tries.clone()]).unwrap());
     assert_eq!(done.len(), 1);
     assert_eq!(std::fs::read_to_string(tries).unwrap(), "try\ntry\ntry\n");
-    let done = all(shell("sleep {}", folder).timeout(Duration::from_millis(100)).map(&Cluster::here(), [60]).unwrap());
+    let done = all(shell("sleep {}", folder).timeout(Duration::from_millis(100)).map(&Cluster::local(), [60]).unwrap());
     assert!(!done["60"].is_completed && done["60"].reason.is_some());
 }
 
 fn files(folder: &Path) {
     std::fs::write("in.txt", "text").unwrap();
     let command = shell("tr a-z A-Z <{} >{.}.upper", folder).input("{}").output("{.}.upper");
-    let done = all(command.map(&Cluster::here(), ["in.txt"]).unwrap());
+    let done = all(command.map(&Cluster::local(), ["in.txt"]).unwrap());
     let done = done.values().next().unwrap();
     assert_eq!(done.files, [Path::new("in.upper")], "{done:?}");
     assert_eq!(std::fs::read(&done.files[0]).unwrap(), b"TEXT");
 }
 
 fn several_values(folder: &Path) {
-    let tasks = shell("echo {2}-{1}", folder).map(&Cluster::here(), [["a", "b"], ["c", "d"]]).unwrap();
+    let tasks = shell("echo {2}-{1}", folder).map(&Cluster::local(), [["a", "b"], ["c", "d"]]).unwrap();
     let mut texts: Vec<String> = all(tasks).values().map(|done| done.text().into_owned()).collect();
     texts.sort();
     assert_eq!(texts, ["b-a", "d-c"]);
 }
 
 fn values_by_results(folder: &Path) {
-    let mut tasks = Command::new("expr").arg("{}").arg("+").arg("1").batch_dir(folder).start(&Cluster::here()).unwrap();
+    let mut tasks =
+        Command::new("expr").arg("{}").arg("+").arg("1").batch_dir(folder).start(&Cluster::local()).unwrap();
     assert!(tasks.next().is_none(), "nothing was added");
     let mut number = 0;
     while number < 5 {
@@ -100,13 +102,13 @@ fn values_by_results(folder: &Path) {
 
 /// Values are taken only as there is room for their tasks.
 fn endless_values(folder: &Path) {
-    let tasks = shell("echo {}", folder).map(&Cluster::here(), 1..).unwrap();
+    let tasks = shell("echo {}", folder).map(&Cluster::local(), 1..).unwrap();
     assert_eq!(tasks.take(100).filter(|done| done.as_ref().unwrap().is_completed).count(), 100);
 }
 
 fn dropping_ends_tasks(folder: &Path) {
     let begun = folder.join("begun");
-    let tasks = shell("echo $$ >{}.part; mv {}.part {}; sleep 600", folder).map(&Cluster::here(), [begun.clone()]);
+    let tasks = shell("echo $$ >{}.part; mv {}.part {}; sleep 600", folder).map(&Cluster::local(), [begun.clone()]);
     while !begun.exists() {
         thread::sleep(Duration::from_millis(5));
     }
@@ -118,23 +120,56 @@ fn dropping_ends_tasks(folder: &Path) {
 fn kernel(folder: &Path) {
     let kernel = Kernel::new("mandelbrot").option("size", "64x36").option("iterations", 100).batch_dir(folder);
     let picture = folder.join("picture.png");
-    assert_eq!(kernel.run(&Cluster::here(), &picture).unwrap(), std::slice::from_ref(&picture));
+    assert_eq!(kernel.run(&Cluster::local(), &picture).unwrap(), std::slice::from_ref(&picture));
     assert!(std::fs::read(picture).unwrap().starts_with(b"\x89PNG"));
 }
 
 fn refusals(folder: &Path) {
-    let here = Cluster::here();
+    let here = Cluster::local();
     assert!(Kernel::new("no-such").run(&here, "x").unwrap_err().to_string().contains("no-such"));
     let kernel = Kernel::new("mandelbrot").option("size", "much").batch_dir(folder);
     assert!(kernel.run(&here, folder.join("x")).unwrap_err().to_string().contains("size"));
-    assert!(Cluster::of_hosts(["-oProxyCommand=x"]).is_err());
+    assert!(Cluster::from_hosts(["-oProxyCommand=x"]).is_err());
     let error = Cluster::read(folder.join("missing.toml")).unwrap_err();
     assert!(error.to_string().contains("missing.toml"), "{error}");
 }
 
+/// Code written against the old names still compiles, and both names mean the same.
+fn old_and_new_names(folder: &Path) {
+    use titan::Done;
+    use titan::ErrorKind::{Asked, Here, Hosts};
+
+    // Neither match has a wildcard arm: each set of names is exhaustive.
+    let old = |kind| match kind {
+        Asked => 0,
+        Here => 1,
+        Hosts => 2,
+    };
+    let new = |kind| match kind {
+        ErrorKind::Usage => 0,
+        ErrorKind::Local => 1,
+        ErrorKind::Hosts => 2,
+    };
+    assert_eq!([ErrorKind::Usage, ErrorKind::Local, ErrorKind::Hosts].map(old), [0, 1, 2]);
+    assert_eq!([ErrorKind::Asked, ErrorKind::Here, ErrorKind::Hosts].map(new), [0, 1, 2]);
+    assert_eq!(Kernel::new("no-such").params().unwrap_err().kind, ErrorKind::Usage);
+
+    assert_eq!(Cluster::here(), Cluster::local());
+    assert_eq!(Cluster::of_hosts(["render1"]).unwrap(), Cluster::from_hosts(["render1"]).unwrap());
+
+    let command = shell("echo {}", folder);
+    let idempotent = command.clone().idempotent();
+    assert_eq!(format!("{idempotent:?}"), format!("{:?}", command.clone().may_run_twice()));
+    assert_ne!(format!("{idempotent:?}"), format!("{command:?}"));
+
+    let done: Done = idempotent.map(&Cluster::here(), ["a"]).unwrap().next().unwrap().unwrap();
+    let result: TaskResult = Done { wall: None, ..done };
+    assert_eq!(result.text(), "a");
+}
+
 fn parts_of_kernels(folder: &Path) {
     let kernel = Kernel::new("mandelbrot").option("size", "64x36").option("tiles", "1x4").option("iterations", 100);
-    let (params, parts) = (kernel.params().unwrap(), kernel.batch_dir(folder).start(&Cluster::here()).unwrap());
+    let (params, parts) = (kernel.params().unwrap(), kernel.batch_dir(folder).start(&Cluster::local()).unwrap());
     let numbers = [3, 1, 99].map(|part| parts.add(&params, part));
     let results: BTreeMap<u32, Part> =
         (0..3).map(|_| parts.next().unwrap().unwrap()).map(|it| (it.number, it)).collect();

@@ -19,8 +19,11 @@ use crate::pattern::{Pattern, ShellLine};
 /// The replacement strings of a program's commands, whose values aren't known yet.
 const LANGUAGE: Language<'static> = Language { whole: b"{}", names: &[], values: None, headers: &[] };
 
-/// A command for many values. Words may have replacement strings: `{}` is the value, `{.}` the value without its extension, `{/}` its last
-/// name, `{2}` the second value of a task, `{#}` the number of the task. Without any, the values are the last arguments.
+/// A builder for a command that runs once per input value.
+///
+/// Arguments may contain placeholders: `{}` is the value, `{.}` the value without its extension, `{/}` its basename,
+/// `{2}` the task's second value, and `{#}` the task number. If there is no placeholder, the values are appended as the
+/// last arguments.
 #[derive(Debug, Clone)]
 pub struct Command {
     job: Job,
@@ -30,34 +33,36 @@ pub struct Command {
 }
 
 impl Command {
-    /// A program and its arguments.
+    /// Creates a command that runs `program` without a shell.
     pub fn new(program: impl AsRef<OsStr>) -> Self {
         let job = Job { name: program_name(), values: Values::Given, workdir: Workdir::OfHost, ..Job::default() };
         Self { job, words: Vec::new(), store: None, problem: None }.arg(program)
     }
 
-    /// A line of `sh`. Values are quoted as their places in it need.
+    /// Creates a command that runs `line` with `sh`. Each value is quoted to suit the position of its placeholder.
     pub fn shell(line: impl AsRef<OsStr>) -> Self {
         let mut command = Self::new("");
         command.words.clear();
         match ShellLine::new(pattern(line.as_ref())) {
             Ok(line) => command.job.run = Run::Shell(line),
-            Err(refusal) => command.refuse(Error::asked(format!("a value can't be put here: {}", refusal.reason))),
+            Err(refusal) => {
+                command.refuse(Error::asked(format!("cannot use a placeholder at this position: {}", refusal.reason)))
+            }
         }
         command
     }
 
     /// Adds an argument.
     #[must_use]
-    pub fn arg(mut self, word: impl AsRef<OsStr>) -> Self {
-        self.words.push(pattern(word.as_ref()));
+    pub fn arg(mut self, arg: impl AsRef<OsStr>) -> Self {
+        self.words.push(pattern(arg.as_ref()));
         self
     }
 
-    /// Adds arguments.
+    /// Adds multiple arguments.
     #[must_use]
-    pub fn args<W: AsRef<OsStr>>(self, words: impl IntoIterator<Item = W>) -> Self {
-        words.into_iter().fold(self, Self::arg)
+    pub fn args<W: AsRef<OsStr>>(self, args: impl IntoIterator<Item = W>) -> Self {
+        args.into_iter().fold(self, Self::arg)
     }
 
     /// Sets an environment variable.
@@ -67,21 +72,23 @@ impl Command {
         self
     }
 
-    /// Gives each task a file, a folder or what a pattern matches. It has the same path in the task's folder.
+    /// Declares a file, directory or glob pattern as an input of each task. Inputs are uploaded to the same path in the
+    /// task's working directory.
     #[must_use]
     pub fn input(mut self, path: impl AsRef<OsStr>) -> Self {
         self.job.inputs.push(InputSpec::Path(pattern(path.as_ref())));
         self
     }
 
-    /// Brings a file that each task leaves back to the same path here. A task that doesn't leave it has failed.
+    /// Declares an output file of each task, which is downloaded to the same path on the local machine. A task fails if
+    /// it does not create the file.
     #[must_use]
     pub fn output(mut self, path: impl AsRef<OsStr>) -> Self {
         self.job.outputs.push(pattern(path.as_ref()));
         self
     }
 
-    /// Gives all tasks a file or a folder, which is sent to each host once.
+    /// Declares a file or directory as an input shared by all tasks. It is uploaded once per host.
     #[must_use]
     pub fn base(mut self, path: impl AsRef<Path>) -> Self {
         match Input::new(path.as_ref().as_os_str().as_bytes(), false) {
@@ -91,60 +98,71 @@ impl Command {
         self
     }
 
-    /// Asks for cores, which a task is kept on.
+    /// Reserves CPU cores for each task and pins the task to them.
     #[must_use]
     pub fn cpus(mut self, cpus: u32) -> Self {
         self.job.request.cpus = cpus;
         self
     }
 
-    /// Reserves memory. A task that takes more is ended.
+    /// Reserves memory for each task. A task that exceeds this limit is killed.
     #[must_use]
     pub fn memory_bytes(mut self, bytes: u64) -> Self {
         self.job.request.memory_bytes = bytes;
         self
     }
 
-    /// Ends tasks that run longer than this.
+    /// Sets the maximum run time of a task. A task that runs longer is killed.
     #[must_use]
-    pub fn timeout(mut self, span: Duration) -> Self {
-        self.job.timeout = Some(span);
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        self.job.timeout = Some(timeout);
         self
     }
 
-    /// Tries a task that has failed so many times more.
+    /// Sets the number of retries for a failed task.
     #[must_use]
     pub fn retries(mut self, retries: u32) -> Self {
         self.job.retries = Some(retries);
         self
     }
 
-    /// Allows titan to run a task twice at once, if its host is slow or silent. Tasks that leave outputs may do that anyway.
+    /// Marks the command as safe to run twice concurrently. Titan may then start a second attempt of a task whose host
+    /// is slow or unresponsive (speculative execution). This is the default for commands with declared outputs.
     #[must_use]
-    pub fn may_run_twice(mut self) -> Self {
+    pub fn idempotent(mut self) -> Self {
         self.job.rerun = Some(Rerun::Anytime);
         self
     }
 
-    /// Keeps the batch in this folder, as `titan --batch-dir` does. `titan status`, `logs` and `resume` find it there.
+    /// Alias of [`Command::idempotent`].
+    #[doc(hidden)]
     #[must_use]
-    pub fn batch_dir(mut self, folder: impl Into<PathBuf>) -> Self {
-        self.store = Some(folder.into());
+    pub fn may_run_twice(self) -> Self {
+        self.idempotent()
+    }
+
+    /// Stores the batch's state in this directory, like `titan --batch-dir`. Pass the same directory to `titan status`,
+    /// `titan logs` and `titan resume`.
+    #[must_use]
+    pub fn batch_dir(mut self, directory: impl Into<PathBuf>) -> Self {
+        self.store = Some(directory.into());
         self
     }
 
-    /// Starts the hosts of a cluster. Tasks are added with [`Tasks::add`].
+    /// Starts an empty batch on the cluster's hosts. Submit tasks with [`Tasks::add`].
     ///
     /// # Errors
-    /// The command can't be as it was asked for, or there is no place for the batch's directory.
+    /// Fails if the command is invalid, [`init`](crate::init) has not been called, or the batch directory cannot be
+    /// created.
     pub fn start(self, cluster: &Cluster) -> Result<Tasks, Error> {
         self.map(cluster, std::iter::empty::<String>())
     }
 
-    /// Runs the command once for each of these values. They are taken as there is room for more tasks, so there may be any number of them.
+    /// Runs the command once per value. The iterator is consumed lazily, so it may be very long or infinite.
     ///
     /// # Errors
-    /// The command can't be as it was asked for, or there is no place for the batch's directory.
+    /// Fails if the command is invalid, [`init`](crate::init) has not been called, or the batch directory cannot be
+    /// created.
     pub fn map<V: Value + 'static>(
         mut self,
         cluster: &Cluster,

@@ -10,22 +10,22 @@ use crate::driver::Observer;
 use crate::driver::note::Note;
 use crate::faults::lock;
 
-/// A host of a running batch.
+/// The state of a host in a running batch.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HostState {
-    /// Name of the host.
+    /// The name of the host.
     pub name: String,
-    /// True if it gets tasks.
+    /// Whether the host is accepting tasks.
     pub is_up: bool,
-    /// Number of tasks that it can run at once.
+    /// The maximum number of concurrent tasks on the host.
     pub slots: u32,
-    /// Number of tasks that it runs.
+    /// The number of tasks currently running on the host.
     pub running: u32,
-    /// Number of tasks that it has completed.
+    /// The number of tasks that the host has completed.
     pub completed: u64,
-    /// Time that kernels have computed for these.
+    /// The total kernel compute time of the completed tasks.
     pub computed: Duration,
-    /// Reason why it isn't up, or wasn't when that was last tried.
+    /// Why the host is unavailable, or why the last connection attempt failed.
     pub trouble: Option<String>,
 }
 

@@ -17,7 +17,7 @@ use crate::sinks::record::TaskRecord;
 use crate::state::spool::Spool;
 use crate::tasks::spec::plan;
 
-/// A computation that is built into titan, such as `mandelbrot`.
+/// A computation that is built into Titan, such as `mandelbrot`.
 #[derive(Debug, Clone)]
 pub struct Kernel {
     run: KernelRun,
@@ -25,12 +25,12 @@ pub struct Kernel {
 }
 
 impl Kernel {
-    /// A kernel by its name. `titan run --help` lists them.
+    /// Selects a kernel by name. `titan run --help` lists the available kernels.
     pub fn new(name: impl Into<String>) -> Self {
         Self { run: KernelRun { kernel: name.into(), ..KernelRun::default() }, store: None }
     }
 
-    /// Sets an option, as `titan run` has it: `.option("size", "1920x1080")`.
+    /// Sets a kernel option, named as in `titan run` but without the dashes: `.option("size", "1920x1080")`.
     #[must_use]
     #[expect(clippy::needless_pass_by_value, reason = "most values are numbers or literals")]
     pub fn option(mut self, name: impl Into<String>, value: impl ToString) -> Self {
@@ -38,17 +38,18 @@ impl Kernel {
         self
     }
 
-    /// Keeps the batch in this folder, as `titan --batch-dir` does.
+    /// Stores the batch's state in this directory, like `titan --batch-dir`.
     #[must_use]
-    pub fn batch_dir(mut self, folder: impl Into<PathBuf>) -> Self {
-        self.store = Some(folder.into());
+    pub fn batch_dir(mut self, directory: impl Into<PathBuf>) -> Self {
+        self.store = Some(directory.into());
         self
     }
 
-    /// Runs the kernel on all hosts of a cluster, and returns the files that it has written: its main output, which is `path`.
+    /// Runs the kernel on all hosts of the cluster and writes its main output to `path`. Returns the paths of the files
+    /// written.
     ///
     /// # Errors
-    /// The kernel refuses its options, no host is left, or the file can't be written.
+    /// Fails if an option is invalid, no usable host remains, or the output cannot be written.
     pub fn run(mut self, cluster: &Cluster, path: impl AsRef<Path>) -> Result<Vec<PathBuf>, Error> {
         let output = self.output()?;
         self.run.outputs.insert(output.name.to_owned(), Target::of(output.kind, path.as_ref().to_owned()));
@@ -58,23 +59,24 @@ impl Kernel {
         let (ended, end) = mpsc::channel();
         let tell = move |end| drop(ended.send(end));
         let _running = Running::start(batch, self.store.as_deref(), Options::default(), Box::new(Nobody), tell)?;
-        end.recv().unwrap_or_else(|_| Err(Error::here("the thread that ran the kernel has panicked")))
+        end.recv().unwrap_or_else(|_| Err(Error::here("the thread running the kernel panicked")))
     }
 
-    /// Returns the parameters of a run with these options, whose parts [`Parts::add`] takes.
+    /// Encodes the options as run parameters for [`Parts::add`].
     ///
     /// # Errors
-    /// The kernel refuses its options.
+    /// Fails if the kernel does not exist or an option is invalid.
     pub fn params(&self) -> Result<Arc<[u8]>, Error> {
         let output = self.output()?;
         let outputs = [(output.name.to_owned(), Target::Stdout)].into();
         Ok(plan(&KernelRun { outputs, slots: 1, ..self.run.clone() })?.params().into())
     }
 
-    /// Starts the hosts of a cluster, for parts of any runs of this kernel. Their results come back to the program.
+    /// Starts an empty batch on the cluster's hosts. The returned [`Parts`] computes individual parts of any run of
+    /// this kernel and returns their results to the program.
     ///
     /// # Errors
-    /// There is no such kernel, or no place for what hosts send.
+    /// Fails if the kernel does not exist or the batch directory cannot be created.
     pub fn start(&self, cluster: &Cluster) -> Result<Parts, Error> {
         self.output()?;
         Parts::start(&self.run.kernel, cluster, self.store.as_deref())
@@ -82,9 +84,9 @@ impl Kernel {
 
     fn output(&self) -> Result<&'static OutputSpec, Error> {
         let name = &self.run.kernel;
-        let kernel = kernels::find(name).ok_or_else(|| Error::asked(format!("there is no kernel '{name}'")))?;
+        let kernel = kernels::find(name).ok_or_else(|| Error::asked(format!("unknown kernel '{name}'")))?;
         let output = kernel.outputs().iter().find(|output| output.default.is_some());
-        output.ok_or_else(|| Error::asked(format!("{name} writes no file")))
+        output.ok_or_else(|| Error::asked(format!("kernel '{name}' has no output file")))
     }
 }
 

@@ -25,7 +25,7 @@ pub use command::Command;
 pub use hosts::HostState;
 pub use kernel::Kernel;
 pub use parts::{Part, Parts};
-pub use tasks::{Done, Tasks};
+pub use tasks::{TaskResult, Tasks};
 pub use value::Value;
 
 use crate::Error;
@@ -37,8 +37,10 @@ const MEETING_CHARS: usize = 24;
 
 static IS_READY: AtomicBool = AtomicBool::new(false);
 
-/// Makes this program its own agent. Call it first in `main`: hosts run a copy of this program, and so does this machine. In such a copy this
-/// function serves tasks, and never returns.
+/// Lets this program act as a Titan agent. Call this function first in `main`.
+///
+/// Titan runs a copy of the program as the agent on every host, including the local machine. In those copies, this
+/// function runs tasks and never returns.
 pub fn init() {
     let mut words = std::env::args().skip(1);
     let is_name = |word: String| word.len() == MEETING_CHARS && word.bytes().all(|byte| byte.is_ascii_hexdigit());
@@ -54,7 +56,7 @@ fn check_ready(cluster: &Cluster) -> Result<(), Error> {
     if IS_READY.load(Ordering::Relaxed) || cluster.hosts.iter().all(|host| host.agent.is_some()) {
         return Ok(());
     }
-    Err(Error::asked("this program isn't ready to be an agent").with_remedy("call titan::init() first in main"))
+    Err(Error::asked("this program cannot run as an agent").with_remedy("call titan::init() at the start of main"))
 }
 
 /// Returns the name of this program, which its batches bear.

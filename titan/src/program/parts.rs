@@ -21,8 +21,10 @@ use crate::tasks::parts::{Asker, asking};
 /// Results that may wait for the program. Beyond them hosts wait.
 const MAX_WAITING: usize = 64;
 
-/// Parts of a kernel's runs, which a program adds and takes back while hosts compute them. Several threads may share this. Nothing is kept on
-/// disk: the batch ends with the program. Dropping it ends all parts, and waits for that.
+/// A running batch that computes individual parts (tasks) of kernel runs and returns their results to the program.
+///
+/// Parts can be added and cancelled at any time, from several threads. The batch is not persisted and stops when the
+/// program exits. Dropping this value cancels all parts and blocks until they have stopped.
 #[derive(Debug)]
 pub struct Parts {
     running: Running,
@@ -35,14 +37,14 @@ enum News {
     Over(Files),
 }
 
-/// A part that has ended.
+/// The result of a finished part.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Part {
-    /// Number that [`Parts::add`] has returned.
+    /// The ID returned by [`Parts::add`].
     pub number: u32,
-    /// Bytes that the kernel has made, or the reason why there are none.
+    /// The kernel's output, or an error message if the part failed.
     pub result: Result<Vec<u8>, String>,
-    /// Name of the host that computed it.
+    /// The name of the host that computed the part.
     pub host: Option<String>,
 }
 
@@ -57,20 +59,21 @@ impl Parts {
         Ok(Self { running, asker, news: Mutex::new(news) })
     }
 
-    /// Adds a part of a run, whose parameters [`Kernel::params`](super::Kernel::params) has made. Returns a number by which the part is known.
+    /// Submits task number `part` of the run described by `params`, and returns an ID for the part. Get `params` from
+    /// [`Kernel::params`](super::Kernel::params).
     pub fn add(&self, params: &Arc<[u8]>, part: u32) -> u32 {
         self.asker.add(Arc::clone(params), part)
     }
 
-    /// Takes back a part that nobody wants any more. If it hasn't ended yet, it never comes.
+    /// Cancels a part. Unless the part has already finished, [`Parts::next`] never returns it.
     pub fn cancel(&self, number: u32) {
         self.asker.cancel(number);
     }
 
-    /// Waits for the next part that ends. None: [`Parts::end`] was called.
+    /// Blocks until the next part finishes. Returns `None` after [`Parts::end`] has been called.
     ///
     /// # Errors
-    /// The batch can't go on: no host is left, or this machine can't store its results.
+    /// Fails if the batch cannot continue: no usable host remains, or results cannot be stored on the local machine.
     pub fn next(&self) -> Result<Option<Part>, Error> {
         match lock(&self.news).recv() {
             Ok(News::Ended(part)) => Ok(Some(part)),
@@ -79,12 +82,12 @@ impl Parts {
         }
     }
 
-    /// Returns the hosts as they are at the moment.
+    /// Returns the current state of each host.
     pub fn hosts(&self) -> Vec<HostState> {
         self.running.hosts()
     }
 
-    /// Ends all parts.
+    /// Cancels all parts and stops the batch.
     pub fn end(&self) {
         self.running.cancel();
     }

@@ -25,8 +25,10 @@ use crate::values::combine::{Rows, Values};
 /// Results that may wait for the program. Beyond them tasks wait.
 const MAX_WAITING: usize = 64;
 
-/// The tasks of a running command. As an iterator it gives each task that has ended, and ends when none is left. Dropping it ends all tasks,
-/// and waits for that.
+/// An iterator over the results of a running [`Command`], in the order in which tasks finish.
+///
+/// The iterator returns `None` when no unfinished task remains. Dropping it cancels all unfinished tasks and blocks
+/// until they have stopped.
 #[derive(Debug)]
 pub struct Tasks {
     running: Running,
@@ -45,42 +47,42 @@ enum News {
     Taken,
     /// There are no more such values.
     AllTaken,
-    Done(Box<Done>),
+    Done(Box<TaskResult>),
     Ended(Files),
 }
 
-/// A task that has ended.
+/// The result of a finished task, whether it succeeded or failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Done {
-    /// The values that it was made of.
+pub struct TaskResult {
+    /// The task's input values.
     pub values: Vec<OsString>,
-    /// True if it has run well.
+    /// Whether the task succeeded.
     pub is_completed: bool,
-    /// Exit code of its process, if that has exited.
+    /// The exit code, if the process exited normally.
     pub exit: Option<i32>,
-    /// Signal that has ended its process.
+    /// The signal that killed the process, if any.
     pub signal: Option<i32>,
-    /// Reason why it has failed.
+    /// The reason for the failure, if the task failed.
     pub reason: Option<String>,
-    /// All that it has written to standard output.
+    /// Everything the task wrote to stdout.
     pub stdout: Vec<u8>,
-    /// All that it has written to standard error.
+    /// Everything the task wrote to stderr.
     pub stderr: Vec<u8>,
-    /// Outputs that are in their places, relative to the folder that the program was in when it began.
+    /// The downloaded output files, relative to the program's working directory when the batch started.
     pub files: Vec<PathBuf>,
-    /// Name of the host that ran it.
+    /// The name of the host that ran the task.
     pub host: Option<String>,
-    /// Time that its process ran.
+    /// The wall-clock run time of the process.
     pub wall: Option<Duration>,
 }
 
-impl Done {
-    /// Returns the first value as text.
+impl TaskResult {
+    /// Returns the task's first input value as a string.
     pub fn value(&self) -> Cow<'_, str> {
         self.values.first().map_or(Cow::Borrowed(""), |value| value.to_string_lossy())
     }
 
-    /// Returns what the task has written to standard output as text, without blanks at its ends.
+    /// Returns the task's stdout as a string, without leading and trailing whitespace.
     pub fn text(&self) -> Cow<'_, str> {
         String::from_utf8_lossy(self.stdout.trim_ascii())
     }
@@ -106,7 +108,7 @@ impl Tasks {
         Ok(Self { running, more: Some(more), news, open: 0, is_growing: true })
     }
 
-    /// Adds a task. An array or a vector makes one task of several values.
+    /// Submits a task. An array or a vector creates a single task with multiple values.
     pub fn add(&mut self, value: impl Value) {
         // Sending fails only when the batch is over, and then the next result is the reason.
         if let Some(more) = &self.more {
@@ -117,12 +119,12 @@ impl Tasks {
 }
 
 impl Iterator for Tasks {
-    type Item = Result<Done, Error>;
+    type Item = Result<TaskResult, Error>;
 
-    /// Waits for the next task that ends.
+    /// Blocks until the next task finishes.
     ///
     /// # Errors
-    /// The batch can't go on: no host is left, or this machine can't store its results.
+    /// Fails if the batch cannot continue: no usable host remains, or results cannot be stored on the local machine.
     fn next(&mut self) -> Option<Self::Item> {
         while self.open > 0 || self.is_growing {
             match self.news.recv().ok()? {
@@ -165,7 +167,7 @@ impl Reporter for ToProgram {
             Ok(())
         })?;
         let process = record.end.process.unwrap_or_default();
-        let done = Done {
+        let done = TaskResult {
             values: record.asked.values.iter().cloned().map(OsString::from_vec).collect(),
             is_completed: record.end.state == Lifecycle::Completed,
             exit: process.exit,

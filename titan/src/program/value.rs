@@ -4,9 +4,9 @@ use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
 
-/// Something that a task can be made of.
+/// A type that can be used as the input value of a task.
 pub trait Value {
-    /// Returns the values of the task, as a command gets them.
+    /// Converts `self` to the byte strings that replace the command's placeholders.
     fn into_values(self) -> Vec<Vec<u8>>;
 }
 
@@ -35,14 +35,14 @@ macro_rules! written {
 
 written!(&str, String, i32, i64, u32, u64, usize, f32, f64);
 
-/// Several values of one task: `{1}`, `{2}` and so on.
+/// Multiple values for one task, available as `{1}`, `{2}` and so on.
 impl<V: Value> Value for Vec<V> {
     fn into_values(self) -> Vec<Vec<u8>> {
         self.into_iter().flat_map(V::into_values).collect()
     }
 }
 
-/// Several values of one task, whose number is known.
+/// A fixed number of values for one task, available as `{1}`, `{2}` and so on.
 impl<V: Value, const N: usize> Value for [V; N] {
     fn into_values(self) -> Vec<Vec<u8>> {
         self.into_iter().flat_map(V::into_values).collect()
