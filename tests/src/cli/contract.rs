@@ -1,8 +1,12 @@
 //! Checks titan's JSON against its contract: reads `docs/reference/json.md`, and compares objects with what it says.
 //!
-//! Each heading `### name` begins an object; each row `| key | type | always or when … | … |` of the table below it is
+//! Each heading `### name` begins an object; each row `| key | type | description |` of the table below it is
 //! one of its keys. A type is `string`, `integer`, `number`, `boolean`, `null`, `object NAME`, `list of TYPE`,
-//! `map of TYPE`, `"A" "B"` (one of these texts), or several with `or` between.
+//! `map of TYPE`, `"A" "B"` (one of these texts), or several with `or` between. `TYPE?` means `TYPE or null`.
+//!
+//! Every key is required, unless its description starts with "only if `KEY`:". An object that no other object
+//! contains is top-level: it also has `titan`, and a `type` that is the last segment of its name. Each key under
+//! `## Legacy keys` must accompany its current key and match it.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -11,7 +15,10 @@ use serde_json::{Map, Value};
 
 /// All objects that the document describes.
 #[derive(Debug)]
-pub struct Contract(BTreeMap<String, Vec<Key>>);
+pub struct Contract {
+    objects: BTreeMap<String, Vec<Key>>,
+    legacy: Vec<LegacyKey>,
+}
 
 /// A key of an object.
 #[derive(Debug)]
@@ -20,6 +27,25 @@ struct Key {
     kind: String,
     /// Name of a boolean key: this key is there if and only if that one is true.
     only_when: Option<String>,
+}
+
+/// An old name that is emitted together with the current one.
+#[derive(Debug)]
+struct LegacyKey {
+    object: String,
+    name: String,
+    current: String,
+    /// Legacy values that differ, by current value.
+    values: BTreeMap<String, Value>,
+}
+
+impl LegacyKey {
+    fn problem(&self, object: &Map<String, Value>, at: &str) -> Option<String> {
+        let renamed = |value: &Value| self.values.get(value.as_str()?);
+        let expected = object.get(&self.current).map(|value| renamed(value).unwrap_or(value));
+        let found = object.get(&self.name);
+        (found != expected).then(|| format!("{at}.{}: expected {expected:?}, found {found:?}", self.name))
+    }
 }
 
 impl Contract {
@@ -32,21 +58,37 @@ impl Contract {
 
     fn parse(text: &str) -> Self {
         let mut objects = BTreeMap::<String, Vec<Key>>::new();
-        let mut name = None;
+        let mut legacy = Vec::new();
+        let mut heading = "";
         for line in text.lines() {
             if line.starts_with('#') {
-                name = line.strip_prefix("### ").map(|title| title.trim().replace('`', ""));
-            } else if let (Some(name), Some(key)) = (&name, key(line)) {
-                objects.entry(name.clone()).or_default().push(key);
+                heading = line.trim();
+            } else if let Some(cells) = cells(line) {
+                if let Some(name) = heading.strip_prefix("### ") {
+                    objects.entry(plain(name)).or_default().push(key(&cells));
+                } else if heading == "## Legacy keys" {
+                    legacy.push(legacy_key(&cells));
+                }
             }
         }
         assert!(!objects.is_empty(), "the document describes no object");
-        Self(objects)
+        let kinds = objects.values().flatten().flat_map(|key| key.kind.split(" or "));
+        let nested: Vec<String> = kinds.filter_map(|kind| Some(kind.split_once("object ")?.1.to_owned())).collect();
+        for (name, keys) in objects.iter_mut().filter(|(name, _)| !nested.contains(name)) {
+            let required = |name: &str, kind: &str| Key { name: name.into(), kind: kind.into(), only_when: None };
+            let kind = name.rsplit('.').next().unwrap_or(name);
+            keys.extend([required("titan", "integer"), required("type", &format!("\"{kind}\""))]);
+        }
+        for LegacyKey { object, name, current, .. } in &legacy {
+            let is_described = objects.get(object).is_some_and(|keys| keys.iter().any(|key| key.name == *current));
+            assert!(is_described, "legacy key '{name}': the document has no {object}.{current}");
+        }
+        Self { objects, legacy }
     }
 
     /// Names of all objects that the document describes.
     pub fn names(&self) -> impl Iterator<Item = &str> {
-        self.0.keys().map(String::as_str)
+        self.objects.keys().map(String::as_str)
     }
 
     /// Compares an object from a line of titan's output with the description that its `type` names.
@@ -66,11 +108,16 @@ impl Contract {
     }
 
     fn problems_of_object(&self, name: &str, value: &Value, at: &str) -> Vec<String> {
-        let Some(keys) = self.0.get(name) else { return vec![format!("{at}: the document has no object '{name}'")] };
+        let Some(keys) = self.objects.get(name) else {
+            return vec![format!("{at}: the document has no object '{name}'")];
+        };
         let Value::Object(object) = value else { return vec![format!("{at}: {value} is no object")] };
-        let unknown = object.keys().filter(|key| !keys.iter().any(|known| known.name == **key));
+        let legacy = || self.legacy.iter().filter(|key| key.object == name);
+        let known = || keys.iter().map(|key| &key.name).chain(legacy().map(|key| &key.name));
+        let unknown = object.keys().filter(|key| !known().any(|known| known == *key));
         let mut problems: Vec<String> = unknown.map(|key| format!("{at}.{key}: not in the document")).collect();
         problems.extend(keys.iter().flat_map(|key| self.problems_of_key(key, object, at)));
+        problems.extend(legacy().filter_map(|key| key.problem(object, at)));
         problems
     }
 
@@ -131,16 +178,28 @@ impl Contract {
     }
 }
 
-/// Reads a row of a table. Returns None for the heading and the line below it.
-fn key(line: &str) -> Option<Key> {
-    let cells: Vec<&str> = line.strip_prefix('|')?.split('|').map(str::trim).collect();
-    let (name, kind, when) = (cells.first()?, cells.get(1)?, cells.get(2)?);
-    let name = name.strip_prefix('`')?.strip_suffix('`')?;
-    let only_when = match *when {
-        "always" => None,
-        when => Some(when.strip_prefix("when ").unwrap_or_else(|| panic!("'{when}' in: {line}")).replace('`', "")),
-    };
-    Some(Key { name: name.to_owned(), kind: kind.replace('`', ""), only_when })
+/// Splits a table row into cells. Returns None for other lines, including a table's header and separator.
+fn cells(line: &str) -> Option<Vec<&str>> {
+    line.starts_with("| `").then(|| line.trim_matches('|').split('|').map(str::trim).collect())
+}
+
+/// Reads a row of an object's table.
+fn key(cells: &[&str]) -> Key {
+    let [name, kind, description] = cells else { panic!("expected key, type and description: {cells:?}") };
+    let condition = description.strip_prefix("only if ").map(|rest| rest.split_once(':').expect(description).0);
+    Key { name: plain(name), kind: plain(kind).replace('?', " or null"), only_when: condition.map(plain) }
+}
+
+/// Reads a row of the table of legacy keys.
+fn legacy_key(cells: &[&str]) -> LegacyKey {
+    let [object, name, current, values] = cells else { panic!("expected four columns: {cells:?}") };
+    let pairs = values.split_terminator(", ").map(|pair| pair.split_once(" for ").expect(values));
+    let values = pairs.map(|(legacy, current)| (current.to_owned(), Value::from(legacy))).collect();
+    LegacyKey { object: plain(object), name: plain(name), current: plain(current), values }
+}
+
+fn plain(text: &str) -> String {
+    text.replace('`', "")
 }
 
 #[cfg(test)]
@@ -149,10 +208,10 @@ mod tests {
 
     use super::Contract;
 
-    const DOCUMENT: &str = "### `box`\n\n| key | type | there | meaning |\n|---|---|---|---|\n\
-        | `titan` | integer | always | |\n| `type` | string | always | |\n| `open` | boolean | always | |\n\
-        | `inside` | list of object thing or null | when `open` | |\n\
-        ### `thing`\n| `kind` | \"a\" \"b\" | always | |\n";
+    const DOCUMENT: &str = "### `box`\n\n| Key | Type | Description |\n|---|---|---|\n\
+        | `open` | boolean | |\n\
+        | `inside` | list of object thing? | only if `open`: the contents |\n\
+        ### `thing`\n| `kind` | \"a\" \"b\" | |\n";
 
     fn problems(value: &serde_json::Value) -> Vec<String> {
         Contract::parse(DOCUMENT).problems_of_object("box", value, "box")
@@ -163,14 +222,31 @@ mod tests {
         let full = json!({"titan": 1, "type": "box", "open": true, "inside": [{"kind": "b"}]});
         assert!(problems(&full).is_empty(), "{:?}", problems(&full));
         assert!(problems(&json!({"titan": 1, "type": "box", "open": false})).is_empty());
+        assert!(problems(&json!({"titan": 1, "type": "box", "open": true, "inside": null})).is_empty());
         for wrong in [
             json!({"titan": 1, "type": "box", "open": true}),
             json!({"titan": 1, "type": "box", "open": false, "inside": null}),
             json!({"titan": 1, "type": "box", "open": true, "inside": [{"kind": "c"}]}),
             json!({"titan": 1, "type": "box", "open": true, "inside": [{"kind": "a", "more": 1}]}),
             json!({"titan": -1, "type": "box", "open": false}),
+            json!({"type": "box", "open": false}),
+            json!({"titan": 1, "type": "thing", "open": false}),
+            json!({"titan": 1, "type": "box", "open": null}),
+            json!({"titan": 1, "type": "box", "open": true, "inside": [{"titan": 1, "kind": "a"}]}),
         ] {
             assert!(!problems(&wrong).is_empty(), "{wrong}");
         }
+    }
+
+    #[test]
+    fn a_legacy_key_is_required_and_matches_its_current_key() {
+        let contract = Contract::parse(&format!("{DOCUMENT}## Legacy keys\n| `thing` | `sort` | `kind` | x for a |\n"));
+        let is_valid = |value| contract.problems_of_object("thing", &value, "thing").is_empty();
+        assert!(is_valid(json!({"kind": "a", "sort": "x"})));
+        assert!(is_valid(json!({"kind": "b", "sort": "b"})));
+        assert!(!is_valid(json!({"kind": "a"})));
+        assert!(!is_valid(json!({"sort": "x"})));
+        assert!(!is_valid(json!({"kind": "a", "sort": "a"})));
+        assert!(!is_valid(json!({"kind": "b", "sort": "x"})));
     }
 }

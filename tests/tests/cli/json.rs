@@ -256,11 +256,13 @@ fn what_is_told_of_batches_is_as_the_document_says() {
     running.wait().expect(130);
     let status = &check("status --json")[0];
     assert_eq!(status["failures"], json!([{"reason": "exit 3", "state": "FAILED", "count": 1, "tasks": ["2"]}]));
-    assert!(status["continue_with"].as_str().unwrap().starts_with("titan resume "), "{status}");
-    let kinds: BTreeSet<String> =
-        check("logs --json map").iter().map(|event| event["event"].as_str().unwrap().to_owned()).collect();
+    assert!(status["resume_command"].as_str().unwrap().starts_with("titan resume "), "{status}");
+    let events = check("logs --json map");
+    let values = |key: &str| events.iter().map(|event| event[key].as_str().unwrap()).collect::<BTreeSet<_>>();
+    let expected = ["ASSIGNED", "ATTEMPT_FAILED", "CANCELLED", "COMPLETED", "FAILED", "REVERTED", "STARTED", "STOPPED"];
+    assert_eq!(values("kind"), BTreeSet::from(expected));
     let expected = ["ATTEMPT_FAILED", "BEGAN", "CANCELLED", "COMPLETED", "ENDED", "FAILED", "GIVEN", "TAKEN_BACK"];
-    assert_eq!(kinds.iter().map(String::as_str).collect::<Vec<_>>(), expected);
+    assert_eq!(values("event"), BTreeSet::from(expected));
     assert_eq!(
         check("logs --json map 2").iter().map(|piece| piece["text"].clone()).collect::<Vec<_>>(),
         ["out\n", "err\n"]
