@@ -36,8 +36,9 @@ pub use kernel::{
     Request, Results, Sink, SinkReport,
 };
 
-/// The version of all kernels. Results may differ between versions.
-pub const VERSION: &str = env!("CARGO_PKG_VERSION");
+/// Version of the kernels' results. It is part of the identity of stored tasks, so it does not follow the package version:
+/// changing it prevents `titan resume` and `--reuse` from matching earlier batches.
+pub const VERSION: &str = "0.1.0";
 
 /// All built-in kernels.
 pub static KERNELS: &[&dyn Kernel] =

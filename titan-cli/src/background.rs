@@ -59,7 +59,10 @@ pub(crate) fn hands_over(options: &CommonOptions) -> bool {
     // Nodes of Slurm need this machine, which asks for them.
     let is_elsewhere = place.is_ok_and(|place| {
         let has_lent = place.cluster.hosts.iter().any(|host| matches!(host.reach, Reach::Slurm(_)));
-        !place.cluster.is_here() && !has_lent
+        // `--managers local` means this machine, unless a host has that name.
+        let names_local = matches!(&members, Members::Named(names) if names == &["local"]);
+        let is_local = place.cluster.is_local() || (names_local && place.cluster.find_host("local").is_none());
+        !is_local && !has_lent
     });
     is_elsewhere && HANDED_TO.set(members).is_ok()
 }

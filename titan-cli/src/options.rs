@@ -101,10 +101,10 @@ pub(crate) enum Managers {
     Hosts(Members),
 }
 
-/// Parses `--managers`. `here` is the former name of `local`.
+/// Parses `--managers`. `local` is parsed as a host name, because a cluster may have a host with that name.
 pub(crate) fn parse_managers(text: &str) -> Result<Managers, String> {
     match (text, text.parse::<usize>()) {
-        ("local" | "here", _) => Ok(Managers::Here),
+        ("here", _) => Ok(Managers::Here),
         (_, Ok(count)) if (1..=MOST_MANAGERS).contains(&count) => Ok(Managers::Hosts(Members::Count(count))),
         (_, Ok(_)) => Err(format!("expected 1 to {MOST_MANAGERS} managers")),
         ("", _) => Err("expected a number, a list of hosts, or 'local'".to_owned()),
@@ -202,15 +202,4 @@ fn progress_parser() -> impl TypedValueParser<Value = ProgressMode> {
     let names = WAYS.map(|(name, _, help)| PossibleValue::new(name).help(help));
     let is_meant = |word: String| WAYS.into_iter().find(|(name, ..)| *name == word);
     PossibleValuesParser::new(names).map(move |word| is_meant(word).expect("clap refuses other words").1)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn managers_accepts_local_and_its_former_name() {
-        assert_eq!(parse_managers("local"), Ok(Managers::Here));
-        assert_eq!(parse_managers("here"), Ok(Managers::Here));
-    }
 }

@@ -143,8 +143,8 @@ fn find(
 
 fn not_found(name: &str, missing: &Missing, path: &OsStr, host: &str) -> Outcome {
     Outcome::failed_by_host(match missing {
-        Missing::Nowhere if name.contains('/') => format!("{name} isn't found on {host}"),
-        Missing::Nowhere => format!("{name} isn't found on {host} (PATH={})", path.display()),
+        Missing::Nowhere if name.contains('/') => format!("{name}: command not found on {host}"),
+        Missing::Nowhere => format!("{name}: command not found on {host} (PATH={})", path.display()),
         Missing::Forbidden(file) => {
             let file = file.display();
             format!("cannot start {name} on {host}: {file} is not executable: permission denied (chmod +x {file})")

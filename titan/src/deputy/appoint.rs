@@ -407,7 +407,7 @@ pub fn parse_ports(text: &str) -> Result<Ports, String> {
     let number = |text: &str| text.trim().parse::<u16>().ok().filter(|port| *port > 0);
     match (number(first), number(last)) {
         (Some(first), Some(last)) if first <= last => Ok(Ports { first, last }),
-        _ => Err("is not a valid port or port range: use a value such as \"7000-7010\"".to_owned()),
+        _ => Err("expected a port or port range, such as \"7000-7010\"".to_owned()),
     }
 }
 

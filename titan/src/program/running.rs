@@ -96,7 +96,7 @@ fn run(
     match ended {
         driver::Ended { write_error: Some(error), .. } => Err(error.into()),
         driver::Ended { verdict: Some(verdict), .. } if verdict.end == End::NoWorkers => {
-            Err(Error::here(format!("no usable worker: {}", hosts.troubles())))
+            Err(Error::here(format!("no usable workers: {}", hosts.troubles())))
         }
         driver::Ended { feed_error: Some(reason), .. } => Err(Error::asked(reason)),
         driver::Ended { files, .. } => Ok(files?),

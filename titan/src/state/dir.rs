@@ -194,7 +194,7 @@ impl BatchDir {
     /// what tasks had put into them.
     pub(crate) fn reopen_services(&self, past: &mut Past, batch: &Batch) -> Vec<JobId> {
         let mut emptied = Vec::new();
-        let was_restarted = batch.cluster.is_here() && past.epoch > Epoch::default() && past.boot != machine::boot();
+        let was_restarted = batch.cluster.is_local() && past.epoch > Epoch::default() && past.boot != machine::boot();
         for (job, number) in batch.jobs.iter().zip(0..) {
             let (Some(service), Values::Array(array)) = (&job.service, &job.values) else { continue };
             let mut is_over = was_restarted;

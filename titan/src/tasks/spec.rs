@@ -137,7 +137,7 @@ fn command_job(batch: &Batch, job: &Job, scheduler: &Scheduler, directory: &Path
         memory_bytes: job.request.memory_bytes,
         resources: job.request.resources.iter().map(|(name, count)| (name.clone(), *count)).collect(),
         captures: !job.is_mute,
-        service: job.service.as_ref().map(|service| Box::new(service.for_agents(!batch.cluster.is_here()))),
+        service: job.service.as_ref().map(|service| Box::new(service.for_agents(!batch.cluster.is_local()))),
         needs: needs(batch, job),
     };
     let mut spec = JobSpec {
@@ -168,7 +168,7 @@ fn command_job(batch: &Batch, job: &Job, scheduler: &Scheduler, directory: &Path
         leaves_only_files: job.service.is_none() && needed(batch, job).all(is_known_by_its_rules),
         served_by: needed(batch, job).next().map(|_| identity_of(&needed(batch, job).collect::<Vec<_>>())),
         follows: followed(batch, job),
-        root: batch.cluster.is_here().then(|| batch.root.clone()),
+        root: batch.cluster.is_local().then(|| batch.root.clone()),
         kept_stdin: directory.join("stdin"),
     };
     ReadyJob { spec, tasks: ReadyTasks::Command(Arc::new(tasks)) }
@@ -212,7 +212,7 @@ fn followed(batch: &Batch, job: &Job) -> Vec<JobId> {
 
 /// Returns the folder in which the tasks of a job run. Tasks that declare files have one of their own.
 pub fn workdir(batch: &Batch, job: &Job) -> command::Workdir {
-    let is_here = batch.cluster.is_here();
+    let is_here = batch.cluster.is_local();
     match &job.workdir {
         // What a service keeps may lie in a folder of the host.
         Workdir::Named(_) if job.service.is_some() => command::Workdir::Inherited,

@@ -14,6 +14,7 @@ mod hosts;
 mod locale;
 mod logins;
 mod loopback;
+mod manual;
 mod map;
 mod run;
 mod services;

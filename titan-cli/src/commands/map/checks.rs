@@ -86,7 +86,7 @@ pub(super) fn workdir(folder: &OsStr, batch: &Batch) -> Result<(), Failure> {
     if folder.is_empty() {
         return Err(Failure::plain(exit::USAGE, "--workdir: the path is empty"));
     }
-    if batch.cluster.is_here() && !batch.folder.join(folder).is_dir() {
+    if batch.cluster.is_local() && !batch.folder.join(folder).is_dir() {
         let problem = format!("--workdir {}: no such directory", folder.display());
         return Err(Failure::hinted(exit::USAGE, problem, "create the directory first"));
     }

@@ -184,7 +184,7 @@ pub(super) fn check_command(command: &[OsString], options: &ValueOptions, batch:
 
 fn check_only_word(word: &OsStr, batch: &Batch) -> Result<(), Failure> {
     let looks_like_shell = word.as_bytes().iter().any(|byte| b" \t\n|&;<>$".contains(byte));
-    if !looks_like_shell || (batch.cluster.is_here() && is_program(&batch.folder.join(word))) {
+    if !looks_like_shell || (batch.cluster.is_local() && is_program(&batch.folder.join(word))) {
         return Ok(());
     }
     let word = printable(&word.to_string_lossy());

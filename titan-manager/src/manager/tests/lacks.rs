@@ -3,14 +3,14 @@
 use super::*;
 
 fn lacks(host: u32) -> Outcome {
-    Outcome::failed_by_host(format!("ffmpeg isn't found on render{host}"))
+    Outcome::failed_by_host(format!("ffmpeg: command not found on render{host}"))
 }
 
 #[test]
 fn a_host_that_lacks_something_costs_no_try_and_is_never_asked_again() {
     let mut cluster = Cluster::new();
     cluster.on(Event::Submit(vec![JobSpec { retries: 0, ..spec(1) }])).join(1, 1).join(2, 1).ends(1, 1, lacks(1));
-    let reason = "ffmpeg isn't found on render1".to_owned();
+    let reason = "ffmpeg: command not found on render1".to_owned();
     assert!(cluster.reported(&Report::HostLacks { task: task(0), host: HostId(1), reason }));
     assert_eq!(cluster.starts(), [(2, 2, 0)]);
     cluster.loses(2, true);
@@ -25,7 +25,7 @@ fn a_task_that_every_host_lacks_something_for_fails_and_lists_them() {
     cluster.submit(1).join(1, 1).join(2, 1).ends(1, 1, lacks(1)).ends(2, 2, lacks(2));
     assert_eq!(cluster.verdict(), verdict(End::Done, 0, 1, 0));
     let end = cluster.delivered()[0];
-    let listed = "ffmpeg isn't found on render1; ffmpeg isn't found on render2";
+    let listed = "ffmpeg: command not found on render1; ffmpeg: command not found on render2";
     assert_eq!((end.reason.as_deref(), end.attempt, end.attempts), (Some(listed), Some(attempt(2)), 2));
 }
 
@@ -36,7 +36,7 @@ fn a_host_that_is_being_started_may_have_it() {
     assert_eq!(cluster.verdict(), None);
     cluster.down(2);
     assert_eq!(cluster.verdict(), verdict(End::Done, 0, 1, 0));
-    assert_eq!(cluster.delivered()[0].reason.as_deref(), Some("ffmpeg isn't found on render1"));
+    assert_eq!(cluster.delivered()[0].reason.as_deref(), Some("ffmpeg: command not found on render1"));
 }
 
 #[test]
@@ -108,6 +108,6 @@ fn a_task_whose_hosts_fail_its_setup_or_lack_something_fails_and_lists_both() {
     cluster.submit(1).submit(1).join(1, 1).join(2, 1);
     cluster.ends(1, 1, setup_fails(1)).ends(2, 2, completed()).ends(2, 3, lacks(2));
     let end = cluster.delivered().into_iter().find(|end| end.task == task(0)).unwrap();
-    let listed = "setup failed on render1 (exit status: 1): no module; ffmpeg isn't found on render2";
+    let listed = "setup failed on render1 (exit status: 1): no module; ffmpeg: command not found on render2";
     assert_eq!(end.reason.as_deref(), Some(listed));
 }

@@ -91,7 +91,7 @@ fn what_a_host_lacks_for_some_tasks_is_no_fault_of_its_own() {
     cluster.submit(9).join(1, 1).join(2, 1);
     for _ in 0..4 {
         if let Some(number) = cluster.first_of(1) {
-            cluster.ends(1, number, Outcome::failed_by_host("ffmpeg isn't found"));
+            cluster.ends(1, number, Outcome::failed_by_host("ffmpeg: command not found"));
         }
     }
     assert!(!cluster.is_away());
