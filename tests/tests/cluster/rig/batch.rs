@@ -28,7 +28,7 @@ fn start(scene: &Scene, words: &[&str], script: &str) -> Running {
         .chain(["-s", &script, ":::"])
         .chain(values.iter().map(String::as_str));
     let mut running = Running::start(scene.titan(words).stdin(Stdio::null()));
-    running.wait_for_times(3 + 6, " starts on ");
+    running.wait_for_times(3 + 6, " started on ");
     for host in scene.rig.hosts() {
         host.exec("chmod 0 /run/tasks && rm -r /run/tasks");
     }
@@ -48,9 +48,9 @@ fn agents_that_are_killed_cut_off_or_without_power_cost_time_and_no_file() {
     let Some(scene) = scene_with_inputs() else { return };
     let mut running = start(&scene, &["-i", "{}", "-o", "out/{/}"], "tr a-z A-Z < {} > out/{/}");
     scene.rig.host("gamma").cut();
-    running.wait_for("gamma: silent for");
+    running.wait_for("gamma: no heartbeat for");
     scene.rig.host("alpha").kill("watched");
-    running.wait_for("alpha: lost");
+    running.wait_for("alpha: worker lost");
     scene.rig.host("gamma").heal();
     scene.rig.host("beta").power_off();
     scene.unblock(&THREE);

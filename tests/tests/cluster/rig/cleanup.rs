@@ -103,7 +103,7 @@ fn a_signal_stops_titan_in_time_while_a_host_is_lost_and_a_task_ignores_sigterm(
     let is_sleeping = || scene.rig.host("alpha").processes().iter().any(|process| process.line() == "sleep 1000");
     wait_until(PATIENCE, "the task ignores SIGTERM", is_sleeping);
     scene.rig.host("beta").cut();
-    run.wait_for("beta is lost", |events| events.text().contains("it was silent for too long"));
+    run.wait_for("beta is lost", |events| events.text().contains("heartbeat timed out"));
     let logging_in = || scene.rig.laptop().processes().iter().any(|process| process.line().ends_with("-- beta"));
     wait_until(PATIENCE, "titan logs in to beta again", logging_in);
     assert_exits_in_time(&scene, run);
@@ -117,7 +117,7 @@ fn a_second_sigint_doesnt_wait_for_anybody() {
     run.wait_until_midway(&TWO);
     scene.rig.host("beta").cut();
     run.signal(Signal::INT);
-    run.wait_for("titan says how to hurry it", |events| events.text().contains("once more"));
+    run.wait_for("titan says how to hurry it", |events| events.text().contains("press Ctrl-C again"));
     run.signal(Signal::INT);
     run.finish().assert_code(130);
     scene.rig.host("beta").heal();
@@ -220,10 +220,10 @@ fn start_with_a_broken_upload(scene: &Scene, faults: &str) -> Option<Run> {
 fn a_host_that_is_cut_off_while_it_uploads_is_clean_when_it_is_back() {
     let Some(scene) = scene_with(2) else { return };
     let Some(mut run) = start_with_a_broken_upload(&scene, UNTIL_FINISH) else { return };
-    run.wait_for("beta is given up", |events| events.text().contains("no agent after 12 s"));
+    run.wait_for("beta is given up", |events| events.text().contains("the agent did not start within 12 s"));
     let done = run.finish();
     done.assert_whole();
-    assert!(done.trouble("beta").starts_with("no agent after 12 s"), "{}", done.summary);
+    assert!(done.trouble("beta").starts_with("the agent did not start within 12 s"), "{}", done.summary);
     scene.rig.host("beta").heal();
     scene.assert_clean(SHORT_LEASE + CLEAN_SPAN);
 }

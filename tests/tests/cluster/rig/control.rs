@@ -41,7 +41,7 @@ fn without_an_open_connection_plain_ssh_makes_its_own() {
     done.assert_whole();
     assert_eq!(done.host("alpha")["completed"], 64);
     let said = done.trouble("beta");
-    assert!(said.starts_with("the login was refused"), "{said}");
+    assert!(said.starts_with("authentication failed"), "{said}");
     scene.assert_clean(CLEAN_SPAN);
 }
 

@@ -312,8 +312,8 @@ fn hosts_get_what_finished_jobs_have_left_here_and_who_cleans_takes_them_nothing
     let began = Running::start(&mut scene.titan(words));
     wait_until(PATIENCE, "the first job is over", || scene.rig.laptop().work_dir().join("a.txt").exists());
     let refused = titan(&scene, &["clean", "--hosts", "alpha"]).expect(1);
-    assert!(refused.text().contains("a batch runs there and may need its files"), "{}", refused.text());
-    titan(&scene, &["detach", "--managers", "nobody"]).expect(2).says("that is no host of batch");
+    assert!(refused.text().contains("cache not removed: a batch is running on this host"), "{}", refused.text());
+    titan(&scene, &["detach", "--managers", "nobody"]).expect(2).says("is not a host that can manage batch");
     titan(&scene, &["detach"]).expect(0);
     let left = began.wait();
     left.expect(1);

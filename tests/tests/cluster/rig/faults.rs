@@ -142,8 +142,8 @@ fn when_all_hosts_are_lost_the_batch_ends_with_a_line_for_each() {
     done.assert_code(3);
     assert_eq!(done.picture, None);
     let text = done.events.text();
-    let (_, list) = text.split_once("error: no usable worker:\n").unwrap_or_else(|| panic!("{}", done.events));
-    for (host, reason) in [("alpha", "it doesn't answer"), ("beta", "no ssh server answers there")] {
+    let (_, list) = text.split_once("error: no usable workers:\n").unwrap_or_else(|| panic!("{}", done.events));
+    for (host, reason) in [("alpha", "connection timed out"), ("beta", "connection refused")] {
         let lines: Vec<&str> = list.lines().filter(|line| line.starts_with(&format!("  {host}: "))).collect();
         assert!(lines.len() == 1 && lines[0].contains(reason), "{list}");
     }

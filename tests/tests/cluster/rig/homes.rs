@@ -42,7 +42,7 @@ fn a_host_where_nothing_may_be_executed_says_so() {
     assert_eq!(alone.picture, None);
     for run in [with_another, alone] {
         let said = run.trouble("beta");
-        assert!(said.starts_with("no directory there takes an agent: "), "{said}");
+        assert!(said.starts_with("cannot install the agent in any directory: "), "{said}");
         assert!(said.contains("/home/worker/.cache/titan is mounted noexec"), "{said}");
         assert!(said.contains("XDG_CACHE_HOME"), "{said}");
         assert_eq!(run.host("beta")["state"], "down");
@@ -76,6 +76,6 @@ fn an_upload_that_the_host_breaks_off_is_told_with_the_hosts_own_words() {
     let done = scene.run_without(&ClusterText::of(&["alpha", "beta"], UNTIL_FINISH), &["beta"]);
     done.assert_whole();
     let said = done.trouble("beta");
-    assert!(said.starts_with("the agent didn't arrive whole in /home/worker/.cache/titan"), "{said}");
+    assert!(said.starts_with("the agent upload to /home/worker/.cache/titan is incomplete"), "{said}");
     scene.assert_clean(CLEAN_SPAN);
 }

@@ -27,7 +27,7 @@ fn hosts_shows_a_table_and_sends_nothing() {
     assert_eq!(lines.len(), 3, "{table}");
     assert!(lines[0].starts_with("HOST ") && lines[0].ends_with(" AGENT"), "{table}");
     for (line, host) in lines[1..].iter().zip(["alpha", "beta"]) {
-        assert!(line.starts_with(host) && line.ends_with("not there yet"), "{table}");
+        assert!(line.starts_with(host) && line.ends_with("not cached"), "{table}");
     }
     assert!(outcome.stderr.starts_with("titan: hosts: "), "{}", outcome.stderr);
     scene.assert_hosts_untouched();
@@ -35,8 +35,8 @@ fn hosts_shows_a_table_and_sends_nothing() {
 
     scene.start_with(&["-S", "alpha"]).finish().assert_whole();
     let table = look().text();
-    assert!(table.lines().nth(1).is_some_and(|line| line.ends_with("cached")), "{table}");
-    assert!(table.lines().nth(2).is_some_and(|line| line.ends_with("not there yet")), "{table}");
+    assert!(table.lines().nth(1).is_some_and(|line| line.ends_with("  cached")), "{table}");
+    assert!(table.lines().nth(2).is_some_and(|line| line.ends_with("not cached")), "{table}");
 }
 
 #[test]
@@ -55,12 +55,12 @@ fn hosts_says_in_json_what_it_says_to_people() {
     assert!(hosts[0]["login_seconds"].as_f64() > Some(0.0) && hosts[0]["round_trip_seconds"].as_f64() > Some(0.0));
     assert_eq!(hosts[0]["agent_cached"], false);
     assert_eq!(hosts[1]["usable"], false);
-    assert!(hosts[1]["hint"].as_str().unwrap().starts_with("ssh-copy-id beta"), "{object}");
-    assert!(hosts[2]["reason"].as_str().unwrap().starts_with("it doesn't answer: "), "{object}");
+    assert!(hosts[1]["hint"].as_str().unwrap().starts_with("install your key with ssh-copy-id beta"), "{object}");
+    assert!(hosts[2]["reason"].as_str().unwrap().starts_with("connection timed out: "), "{object}");
 
     let table = titan(&scene, &["hosts", "--cluster", cluster]).text();
     assert!(table.lines().nth(1).is_some_and(|line| line.starts_with("alpha ")), "{table}");
-    assert!(table.contains("beta: the login was refused") && table.contains("gamma: it doesn't answer"), "{table}");
+    assert!(table.contains("beta: authentication failed") && table.contains("gamma: connection timed out"), "{table}");
     titan(&scene, &["hosts", "-S", "beta,nobody"]).expect(3);
     scene.assert_hosts_untouched();
     scene.assert_clean(CLEAN_SPAN);

@@ -53,7 +53,7 @@ fn tasks_have_this_users_locale_on_every_host() {
 fn a_locale_that_a_host_lacks_gives_way_to_one_that_it_has_and_that_is_said_once() {
     let Some(scene) = scene() else { return };
     let outcome = look(&scene, &[("LANG", "tlh_QO.UTF-8")], &[]);
-    outcome.says_times(1, "it lacks the locale tlh_QO.UTF-8: its tasks have C.UTF-8");
+    outcome.says_times(1, "locale tlh_QO.UTF-8 is not installed, so tasks use C.UTF-8");
     let said = said_by_all(outcome);
     assert!(said.starts_with("1\n") && said.contains("LANG=C.UTF-8"), "{said}");
     scene.assert_clean(CLEAN_SPAN);
@@ -83,7 +83,7 @@ fn a_host_that_ends_tasks_with_the_last_login_says_so_once() {
     assert!(scene.rig.exec("alpha", setting).status.success());
     // A host that comes when all is done says nothing, so each has to run a task.
     let outcome = titan(&scene, &["map", "-S", "alpha,beta", "--each-host", "true"]).expect(0);
-    outcome.says_times(1, "alpha: when your last login there ends, its systemd ends your tasks at once");
+    outcome.says_times(1, "alpha: systemd kills your tasks immediately after your last session on this host closes");
     outcome.says("loginctl enable-linger").never_says("beta: ");
     scene.rig.exec("alpha", "rm -r /run/systemd");
     scene.assert_clean(CLEAN_SPAN);

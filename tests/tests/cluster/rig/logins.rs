@@ -27,14 +27,14 @@ fn refusals() -> Option<Scene> {
 
 /// Refusals: the host, the reason that is told, and the remedy.
 const REFUSALS: [(&str, &str, &str); 8] = [
-    ("nologin", "the account has no shell", "chsh"),
-    ("password", "the login was refused", "ssh-copy-id password"),
-    ("unknown", "its host key isn't known yet", "ssh unknown true"),
-    ("changed", "its host key has changed", ", then ssh changed true"),
-    ("silent", "no ssh server answers there", "ssh silent true"),
-    ("hole", "it doesn't answer", "ssh hole true"),
-    ("nobody", "no such host name", "check the name"),
-    ("swallow", "its shell ended without a word", "exec in an rc file"),
+    ("nologin", "the account has no login shell", "chsh"),
+    ("password", "authentication failed", "ssh-copy-id password"),
+    ("unknown", "unknown host key", "ssh unknown true"),
+    ("changed", "the host key has changed", ", then ssh changed true"),
+    ("silent", "connection refused", "ssh silent true"),
+    ("hole", "connection timed out", "ssh hole true"),
+    ("nobody", "unknown hostname", "check the hostname"),
+    ("swallow", "the shell exited without output", "'exec' in a shell startup file"),
 ];
 
 #[test]
@@ -72,7 +72,7 @@ fn hosts_that_refuse_are_left_out_with_reason_and_remedy_and_end_a_batch_without
     done.assert_code(3);
     assert_eq!(done.picture, None);
     let text = done.events.text();
-    let (_, list) = text.split_once("error: no usable worker:\n").unwrap_or_else(|| panic!("{text}"));
+    let (_, list) = text.split_once("error: no usable workers:\n").unwrap_or_else(|| panic!("{text}"));
     for (host, reason, remedy) in REFUSALS {
         let lines: Vec<&str> = list.lines().filter(|line| line.starts_with(&format!("  {host}: "))).collect();
         assert_eq!(lines.len(), 1, "{host}:\n{list}");
@@ -118,9 +118,9 @@ fn behind_a_jump_host_the_reason_is_the_one_that_counts() {
     let scene = Scene::on(rig);
     let done = scene.run_without(&ClusterText::of(&["alpha", "beta", "delta"], UNTIL_FINISH), &["beta", "delta"]);
     done.assert_whole();
-    assert!(done.trouble("beta").starts_with("no ssh server answers there"), "{}", done.trouble("beta"));
+    assert!(done.trouble("beta").starts_with("connection refused"), "{}", done.trouble("beta"));
     let refused = done.trouble("delta");
-    assert!(refused.starts_with("its jump host gamma: the login was refused"), "{refused}");
+    assert!(refused.starts_with("jump host gamma: authentication failed"), "{refused}");
     assert!(refused.contains("ssh-copy-id gamma"), "{refused}");
     scene.assert_clean(CLEAN_SPAN);
 }

@@ -37,7 +37,9 @@ fn a_program_that_one_host_lacks_runs_on_the_others() {
     let outcome = map(&scene, &["alpha", "beta"], &["-n0", "/tmp/only/x", ":::", "1", "2", "3", "4"]);
     assert_eq!(outcome.expect(0).text(), "here\n".repeat(4));
     let outcome = map(&scene, &["alpha", "beta"], &["no-such-program", ":::", "1"]).expect(1);
-    outcome.says("no-such-program isn't found on alpha (PATH=").says("no-such-program isn't found on beta (PATH=");
+    outcome
+        .says("no-such-program: command not found on alpha (PATH=")
+        .says("no-such-program: command not found on beta (PATH=");
 }
 
 #[test]

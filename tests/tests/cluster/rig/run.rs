@@ -76,7 +76,7 @@ fn a_host_that_is_down_from_the_start_holds_nobody_up() {
     done.assert_whole();
     assert_eq!(done.host("beta")["completed"], 0);
     assert_eq!(done.host("beta")["state"], "down", "{}", done.summary);
-    assert!(done.trouble("beta").starts_with("it doesn't answer: "), "{}", done.summary);
-    assert!(done.events.text().contains("beta: it doesn't answer"), "{}", done.events);
+    assert!(done.trouble("beta").starts_with("connection timed out: "), "{}", done.summary);
+    assert!(done.events.text().contains("beta: connection timed out"), "{}", done.events);
     scene.assert_clean(CLEAN_SPAN);
 }

@@ -142,6 +142,6 @@ fn services_stay_up_without_the_laptop_and_are_replaced_from_there() {
         pages() == ["another\n"; 3]
     });
     titan(&scene, &["cancel", id.trim()]).expect(0);
-    titan(&scene, &["attach"]).expect(1).says("0 of 3 tasks, brought home in");
+    titan(&scene, &["attach"]).expect(1).says("0 of 3 tasks, downloaded in");
     scene.assert_clean(KILLED_CLEAN_SPAN);
 }

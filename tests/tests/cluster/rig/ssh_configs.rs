@@ -111,9 +111,11 @@ fn a_host_that_still_boots_is_said_to_and_works_when_it_is_up() {
     let text = "System is booting up. Unprivileged users are not permitted to log in yet. See pam_nologin(8).";
     assert!(scene.rig.exec("alpha", &format!("echo '{text}' >/run/nologin")).status.success());
     let looked = titan(&scene, &["hosts", "-S", "alpha"]).text();
-    assert!(looked.contains("alpha: it is still booting: "), "{looked}");
+    assert!(looked.contains("alpha: the host is still booting: "), "{looked}");
     let mut run = scene.start(&ClusterText::of(&["alpha"], ""));
-    run.wait_for("it is told", |events| events.text().contains("alpha: it is still booting: System is booting up"));
+    run.wait_for("it is told", |events| {
+        events.text().contains("alpha: the host is still booting: System is booting up")
+    });
     assert!(scene.rig.exec("alpha", "rm /run/nologin").status.success());
     run.finish().assert_whole();
     // PAM makes this file when somebody logs in.
@@ -137,8 +139,8 @@ fn a_jump_host_that_does_not_answer_is_named() {
     let done = scene.run_without(&ClusterText::of(&["alpha", "beta", "gamma"], UNTIL_FINISH), &["beta", "gamma"]);
     done.assert_whole();
     let (beta, gamma) = (done.trouble("beta"), done.trouble("gamma"));
-    assert!(beta.starts_with("its jump host hop: it doesn't answer: ") && beta.contains("ssh hop true"), "{beta}");
-    assert!(gamma.starts_with("its jump host worker@shut:22: no ssh server answers there: "), "{gamma}");
+    assert!(beta.starts_with("jump host hop: connection timed out: ") && beta.contains("ssh hop true"), "{beta}");
+    assert!(gamma.starts_with("jump host worker@shut:22: connection refused: "), "{gamma}");
     scene.assert_clean(CLEAN_SPAN);
 }
 
@@ -160,11 +162,12 @@ fn the_remedy_for_a_changed_host_key_works_as_it_is() {
     assert_eq!(titan(&scene, &["map", "-S", "lab", "echo", ":::", "1"]).expect(0).text(), "1\n");
     scene.rig.host("alpha").change_host_key();
     let said = titan(&scene, &["hosts", "-S", "worker@lab"]).text();
-    let (_, remedy) = said.split_once("if that is as it should be: ").unwrap_or_else(|| panic!("{said}"));
+    let (_, remedy) =
+        said.split_once("if the change is expected, remove the old key: ").unwrap_or_else(|| panic!("{said}"));
     let (command, _) = remedy.split_once(", then ssh worker@lab true").unwrap_or_else(|| panic!("{said}"));
     Outcome::from(scene.rig.command("sh").args(["-c", command]).output().unwrap()).expect(0);
     let said = titan(&scene, &["hosts", "-S", "worker@lab"]).text();
-    assert!(said.contains("its host key isn't known yet"), "{said}");
+    assert!(said.contains("unknown host key"), "{said}");
 }
 
 #[test]
@@ -191,13 +194,13 @@ fn names_that_nobody_resolves_yet_are_waited_for_and_one_that_does_not_exist_is_
     scene.rig.laptop().set_names(Names::Unanswered);
     let mut run = scene.start(&ClusterText::of(&["alpha"], ""));
     run.wait_for("it is told", |events| {
-        events.text().contains("alpha: its name can't be resolved at the moment") && !events.was("alpha", "down")
+        events.text().contains("alpha: temporary DNS failure") && !events.was("alpha", "down")
     });
     scene.rig.laptop().set_names(Names::Known);
     run.finish().assert_whole();
     scene.rig.laptop().set_names(Names::Unknown);
     let done = scene.run(&ClusterText::of(&["alpha"], "").scheduler("wait_for_hosts = '1h'"));
     done.assert_code(3);
-    assert!(done.trouble("alpha").starts_with("no such host name: "), "{}", done.trouble("alpha"));
+    assert!(done.trouble("alpha").starts_with("unknown hostname: "), "{}", done.trouble("alpha"));
     scene.assert_clean(CLEAN_SPAN);
 }
