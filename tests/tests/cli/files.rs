@@ -76,7 +76,7 @@ fn an_anchor_says_what_the_place_there_is() {
     assert_eq!(outcome.expect(0).text(), "one.txt\nx\n");
     assert_eq!(desk.text("back/x/y"), "one");
     let refused = desk.sh("$titan map -i {} cat ::: /etc/hosts").expect(1);
-    refused.says("'/etc/hosts' is outside of the current folder: say with /./");
+    refused.says("'/etc/hosts' is outside the current directory: insert /./");
 }
 
 #[test]
@@ -92,9 +92,9 @@ fn what_is_missing_fails_its_task_alone() {
     let desk = desk();
     let outcome = desk.sh("$titan map -k -i {} cat ::: in/one.txt no in/two.txt").expect(1);
     assert_eq!(outcome.text(), "onetwo");
-    outcome.says("task 2 on localhost: its input 'no' isn't there");
+    outcome.says("task 2 on localhost: input 'no' does not exist on the local machine");
     let outcome = desk.sh("$titan map -k -o {}.out -s 'test {} = b || echo {} > {}.out' ::: a b c").expect(1);
-    outcome.says("it made no output b.out");
+    outcome.says("the task did not create output b.out");
     assert_eq!(desk.text("a.out") + &desk.text("c.out"), "a\nc\n");
 }
 
@@ -113,7 +113,7 @@ fn a_failed_task_changes_nothing_here() {
 fn two_tasks_cannot_commit_one_path_but_both_may_print() {
     let desk = Desk::new();
     let outcome = desk.sh("$titan map -k -j1 -o same -s 'echo {}; echo {} > same' ::: a b").expect(1);
-    outcome.says("its output same is task 1's already");
+    outcome.says("output same was already written by task 1");
     assert_eq!((outcome.text(), desk.text("same")), ("a\nb\n".to_owned(), "a\n".to_owned()));
 }
 
@@ -121,9 +121,9 @@ fn two_tasks_cannot_commit_one_path_but_both_may_print() {
 fn outputs_that_lead_out_of_the_folder_are_refused() {
     let desk = Desk::new();
     let outcome = desk.sh("$titan map -n0 -o out -s 'ln -s /etc/passwd out' ::: 1").expect(1);
-    outcome.says("the link 'out' leads to '/etc/passwd', out of its folder");
+    outcome.says("symlink 'out' points to '/etc/passwd', outside the task directory");
     let outcome = desk.sh("$titan map -n0 -o l/passwd -s 'rmdir l; ln -s /etc l' ::: 1").expect(1);
-    outcome.says("this folder is a link that leads out of the task's own");
+    outcome.says("the directory is a symlink that points outside the task directory");
     assert_eq!(desk.sh("ls -A").expect(0).text(), "");
 }
 
@@ -140,7 +140,7 @@ fn a_folder_with_a_link_out_of_it_is_refused() {
     let desk = desk();
     symlink("../../secret", desk.path("in/out")).unwrap();
     let outcome = desk.sh("$titan map -n0 -i in ls ::: 1").expect(1);
-    outcome.says("its input 'in/out' is a link to '../../secret', out of what is sent");
+    outcome.says("input 'in/out' is a symlink to '../../secret', which is outside the uploaded files");
 }
 
 #[test]
@@ -153,7 +153,7 @@ fn a_task_may_be_its_own_reader_from_a_given_file() {
 fn a_folder_of_ones_own_and_files_dont_go_together() {
     let desk = desk();
     let outcome = desk.sh("$titan map --workdir . -i {} cat ::: in/one.txt").expect(2);
-    outcome.says("with -i, -o or --base tasks run in folders of their own");
+    outcome.says("cannot be used with -i, -o or --base, which run tasks in scratch directories");
     assert_eq!(desk.sh("$titan map -n0 --wd ... -s 'ls -A | wc -l' ::: 1").expect(0).text(), "0\n");
 }
 
@@ -170,7 +170,7 @@ fn an_output_that_has_no_place_here_ends_its_task_badly_and_the_rest_goes_on() {
     let desk = Desk::new();
     desk.write("full/inside", "x");
     let outcome = desk.sh("$titan map -j1 -o {} -s 'echo new > {}' ::: full other").expect(4);
-    outcome.says("task 1 on localhost: cannot write its output full: there is a folder");
+    outcome.says("task 1 on localhost: cannot write output full: a directory with that name already exists");
     assert_eq!((desk.text("other"), desk.text("full/inside")), ("new\n".to_owned(), "x".to_owned()));
     assert_eq!(desk.sh("ls -A").expect(0).text(), "full\nother\n");
 }
@@ -182,7 +182,7 @@ fn a_full_disk_here_takes_what_fits() {
         ls -A; exit $code";
     let Some(outcome) = desk.sh_with_small_disk("small", 1 << 20, script) else { return };
     let outcome = outcome.expect(4);
-    outcome.says("task 2 on localhost: cannot write its output 8.out: No space left");
+    outcome.says("task 2 on localhost: cannot write output 8.out: No space left");
     assert_eq!(outcome.text(), "1.out\n7.out\n");
 }
 
@@ -193,7 +193,7 @@ fn what_cannot_get_its_place_as_a_whole_replaces_nothing_and_leaves_no_folder() 
     desk.write("d", "old\n");
     let outcome =
         desk.sh("$titan map -n0 -o a -o n/m/f -o d -s 'echo new > a; echo x > n/m/f; mkdir d' ::: 1").expect(4);
-    outcome.says("cannot write its output d: there is a file");
+    outcome.says("cannot write output d: a file or symlink with that name already exists");
     assert_eq!((desk.text("a"), desk.text("d")), ("old\n".to_owned(), "old\n".to_owned()));
     assert_eq!(desk.sh("ls -A").expect(0).text(), "a\nd\n");
 }

@@ -52,7 +52,7 @@ fn resume_adopts_commands_before_it_reads_values() {
     let (_permit, desk) = (Permit::acquire(3), Desk::new());
     kill(start_commands(&desk));
     let mut resumed = Running::start(desk.titan("resume -v").env(VARIABLE, late_values(&desk)));
-    resumed.wait_for_times(3, " still runs on ");
+    resumed.wait_for_times(3, " is still running on ");
     desk.unblock();
     assert_each_ran_once(&desk, 3, &resumed.wait().expect(0).text());
 }

@@ -51,12 +51,13 @@ fn a_list_that_was_changed_within_is_told_of() {
     desk.sh("$titan map --joblog log echo ::: a 'b  b' c").expect(0);
     let outcome = desk.sh("$titan map --resume --joblog log echo ::: new a 'b  b' c").expect(0);
     assert_eq!(outcome.text(), "c\n");
-    let told = "warning: 3 tasks left out that the job log knows with another command, first task 1: 'echo a' then, 'echo new' now";
+    let told = "warning: skipped 3 tasks whose command differs from the job log \
+                (task 1 was 'echo a' and is now 'echo new')";
     outcome.says(told);
     let refused = desk.sh("$titan map --resume --joblog c.txt echo ::: a; echo x > c.txt; $titan map --resume --joblog c.txt echo ::: a",
     )
     .expect(2);
-    refused.says("c.txt: line 1 isn't that of a job log");
+    refused.says("c.txt: line 1 is not a valid job log entry");
     desk.sh("$titan map --resume echo ::: a").expect(2);
 }
 
@@ -81,7 +82,7 @@ fn an_interrupted_run_goes_on_either_way() {
         "$titan map -v -j1 --resume --joblog log -s 'echo {}; test {} != 3 || until test -e go; do sleep 0.02; done'";
     desk.sh(&format!("{map} ::: 1")).expect(0);
     let mut running = Running::start(&mut desk.line(&format!("exec {map} ::: 1 2 3 4")));
-    running.wait_for("task 3 starts");
+    running.wait_for("task 3 started");
     running.signal(rustix::process::Signal::TERM);
     assert_eq!(running.wait().text(), "2\n");
     desk.write("go", "");

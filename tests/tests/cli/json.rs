@@ -67,7 +67,7 @@ fn the_summary_of_an_interruption_is_as_the_document_says() {
 fn the_time_before_an_interruption_was_not_spent_on_encoding() {
     let desk = Desk::new();
     let mut running = desk.start_faulty("block:1..,slow:400", &format!("{SMALL} -v -j 1"));
-    running.wait_for("task 1 starts");
+    running.wait_for("task 1 started");
     running.signal(Signal::INT);
     let summary = checked(&running.wait().expect(130));
     let others = summary["seconds"].as_f64().unwrap() - summary["phases"]["encoding"].as_f64().unwrap();
@@ -125,8 +125,8 @@ fn what_titan_bench_prints_is_as_the_document_says() {
 #[test]
 fn titan_bench_measures_the_hosts_that_are_named_and_no_others() {
     let desk = Desk::new();
-    desk.run("bench hosts").expect(2).says("--hosts render1, or --cluster FILE");
-    desk.run("bench hosts --hosts :").expect(1).says("none of these hosts is reached by ssh");
+    desk.run("bench hosts").expect(2).says("--hosts render1 or --cluster FILE");
+    desk.run("bench hosts --hosts :").expect(1).says("none of the selected hosts uses SSH");
 }
 
 #[test]
@@ -248,7 +248,7 @@ fn what_is_told_of_batches_is_as_the_document_says() {
     let mut map = desk.titan("map -v -j2 --no-stage-check");
     map.args(["-s", "echo out; echo err >&2; test {} != 2 || exit 3; test {} = 1 || sleep 1000", ":::", "1", "2", "3"]);
     let mut running = titan_tests::cli::Running::start(&mut map);
-    running.wait_for("task 3 starts");
+    running.wait_for("task 3 started");
     let is_told = || check("status --json map")[0]["workers"][0]["running"][0]["label"] == "3";
     titan_tests::rig::wait::wait_until(titan_tests::cli::PATIENCE, "it tells what it runs", is_told);
     assert_eq!(check("batches --json")[0]["batches"][0]["state"], "RUNNING");

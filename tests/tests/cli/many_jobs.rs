@@ -21,12 +21,12 @@ fn a_file_is_read_however_long_its_chains_are_and_in_whatever_order() {
     job(&mut text, "step0", "true", &[]);
     assert!(text.len() > 1 << 20, "it is longer than files that people write");
     desk.write("b.toml", &text);
-    desk.run("batch --check b.toml").expect(0).says("20000 jobs, 20000 tasks, nothing wrong");
+    desk.run("batch --check b.toml").expect(0).says("20000 jobs, 20000 tasks, no errors");
     desk.write(
         "b.toml",
         text.replace("step0\"\nshell = \"true\"\nafter = []", "step0\"\nshell = \"true\"\nafter = [\"step9\"]"),
     );
-    desk.run("batch --check b.toml").expect(2).says("these jobs wait for each other: step");
+    desk.run("batch --check b.toml").expect(2).says("dependency cycle: step");
 }
 
 #[test]
@@ -44,7 +44,7 @@ fn an_input_that_was_made_long_before_is_known_to_be_there() {
     desk.write("b.toml", &text);
     desk.run("batch --check b.toml").expect(0);
     desk.write("b.toml", text + "inputs = ['mesh.dat']\n");
-    desk.run("batch --check b.toml").expect(2).says("'mesh.dat' is made by 'mesh', which isn't waited for");
+    desk.run("batch --check b.toml").expect(2).says("'mesh.dat' is produced by 'mesh', which is not a dependency");
 }
 
 #[test]
@@ -74,8 +74,8 @@ fn a_batch_of_many_jobs_tells_in_short_why_they_wait_and_is_gone_on_with() {
     job(&mut text, "last", "echo last", &names.iter().map(String::as_str).collect::<Vec<_>>());
     desk.write("b.toml", text);
     let mut running = Running::start(&mut desk.titan("batch -v b.toml"));
-    running.wait_for("task first starts");
-    wait_until(PATIENCE, "it is told why jobs wait", || desk.run("status").text().contains("part0 waits for first"));
+    running.wait_for("task first started");
+    wait_until(PATIENCE, "it is told why jobs wait", || desk.run("status").text().contains("part0 is waiting for first"));
     let told = desk.run("status").text();
     assert!(told.lines().count() < 20, "{told}");
     running.signal(Signal::TERM);

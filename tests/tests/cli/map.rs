@@ -110,7 +110,7 @@ fn a_failing_task_says_so_and_the_exit_code_is_1() {
     let desk = Desk::new();
     let outcome = desk.sh("$titan map -k -s 'echo {}; exit {}' ::: 0 3").expect(1);
     assert_eq!(outcome.text(), "0\n3\n");
-    outcome.says("titan: task 2 on localhost: exit 3 (try 1 of 1): echo 3; exit 3");
+    outcome.says("titan: task 2 on localhost: exit 3 (attempt 1 of 1): echo 3; exit 3");
     desk.sh("$titan map -s 'kill -9 $$' ::: 1").expect(1).says("killed by signal 9");
     desk.wait_until_tidy();
 }
@@ -119,7 +119,7 @@ fn a_failing_task_says_so_and_the_exit_code_is_1() {
 fn retries_are_further_tries() {
     let desk = Desk::new();
     let outcome = desk.sh("$titan map --retries 2 -n0 -s 'echo x >> tries; test $TITAN_ATTEMPT = 3' ::: 1").expect(0);
-    outcome.says("(try 2 of 3)");
+    outcome.says("(attempt 2 of 3)");
     assert_eq!(desk.read("tries"), b"x\nx\nx\n");
 }
 
@@ -175,7 +175,7 @@ fn many_slots_need_more_open_files_than_the_user_has() {
     // If the limit can't be raised either, fewer tasks run at once. titan says so, and what helps.
     let outcome = desk.sh(&format!("ulimit -n 200; {many}")).expect(0);
     assert_eq!(outcome.text(), "done\n".repeat(60));
-    outcome.says("at once, not 60: only 200 files may be open there (raise ulimit -n)");
+    outcome.says("concurrently instead of 60: the open file limit is 200 (raise ulimit -n)");
     desk.wait_until_tidy();
 }
 
@@ -197,9 +197,9 @@ fn a_host_whose_setup_fails_is_not_used() {
     let outcome = desk.sh(&run).expect(0);
     assert_eq!(outcome.text(), "local-1\n".repeat(6), "{}", outcome.stderr);
     let outcome = desk.sh("$titan map --setup 'echo no module >&2; false' echo ::: 1 2 3").expect(3);
-    let told = "error: no usable worker:\n  localhost: setup failed on localhost (exit status: 1): no module\n";
+    let told = "error: no usable workers:\n  localhost: setup failed on localhost (exit status: 1): no module\n";
     let way_on = outcome.stderr.strip_prefix(told);
-    assert!(way_on.is_some_and(|line| line.starts_with("continue with: titan resume ")), "{}", outcome.stderr);
+    assert!(way_on.is_some_and(|line| line.starts_with("resume with: titan resume ")), "{}", outcome.stderr);
     desk.wait_until_tidy();
 }
 
@@ -255,7 +255,7 @@ fn results_and_a_joblog_are_written() {
     let log = desk.text("log");
     assert_eq!(log.lines().count(), 3, "{log}");
     assert!(log.lines().skip(1).all(|line| line.split('\t').count() == 9), "{log}");
-    desk.sh("$titan map --results out echo ::: a").expect(2).says("has files of another batch");
+    desk.sh("$titan map --results out echo ::: a").expect(2).says("is not empty and may contain files from another batch");
 }
 
 #[test]
@@ -274,7 +274,7 @@ fn a_signal_ends_all_that_runs_and_keeps_what_is_in() {
     let text = "exec $titan map -v -j2 -s 'test {} = 1 && exit; setsid sleep 1000' ::: 1 2 3 4";
     let mut command = desk.line(text);
     let mut running = Running::start(command.stdout(Stdio::piped()));
-    running.wait_for("task 3 starts");
+    running.wait_for("task 3 started");
     running.signal(rustix::process::Signal::INT);
     let outcome = running.wait().expect(130);
     outcome.assert_interrupted("1 of 4");

@@ -18,7 +18,7 @@ fn counted_resources_are_shared_out_and_named_to_their_tasks() {
     let outcome = desk.sh(&format!("{ask} --resource seat=1 -s '{alone}' ::: a b c d")).expect(0);
     assert_eq!(outcome.text(), "0\n".repeat(4));
     let outcome = desk.sh("$titan map --cluster c.toml --resource gpu=3 true ::: a").expect(1);
-    outcome.says("no host can meet its request (gpu=3)");
+    outcome.says("no host meets the task's requirements (gpu=3)");
     desk.wait_until_tidy();
 }
 
@@ -28,7 +28,7 @@ fn an_environment_that_is_too_long_to_be_told_is_refused_at_once() {
     let outcome = desk
         .sh("A=$(head -c 120000 /dev/zero | tr '\\0' a); export A; set -- ; for n in 1 2 3 4 5 6 7 8 9; do \
          set -- \"$@\" --env A$n=$A; done; exec $titan map \"$@\" true ::: 1");
-    outcome.expect(2).says("its environment and its setup are longer than the 1 MiB");
+    outcome.expect(2).says("the environment and setup command exceed the 1 MiB");
     desk.wait_until_tidy();
 }
 
@@ -61,16 +61,16 @@ fn a_host_that_is_busy_enough_for_the_user_gets_no_new_task() {
     assert_eq!(desk.sh(easy).expect(0).text(), "a\n");
     // No host has that much free memory, so the task waits until somebody has.
     let mut waiting = Running::start(&mut desk.titan("map -v --memfree 900T echo ::: a"));
-    waiting.wait_for("localhost: up");
+    waiting.wait_for("localhost: connected");
     waiting.signal(rustix::process::Signal::INT);
-    waiting.wait().expect(130).never_says("starts on");
+    waiting.wait().expect(130).never_says("started on");
     desk.wait_until_tidy();
 }
 
 #[test]
 fn a_part_that_failed_ends_it_when_enough_have_ended() {
     let desk = Desk::new();
-    desk.sh("$titan map -j1 --halt soon,fail=50% false ::: 1 2 3 4 5 6").expect(1).says_times(3, "exit 1 (try 1 of 1)");
+    desk.sh("$titan map -j1 --halt soon,fail=50% false ::: 1 2 3 4 5 6").expect(1).says_times(3, "exit 1 (attempt 1 of 1)");
     desk.wait_until_tidy();
 }
 
@@ -81,7 +81,8 @@ fn values_come_in_any_order_after_any_separator_and_with_what_their_lines_end_in
     assert_eq!(desk.sh("$titan map -k --arg-sep ,, echo ,, a :::").expect(0).text(), "a\n:::\n");
     let outcome = desk.sh("printf 'a\\r\\nb\\r\\n' | $titan map -k echo").expect(0);
     assert_eq!(outcome.text(), "a\r\nb\r\n");
-    let warned = "titan: stdin, line 1: it ends in CR LF, and the CR is part of the value: -d '\\r\\n' takes it off\n";
+    let warned = "titan: stdin, line 1: the line ends in CRLF, so the CR is part of the value: \
+                  use -d '\\r\\n' to remove it\n";
     assert_eq!(outcome.stderr, warned);
 }
 
@@ -102,7 +103,7 @@ fn a_person_who_is_to_type_values_is_told() {
     let mut command = desk.titan("map echo");
     command.stdin(terminal.stream()).stdout(terminal.stream()).stderr(terminal.stream());
     let mut child = command.spawn().unwrap();
-    let told = "reading values from the terminal, one a line, Ctrl-D ends";
+    let told = "reading values from the terminal, one per line; press Ctrl-D to finish";
     wait_until(PATIENCE, "it says what it waits for", || terminal.received().contains(told));
     terminal.type_bytes(b"typed\n\x04");
     wait_until(PATIENCE, "titan ends", || child.try_wait().unwrap().is_some());
@@ -126,7 +127,7 @@ fn what_is_given_with_its_place_is_given_whatever_its_value_looks_like() {
     let line = "cd sub; $titan map --cluster ../c.toml -i {} -s 'cat {/}' ::: ./x.txt $PWD/./x.txt";
     assert_eq!(desk.sh(line).expect(0).text(), "texttext");
     let refused = desk.sh("$titan map --cluster c.toml cat ::: sub/x.txt").expect(2);
-    refused.says("'sub/x.txt' is a file on this machine, but tasks run on box");
+    refused.says("'sub/x.txt' is a local file, but tasks run on box");
 }
 
 #[test]
@@ -157,7 +158,7 @@ fn a_full_state_directory_fails_what_it_has_no_room_for_and_the_rest_goes_on() {
     let Some(outcome) = desk.sh_with_small_disk("small", 2 << 20, line) else { return };
     let outcome = outcome.expect(4);
     assert_eq!(outcome.text().len(), 30);
-    outcome.says("task 2 on localhost: what it sends can't be kept here: No space left");
+    outcome.says("task 2 on localhost: cannot store the task's output locally: No space left");
     desk.wait_until_tidy();
 }
 
@@ -166,13 +167,13 @@ fn no_more_tasks_begin_for_a_full_disk() {
     let desk = Desk::new();
     let line = "XDG_STATE_HOME=$PWD/small $titan map -j1 --retries 2 -s 'echo {} >>ran; head -c 5000000 /dev/zero' ::: $(seq 40)";
     let Some(outcome) = desk.sh_with_small_disk("small", 2 << 20, line) else { return };
-    outcome.expect(4).says("continue with: titan resume --retry-failed ");
+    outcome.expect(4).says("resume with: titan resume --retry-failed ");
     let ran = String::from_utf8(desk.read("ran")).unwrap().lines().count();
     assert!((3..20).contains(&ran), "{ran} of 40 ran");
     let line = "rm ran; ran=$PWD/ran; cd small; \
                 $titan map -j1 -o {}.out -s \"echo {} >>$ran; head -c 1000000 /dev/zero >{}.out\" ::: $(seq 40)";
     let Some(outcome) = desk.sh_with_small_disk("small", 2 << 20, line) else { return };
-    outcome.expect(4).says("when there is room, continue with: titan resume --retry-failed ");
+    outcome.expect(4).says("after freeing disk space, resume with: titan resume --retry-failed ");
     let ran = desk.text("ran").lines().count();
     assert!((4..20).contains(&ran), "{ran} of 40 ran");
     desk.wait_until_tidy();
@@ -192,7 +193,7 @@ fn a_reader_that_reads_nothing_does_not_keep_titan_from_ending() {
     let mut titan = desk.titan("map -v -j1 --kill-after 1s");
     titan.args(["-s", "head -c 300000 /dev/zero; [ {} = 1 ] || sleep 60", ":::", "1", "2"]);
     let mut running = Running::start_with_stdout(&mut titan, std::fs::File::from(std::os::fd::OwnedFd::from(writer)));
-    running.wait_for("task 2 starts");
+    running.wait_for("task 2 started");
     running.signal(rustix::process::Signal::TERM);
     assert_eq!(running.wait().code, 143);
     drop(reader);

@@ -16,12 +16,12 @@ fn the_first_line_says_where_it_runs_and_the_last_ones_how_it_went() {
     let desk = Desk::new();
     let outcome = desk.run(&format!("{SMALL} -o out.png")).expect(0);
     let lines: Vec<&str> = outcome.stderr.lines().collect();
-    assert_eq!(lines[0], "titan: hosts: this machine (no cluster file, no --hosts)");
+    assert_eq!(lines[0], "titan: hosts: localhost (no cluster file, no --hosts)");
     assert!(lines[1].starts_with("out.png: 4 tasks in "), "{}", outcome.stderr);
     assert!(lines[1].contains("pixels/s") && lines[1].contains("iterations/s"), "{}", outcome.stderr);
     assert!(!lines[1].contains("  "), "a hole in: {}", lines[1]);
     assert!(lines[2].starts_with("  localhost "), "{}", outcome.stderr);
-    assert!(lines[3].starts_with("  start-up ") && lines[3].contains("encoding"), "{}", outcome.stderr);
+    assert!(lines[3].starts_with("  startup ") && lines[3].contains("encoding"), "{}", outcome.stderr);
     assert_eq!((lines.len(), outcome.text().as_str()), (4, ""), "{}", outcome.stderr);
     outcome.never_says("\x1b").never_says("\r");
     let outcome = desk.run(&format!("{SMALL} --local 2")).expect(0);
@@ -44,7 +44,7 @@ fn quiet_says_nothing_when_all_is_well_and_what_went_wrong_when_not() {
     let outcome = desk.run_faulty("panic:1", &format!("{SMALL} -q --retries 0")).expect(1);
     assert_eq!(
         outcome.stderr,
-        "titan: task 1 on localhost: the kernel panicked: told to panic at task 1 (try 1 of 1)\n"
+        "titan: task 1 on localhost: the kernel panicked: told to panic at task 1 (attempt 1 of 1)\n"
     );
 }
 
@@ -54,12 +54,12 @@ fn verbose_tells_each_start_and_end() {
     let outcome = desk.run(&format!("{SMALL} -v")).expect(0);
     for task in 0..4 {
         for said in
-            [format!("titan: task {task} starts on localhost"), format!("titan: task {task} on localhost: done")]
+            [format!("titan: task {task} started on localhost"), format!("titan: task {task} on localhost: done")]
         {
             assert_eq!(outcome.stderr.matches(&said).count(), 1, "{said} in: {}", outcome.stderr);
         }
     }
-    outcome.says("titan: localhost: up after ");
+    outcome.says("titan: localhost: connected in ");
     desk.run(&format!("{SMALL} -vv")).expect(0);
 }
 

@@ -162,7 +162,7 @@ fn a_place_that_another_program_has_saved_is_drawn() {
     desk.write("other.toml", "a = 1\n");
     desk.run("run mandelbrot --location other.toml")
         .expect(2)
-        .says("--location: the file names no place")
+        .says("--location: the file does not contain a location")
         .says("hint:");
 }
 
@@ -178,6 +178,6 @@ fn colours_come_from_gradient_files_too() {
         assert!(read_png(&desk.path("own.png")) == read_png(&desk.path("gray.png")), "{file}");
     }
     desk.write("note", "dark, then light\n");
-    desk.run("run mandelbrot --palette note").expect(2).says("the file has no gradient");
+    desk.run("run mandelbrot --palette note").expect(2).says("the file does not contain a gradient");
     desk.wait_until_tidy();
 }
