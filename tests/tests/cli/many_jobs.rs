@@ -75,7 +75,9 @@ fn a_batch_of_many_jobs_tells_in_short_why_they_wait_and_is_gone_on_with() {
     desk.write("b.toml", text);
     let mut running = Running::start(&mut desk.titan("batch -v b.toml"));
     running.wait_for("task first started");
-    wait_until(PATIENCE, "it is told why jobs wait", || desk.run("status").text().contains("part0 is waiting for first"));
+    wait_until(PATIENCE, "it is told why jobs wait", || {
+        desk.run("status").text().contains("part0 is waiting for first")
+    });
     let told = desk.run("status").text();
     assert!(told.lines().count() < 20, "{told}");
     running.signal(Signal::TERM);

@@ -255,7 +255,9 @@ fn results_and_a_joblog_are_written() {
     let log = desk.text("log");
     assert_eq!(log.lines().count(), 3, "{log}");
     assert!(log.lines().skip(1).all(|line| line.split('\t').count() == 9), "{log}");
-    desk.sh("$titan map --results out echo ::: a").expect(2).says("is not empty and may contain files from another batch");
+    desk.sh("$titan map --results out echo ::: a")
+        .expect(2)
+        .says("is not empty and may contain files from another batch");
 }
 
 #[test]

@@ -70,7 +70,9 @@ fn a_host_that_is_busy_enough_for_the_user_gets_no_new_task() {
 #[test]
 fn a_part_that_failed_ends_it_when_enough_have_ended() {
     let desk = Desk::new();
-    desk.sh("$titan map -j1 --halt soon,fail=50% false ::: 1 2 3 4 5 6").expect(1).says_times(3, "exit 1 (attempt 1 of 1)");
+    desk.sh("$titan map -j1 --halt soon,fail=50% false ::: 1 2 3 4 5 6")
+        .expect(1)
+        .says_times(3, "exit 1 (attempt 1 of 1)");
     desk.wait_until_tidy();
 }
 
