@@ -87,10 +87,12 @@ fn a_program_that_is_no_kernel_is_refused_with_the_kernels_that_there_are() {
     let desk = Desk::new();
     for (name, near) in [("ls", None), ("mandelbort", Some("'mandelbrot'")), ("", None)] {
         let outcome = Running::start(desk.titan("run").arg(name)).wait();
-        assert_refusal(&desk, &outcome, &["titan run is for kernels", "mandelbrot"]);
+        let problem =
+            if name == "ls" { "titan run only runs built-in kernels" } else { &format!("unknown kernel '{name}'") };
+        assert_refusal(&desk, &outcome, &[problem, "mandelbrot"]);
         assert!(near.is_none_or(|near| outcome.stderr.contains(near)), "{}", outcome.stderr);
         assert!(!outcome.stderr.contains("\n\n\n"), "a hole in the message: {}", outcome.stderr);
-        let remedy = if name == "ls" { "for a command: titan map -- ls\n" } else { "titan run --help" };
+        let remedy = if name == "ls" { "to run a command, use: titan map -- ls\n" } else { "titan run --help" };
         assert!(outcome.stderr.contains(remedy), "no remedy: {}", outcome.stderr);
         assert!(!outcome.stderr.contains("Usage: titan [COMMAND]"), "another's usage: {}", outcome.stderr);
     }
@@ -102,13 +104,13 @@ fn an_output_that_cannot_be_written_is_refused() {
     assert_refused("-o nowhere/x.png", &["--output", "nowhere", "mkdir -p nowhere"]);
     assert_refused("--counts nowhere/x.npy", &["--counts", "nowhere"]);
     assert_refused("--tiles-dir a/b", &["--tiles-dir", "mkdir -p a"]);
-    assert_refused("-o /", &["--output", "folder"]);
-    assert_refused("-o ..", &["--output", "folder"]);
+    assert_refused("-o /", &["--output", "is a directory"]);
+    assert_refused("-o ..", &["--output", "is a directory"]);
     let desk = Desk::new();
     let outcome = Running::start(desk.titan("run mandelbrot -o").arg("")).wait();
     assert_refusal(&desk, &outcome, &["--output"]);
     desk.write("file", "");
-    assert_refusal(&desk, &desk.run("run mandelbrot --tiles-dir file"), &["--tiles-dir", "not a folder"]);
+    assert_refusal(&desk, &desk.run("run mandelbrot --tiles-dir file"), &["--tiles-dir", "not a directory"]);
     assert_refusal(&desk, &desk.run("run mandelbrot -o file/x.png"), &["--output", "file"]);
 }
 
@@ -117,7 +119,7 @@ fn a_folder_that_this_user_may_not_write_is_refused() {
     let Some(user) = OtherUser::become_one(54_321) else { return };
     std::os::unix::fs::chown(user.desk.path(""), Some(0), Some(0)).unwrap();
     let outcome = Running::start(&mut user.titan("run mandelbrot -o out.png --size 8x8")).wait();
-    outcome.expect(2).says("--output: the folder . can't be written");
+    outcome.expect(2).says("--output: directory . is not writable");
     assert!(user.desk.home_files().is_empty());
 }
 
@@ -147,8 +149,8 @@ fn hosts_that_cannot_be_are_refused() {
         ("a,a", "twice"),
         (":,:", "twice"),
         ("0/a", "slots"),
-        ("4/", "no host"),
-        ("-oProxyCommand=x", "begins with '-'"),
+        ("4/", "missing the host"),
+        ("-oProxyCommand=x", "starts with '-'"),
         ("a:99999", "port"),
         ("me@", "host"),
         ("[::1", "]"),
@@ -160,7 +162,7 @@ fn hosts_that_cannot_be_are_refused() {
 
 #[test]
 fn slots_and_agents_that_are_no_number_are_refused_with_what_to_write() {
-    assert_refused("-j0", &["--jobs", "write the number of tasks"]);
+    assert_refused("-j0", &["--jobs", "expected at least 1 concurrent task"]);
     assert_refused("-j 0%", &["--jobs"]);
     assert_refused("--slots many", &["--jobs", "50%"]);
     assert_refused("-j 999999", &["--jobs"]);

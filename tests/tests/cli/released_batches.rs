@@ -53,9 +53,9 @@ fn they_are_listed_told_of_and_exported() {
         assert_eq!(state(id), (known.to_owned(), completed));
         assert_eq!(titan(&desk, &format!("export --json {id}")).expect(0).json().len(), tasks, "{id}");
         titan(&desk, &format!("status {id}")).expect(0);
-        assert!(titan(&desk, &format!("logs {id}")).expect(0).text().contains("batch begun on localhost"));
+        assert!(titan(&desk, &format!("logs {id}")).expect(0).text().contains("batch STARTED on localhost"));
         let page = titan(&desk, &format!("report -o - {id}")).expect(0).text();
-        assert!(page.contains(&format!("{completed} of ")) && page.contains("Titan 0.1.0 began this batch"), "{page}");
+        assert!(page.contains(&format!("{completed} of ")) && page.contains("This batch was started by Titan 0.1.0"), "{page}");
     }
     assert_eq!(titan(&desk, "logs 2yk7 2").expect(0).text(), "b\n");
 }
@@ -74,7 +74,7 @@ fn they_are_gone_on_with() {
     // The pipe hadn't ended when titan was interrupted, and nobody has kept the rest of its values.
     let outcome = titan(&desk, "resume s9c9").expect(2);
     assert_eq!(sorted(&outcome), "out 3");
-    outcome.says("run that as a batch of its own");
+    outcome.says("run the remaining values as a new batch");
     // titan 0.1.0 took a byte-order mark for a part of the first value, and blanks for parts of the columns beside them.
     fs::write(Path::new(FOLDER).join("list.csv"), "\u{feff}a,1\nb,2\nc , 3\n").unwrap();
     assert_eq!(sorted(&titan(&desk, "resume vg5n").expect(0)), "c   3");

@@ -29,7 +29,7 @@ fn assert_resumes(fixture: &str, output: &str) -> Desk {
     let batch = fs::read_dir(desk.path("batches")).unwrap().next().unwrap().unwrap().path();
     relocate(&batch.join("specification"), &desk.path(""));
     let tasks = desk.sh("$titan export --json --batch-dir batches $(ls batches)").expect(0).json().len();
-    desk.run("resume -v --batch-dir batches").expect(0).says_times(tasks - 2, " starts on ");
+    desk.run("resume -v --batch-dir batches").expect(0).says_times(tasks - 2, " started on ");
     assert!(desk.read(output) == desk.read("expected"), "{output} differs");
     desk
 }

@@ -86,17 +86,17 @@ fn work_that_was_lost_or_stopped_is_drawn() {
     let [completed, lost, stopped] = [0, 4, 5];
     let desk = Desk::new();
     let mut titan = start(&desk, &waiting(&desk, "-v", 1, "::: 1 2"));
-    titan.wait_for("task 2 starts on ");
+    titan.wait_for("task 2 started on ");
     wait_until(PATIENCE, "one task is done", || desk.path("1.txt").exists());
     desk.agents().into_iter().for_each(|agent| send_signal(agent, Signal::KILL));
     wait_until(PATIENCE, "the other runs again", || begun(&desk).get("2") == Some(&2));
     titan.signal(Signal::INT);
     titan.wait().expect(130);
     assert_eq!(ends(&desk), [(completed, 1), (lost, 1), (stopped, 1)].into());
-    assert!(desk.run("report -o -").text().contains("went into work that was lost or stopped"));
+    assert!(desk.run("report -o -").text().contains("was wasted on lost or stopped attempts"));
     // A killed titan has noted nothing of what it ran, but for its state.
     let titan = start(&desk, "$titan resume");
-    wait_until(PATIENCE, "its state is written", || desk.run("status").text().contains("; runs 2 ("));
+    wait_until(PATIENCE, "its state is written", || desk.run("status").text().contains("; running 2 ("));
     kill(titan);
     assert_eq!(ends(&desk), [(completed, 1), (lost, 1), (stopped, 2)].into());
     // The agent has gone on with that.
@@ -123,7 +123,7 @@ fn what_went_to_a_host_and_came_back_is_counted() {
     };
     assert!(figure("sent") > agent + 300_000 && (200_000..300_000).contains(&figure("received")), "{figures}");
     let page = desk.run("report -o -").expect(0).text();
-    assert!(page.contains("<td data-head=\"sent there\">") && !page.contains("unknown"), "{page}");
+    assert!(page.contains("<td data-head=\"uploaded\">") && !page.contains("unknown"), "{page}");
 }
 
 #[test]
@@ -137,7 +137,7 @@ fn hosts_that_run_a_batch_alone_note_why_its_tasks_waited() {
     desk.run("batch --detach --cluster c.toml away.toml").expect(0);
     let waited = || drawn(&desk.run("report -o -").expect(0).text())["waits"].clone();
     let is_told =
-        |waits: &Value| waits.as_array().unwrap().iter().any(|wait| wait[1] == json!(["second waits for first"]));
+        |waits: &Value| waits.as_array().unwrap().iter().any(|wait| wait[1] == json!(["second is waiting for first"]));
     wait_until(PATIENCE, "it is known before the batch is home", || is_told(&waited()));
     desk.write("go", "");
     desk.run("attach").expect(0);
@@ -187,11 +187,11 @@ fn places_that_cannot_be_written_are_refused_before_anything_runs() {
     for (options, problem) in [
         ("--metrics /no/such/folder/t.prom", "/no/such/folder"),
         ("--report /no/such/folder/r.html", "/no/such/folder"),
-        ("--metrics pipe", "--metrics pipe: that is a pipe"),
+        ("--metrics pipe", "--metrics pipe: cannot use a pipe"),
     ] {
         desk.sh(&format!("$titan map {options} touch ::: ran")).expect(4).says(problem);
     }
     desk.sh("$titan map false ::: 1").expect(1);
-    desk.run("resume --retry-failed --metrics pipe").expect(4).says("that is a pipe");
+    desk.run("resume --retry-failed --metrics pipe").expect(4).says("cannot use a pipe");
     assert_eq!(desk.work_files(), ["pipe"]);
 }

@@ -90,7 +90,7 @@ fn kept_results_that_were_damaged_are_told_of_with_the_way_out() {
     bytes[middle] ^= 1;
     fs::write(&pack, bytes).unwrap();
     let refused = desk.sh("$titan resume").expect(4);
-    let told = format!("{}: it isn't what was kept; remove it, and ", pack.display());
+    let told = format!("{}: the stored result is corrupt or was modified; delete the file to ", pack.display());
     refused.says(&told);
     fs::remove_file(pack).unwrap();
     assert_eq!(desk.sh("$titan resume").expect(0).text(), lines("out", 1..=40));
@@ -168,7 +168,7 @@ fn a_folder_that_others_write_into_is_an_input_all_the_same() {
     writes.wait().expect(0);
     assert_eq!((outcome.code, outcome.text(), outcome.stderr.as_str()), (0, String::new(), ""));
     let refused = desk.sh("$titan map --no-stage-check -i frames/gone.png true ::: 1").expect(1);
-    refused.says("its input 'frames/gone.png' isn't there on this machine");
+    refused.says("input 'frames/gone.png' does not exist on the local machine");
 }
 
 #[test]

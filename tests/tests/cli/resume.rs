@@ -51,7 +51,7 @@ fn titan_may_be_killed_at_any_moment_and_as_often_as_somebody_likes() {
         allow(3 * life);
         match life % 3 {
             0 => running.wait_for("titan: "),
-            1 => running.wait_for(": up after "),
+            1 => running.wait_for(": connected in "),
             _ => running.wait_for(": done in "),
         }
         kill(running);
@@ -132,7 +132,7 @@ fn what_ctrl_c_stopped_waits_again_and_what_failed_only_if_that_is_asked_for() {
     let mut running = start(&desk, &format!("$titan map -v -j4 --lease 0 -s '{script}' ::: 1 2 3 4"));
     running.wait_for("task 1 on localhost: done");
     running.wait_for("task 2 on localhost: exit 3");
-    running.wait_for("task 4 starts");
+    running.wait_for("task 4 started");
     running.signal(Signal::INT);
     running.wait().expect(130).assert_interrupted("1 of 4");
     assert_eq!(states(&desk).into_values().collect::<Vec<_>>(), ["COMPLETED", "FAILED", "CANCELLED", "CANCELLED"]);
@@ -145,7 +145,7 @@ fn what_ctrl_c_stopped_waits_again_and_what_failed_only_if_that_is_asked_for() {
     assert!(
         outcome
             .stderr
-            .contains("is over: FAILED, 3 of 4 tasks COMPLETED, 1 FAILED (again: titan resume --retry-failed ")
+            .contains("has finished: FAILED, 3 of 4 tasks COMPLETED, 1 FAILED (retry with: titan resume --retry-failed ")
     );
     start(&desk, &format!("$titan resume --retry-failed {}", id(&desk))).wait().expect(0);
     assert_eq!(count(&desk, "COMPLETED"), 4);
@@ -167,7 +167,7 @@ fn a_picture_is_gone_on_with_and_is_the_same() {
     let done = count(&desk, "COMPLETED");
     assert_eq!(done, 7);
     let outcome = desk.run("resume -v").expect(0);
-    outcome.says_times(16 - done, " starts on ");
+    outcome.says_times(16 - done, " started on ");
     outcome.says(&format!("{done} of 16 done"));
     assert!(desk.read("out.png") == desk.read("whole.png"));
     desk.wait_until_tidy();
@@ -179,19 +179,19 @@ fn tiles_that_are_being_computed_when_titan_is_killed_are_computed_once() {
     let desk = Desk::new();
     desk.run(&format!("{PICTURE} -o whole.png")).expect(0);
     let mut running = desk.start_faulty(&desk.block("7.."), &format!("{PICTURE} -v -o out.png -j 2"));
-    running.wait_for("task 7 starts");
-    running.wait_for("task 8 starts");
+    running.wait_for("task 7 started");
+    running.wait_for("task 8 started");
     wait_until(PATIENCE, "all before them are done", || count(&desk, "COMPLETED") == 7);
     kill(running);
     let mut resumed = Running::start(&mut desk.titan("resume -v"));
-    resumed.wait_for_times(2, "still runs on");
+    resumed.wait_for_times(2, "is still running on");
     desk.unblock();
     let outcome = resumed.wait().expect(0);
     for task in [7, 8] {
-        outcome.says(&format!("task {task} still runs on localhost, and goes on"));
-        outcome.never_says(&format!("task {task} starts"));
+        outcome.says(&format!("task {task} is still running on localhost"));
+        outcome.never_says(&format!("task {task} started"));
     }
-    outcome.says_times(7, " starts on ");
+    outcome.says_times(7, " started on ");
     assert!(desk.read("out.png") == desk.read("whole.png"));
     desk.wait_until_tidy();
 }
@@ -205,8 +205,8 @@ fn a_tile_that_the_disk_has_lost_is_computed_again() {
     assert!(fs::metadata(&tile).unwrap().len() > 0);
     fs::write(&tile, "").unwrap();
     let outcome = desk.run("resume -v").expect(0);
-    outcome.says("task 0 starts on localhost");
-    outcome.never_says("task 1 starts on localhost");
+    outcome.says("task 0 started on localhost");
+    outcome.never_says("task 1 started on localhost");
     assert!(desk.read("out.png") == desk.read("whole.png"));
     desk.wait_until_tidy();
 }
@@ -218,7 +218,7 @@ fn small_tiles_at_the_end_of_their_file_that_the_disk_has_lost_are_computed_agai
     let there = fs::read(&tiles).unwrap();
     fs::write(&tiles, &there[..there.len() / 2]).unwrap();
     let outcome = desk.run("resume -v").expect(0);
-    let computed = outcome.stderr.matches(" starts on localhost").count();
+    let computed = outcome.stderr.matches(" started on localhost").count();
     assert!((16 - 7 + 1..16).contains(&computed), "{}", outcome.stderr);
     assert!(desk.read("out.png") == desk.read("whole.png"));
     desk.wait_until_tidy();
@@ -229,8 +229,8 @@ fn killed_with_tiles(desk: &Desk, size: &str) -> PathBuf {
     let picture = format!("run mandelbrot --size {size} --tiles 4x4 --iterations 200 --lease 0");
     desk.run(&format!("{picture} -o whole.png")).expect(0);
     let mut running = desk.start_faulty(&desk.block("7.."), &format!("{picture} -v -o out.png -j 2"));
-    running.wait_for("task 7 starts");
-    running.wait_for("task 8 starts");
+    running.wait_for("task 7 started");
+    running.wait_for("task 8 started");
     wait_until(PATIENCE, "all before them are done", || count(desk, "COMPLETED") >= 7);
     kill(running);
     newest(desk)
@@ -243,19 +243,19 @@ fn commands_that_run_when_titan_is_killed_go_on_and_lose_nothing_of_what_they_pr
     // its turn.
     let script = "echo {} >> begun; echo {} first; until test -e after{}; do sleep 0.02; done; seq {}00000 {}20000; echo {} last";
     let mut running = start(&desk, &format!("$titan map -v -k -j2 -s '{script}' ::: 1 2 3"));
-    running.wait_for("task 1 starts");
-    running.wait_for("task 2 starts");
+    running.wait_for("task 1 started");
+    running.wait_for("task 2 started");
     wait_until(PATIENCE, "both have begun", || begun(&desk).len() == 2);
     kill(running);
     desk.write("after2", "");
     desk.write("after3", "");
     let mut running = start(&desk, "$titan resume -v");
-    running.wait_for("task 1 still runs on localhost, and goes on");
+    running.wait_for("task 1 is still running on localhost");
     running.wait_for("task 2 on localhost: done");
     desk.write("after1", "");
     let outcome = running.wait().expect(0);
     // Task 3 waited at the agent, which may have begun it before the second titan was there.
-    assert!(outcome.stderr.matches(" starts on ").count() <= 1, "{}", outcome.stderr);
+    assert!(outcome.stderr.matches(" started on ").count() <= 1, "{}", outcome.stderr);
     assert_eq!(begun(&desk).into_values().collect::<Vec<_>>(), [1, 1, 1]);
     let told = |task: usize| {
         let numbers = (task * 100_000..=task * 100_000 + 20_000).map(|number| format!("{number}\n"));
@@ -316,7 +316,7 @@ fn the_hosts_are_as_the_cluster_file_has_them_now() {
         desk.write("lab.toml", file("old"));
         let script = "test {} = 1 || while ! test -e go; do sleep 0.02; done; echo {} $MARK";
         let mut running = start(&desk, &format!("$titan map -v --cluster lab.toml --lease 0 -s '{script}' ::: 1 2"));
-        running.wait_for("task 2 starts");
+        running.wait_for("task 2 started");
         running.wait_for("task 1 on localhost: done");
         running.signal(Signal::INT);
         running.wait().expect(130);
@@ -333,6 +333,6 @@ fn the_hosts_are_as_the_cluster_file_has_them_now() {
     fs::remove_file(desk.path("lab.toml")).unwrap();
     desk.write("go", "");
     let outcome = desk.run("resume").expect(0);
-    assert_eq!(outcome.says("lab.toml is gone: the batch goes on").text(), "2 old\n");
+    assert_eq!(outcome.says("lab.toml no longer exists: resuming the batch").text(), "2 old\n");
     desk.wait_until_tidy();
 }

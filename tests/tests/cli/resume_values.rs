@@ -41,7 +41,7 @@ fn values_from_a_file_are_read_on_and_a_file_that_has_changed_is_told() {
     assert!(taken < 20_000, "not all are taken before there is room for them: {taken}");
     desk.write("values", values.replacen("\n7\n", "\n7000000\n", 1));
     desk.write("go", "");
-    start(&desk, "$titan resume --quiet").wait().expect(2).says("value 7 is '7000000' now, and was another");
+    start(&desk, "$titan resume --quiet").wait().expect(2).says("the input has changed: value 7 is now '7000000'");
     // Tasks whose values were taken before have run all the same.
     assert!(count(&desk, "COMPLETED") >= taken);
     desk.wait_until_tidy();
@@ -162,7 +162,7 @@ fn a_pipe_that_had_not_ended_is_told_and_the_other_values_can_follow() {
     let outcome = running.wait().expect(143);
     outcome.assert_interrupted("2 of ?");
     let missing = format!(
-        "2 lines of it were read, the last is 'b'; for the others: tail -n +3 LIST | titan resume {}",
+        "Titan read 2 lines, ending with 'b'; to run the remaining values: tail -n +3 LIST | titan resume {}",
         id(&desk)
     );
     outcome.says(&missing);
@@ -186,7 +186,7 @@ fn whoever_writes_into_a_pipe_may_end_by_the_same_signal() {
     wait_until(PATIENCE, "they run", || begun(&desk).len() == 2);
     running.signal(Signal::INT);
     drop(writer);
-    running.wait().expect(130).says("2 lines of it were read, the last is '2'");
+    running.wait().expect(130).says("Titan read 2 lines, ending with '2'");
     assert_eq!(states(&desk).len(), 2, "half a line is no value");
     desk.wait_until_tidy();
 }
@@ -216,13 +216,13 @@ fn a_list_that_cannot_be_read_to_its_end_is_not_done_before_that_is_mended() {
     desk.write("list", format!("{good}{long}\nb\n"));
     for command in ["$titan map -q -s 'echo {} >> begun' :::: list", "$titan resume", "$titan resume"] {
         let outcome = desk.sh(command).expect(2);
-        outcome.says("list, line 301: it is longer than ");
-        outcome.says("mend that, and then: titan resume ");
+        outcome.says("list, line 301: the value exceeds the maximum argument length of ");
+        outcome.says("fix the problem, then run: titan resume ");
         assert_eq!(state(&desk), "INTERRUPTED");
     }
     // The values that have run aren't in the list any more, so nobody can say what else is missing.
     desk.write("list", "b\nc\n");
-    desk.sh("$titan resume").expect(2).says("value 1 is 'b' now, and was another");
+    desk.sh("$titan resume").expect(2).says("the input has changed: value 1 is now 'b'");
     desk.write("list", format!("{good}b\n"));
     desk.sh("$titan resume").expect(0);
     let begun = begun(&desk);

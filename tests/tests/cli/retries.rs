@@ -23,7 +23,7 @@ fn each_wait_is_twice_as_long_as_the_one_before() {
     let outcome = Running::start(titan.args([NOTED, ":::", "1"])).wait().expect(1);
     let spans = spans(&desk);
     assert!(spans.len() == 2 && spans[0] >= 290 && spans[1] >= 590, "{spans:?}");
-    outcome.says("(try 2 of 3, the next in 600 ms)");
+    outcome.says("(attempt 2 of 3, retrying in 600 ms)");
 }
 
 #[test]
@@ -33,17 +33,17 @@ fn a_job_of_a_file_says_it_for_itself_or_takes_the_default_of_all() {
     let defaults = "[defaults]\nretries = 1\nretry_wait = '40ms'\n";
     desk.write("b.toml", [defaults, &job("own", "retry_wait = '70ms'"), &job("shared", "")].concat());
     let stderr = desk.run("batch b.toml --retry-wait 10ms").expect(1).stderr;
-    assert!(stderr.contains("the next in 70 ms") && stderr.contains("the next in 40 ms"), "{stderr}");
+    assert!(stderr.contains("retrying in 70 ms") && stderr.contains("retrying in 40 ms"), "{stderr}");
 }
 
 #[test]
 fn what_has_run_is_tried_at_once_and_what_could_not_begin_a_second_later() {
     let desk = Desk::new();
-    desk.run("map --retries 1 false ::: 1").expect(1).says("(try 1 of 2)");
+    desk.run("map --retries 1 false ::: 1").expect(1).says("(attempt 1 of 2)");
     let script = desk.write("late.sh", "#!/bin/sh\necho there\n");
     fs::set_permissions(&script, fs::Permissions::from_mode(0o644)).unwrap();
     let mut running = Running::start(&mut desk.titan("map --retries 1 ./late.sh ::: 1"));
-    running.wait_for("(try 1 of 2, the next in 1.0 s)");
+    running.wait_for("(attempt 1 of 2, retrying in 1.0 s)");
     fs::set_permissions(&script, fs::Permissions::from_mode(0o755)).unwrap();
     assert_eq!(running.wait().expect(0).text(), "there\n");
 }
@@ -54,7 +54,7 @@ fn others_go_on_meanwhile_and_an_interruption_does_not_wait() {
     let mut titan = desk.titan("map -v -j 1 --retries 3 --retry-wait 1h -s");
     let mut running = Running::start(titan.args(["test {} != 1 || test -e mended", ":::", "1", "2", "3"]));
     running.wait_for("task 3 on localhost: done");
-    running.wait_for("the next in 1 h");
+    running.wait_for("retrying in 1 h");
     running.signal(Signal::TERM);
     running.wait().assert_interrupted("2 of 3");
     desk.write("mended", "");

@@ -38,20 +38,20 @@ fn what_is_still_the_same_is_kept_if_somebody_asks_for_it_and_offered_otherwise(
     assert_eq!(begun(&desk).into_values().sum::<usize>(), 4);
     // Nothing has changed, so all tasks are kept and none runs again, however the file is named.
     let outcome = desk.sh("mkdir sub; cd sub; $titan batch --reuse ../b.toml").expect(0);
-    outcome.says("8 tasks in ").says(", 8 kept from before").never_says("localhost      8 tasks");
+    outcome.says("8 tasks in ").says(", 8 reused").never_says("localhost      8 tasks");
     assert_eq!(begun(&desk).into_values().sum::<usize>(), 4);
     // Changes the content of one input, a line of the file and a parameter, and removes an output.
     desk.write("in/b", "other\n");
     fs::remove_file(desk.path("parts/c")).unwrap();
     desk.write("b.toml", format!("# edited\n{}", file.replace("width = \"{n}\"", "width = \"{n}.5\"")));
     desk.sh("$titan batch --check b.toml").expect(0).never_says("--reuse");
-    desk.sh("$titan batch --reuse b.toml").expect(0).says(", 1 kept from before");
+    desk.sh("$titan batch --reuse b.toml").expect(0).says(", 1 reused");
     let counts = begun(&desk);
     assert_eq!((counts["a"], counts["b"], counts["c"], counts["all"]), (1, 2, 2, 2));
     assert_eq!(desk.read("all"), b"a\nother\nc\n2\n");
     desk.write("b.toml", format!("# edited again\n{file}"));
-    desk.sh("$titan batch b.toml").expect(0).says("b.toml ran before, and 8 tasks COMPLETED (batch ");
-    desk.sh("$titan batch --fresh b.toml").expect(0).never_says("ran before");
+    desk.sh("$titan batch b.toml").expect(0).says("an earlier run of b.toml completed 8 tasks (batch ");
+    desk.sh("$titan batch --fresh b.toml").expect(0).never_says("an earlier run of");
     assert_eq!(begun(&desk)["a"], 3);
     desk.wait_until_tidy();
 }
@@ -106,7 +106,7 @@ fn other_batches_of_a_file_that_write_the_same_are_told() {
     let other = start(&desk, "$titan batch --fresh b.toml");
     wait_until(PATIENCE, "those of the other run too", || begun(&desk).values().all(|times| *times == 2));
     desk.write("go", "");
-    other.wait().says(&format!("b.toml is being run as batch {old} too"));
+    other.wait().says(&format!("b.toml is already being run as batch {old} by "));
     running.wait().expect(0);
     fs::remove_file(desk.path("go")).unwrap();
     let running = start(&desk, "$titan batch --fresh b.toml");

@@ -19,7 +19,7 @@ fn sh(command: &mut Command, script: &str) -> Outcome {
 fn assert_all_ran(outcome: Outcome, tasks: usize, why: &str) {
     let outcome = outcome.expect(0);
     assert_eq!(outcome.text().lines().count(), tasks, "{}", outcome.stderr);
-    let told: Vec<&str> = outcome.stderr.lines().filter(|line| line.contains(": room for ")).collect();
+    let told: Vec<&str> = outcome.stderr.lines().filter(|line| line.contains(": can run only ")).collect();
     assert!(told.len() == 1 && told[0].contains(why), "{}", outcome.stderr);
 }
 
@@ -28,7 +28,7 @@ fn with_few_open_files_tasks_wait_for_each_other() {
     let desk = Desk::new();
     let script = "ulimit -n 70; exec $titan map -j 30 -s 'sleep 0.05; echo {}; echo {} >&2' ::: $(seq 50)";
     let outcome = sh(&mut desk.command("/bin/sh"), script);
-    assert_all_ran(outcome, 50, "not 30: only 70 files may be open there (raise ulimit -n)");
+    assert_all_ran(outcome, 50, "instead of 30: the open file limit is 70 (raise ulimit -n)");
     desk.wait_until_tidy();
 }
 
@@ -37,7 +37,7 @@ fn a_row_of_more_tiles_than_files_may_be_open_is_written() {
     let desk = Desk::new();
     let script = "ulimit -n 64; exec $titan run mandelbrot -j 9 --size 1024x64 --tiles 128x1 --iterations 50 -o a.png";
     let outcome = sh(&mut desk.command("/bin/sh"), script).expect(0);
-    assert!(!outcome.stderr.contains("room for"), "computations need no files: {}", outcome.stderr);
+    assert!(!outcome.stderr.contains("can run only"), "computations need no files: {}", outcome.stderr);
     desk.wait_until_tidy();
 }
 
@@ -47,7 +47,7 @@ fn with_few_processes_tasks_and_what_they_start_wait_for_each_other() {
     let Some(user) = OtherUser::become_one(uid) else { return };
     let script = "exec prlimit --nproc=40 $titan map -j 50 -s 'sleep 0.05; echo {} | cat' ::: $(seq 50)";
     let outcome = sh(&mut user.command("/bin/sh"), script);
-    assert_all_ran(outcome, 50, "not 50: the user may have few more processes there (raise ulimit -u)");
+    assert_all_ran(outcome, 50, "instead of 50: the user's process limit is almost reached (raise ulimit -u)");
     user.desk.wait_until_tidy();
 }
 

@@ -11,13 +11,14 @@ use titan_tests::cli::{COLUMNS, Desk};
 const MOST_INDENT: usize = 6;
 
 /// Every screen of help, and the command that prints it.
-const SCREENS: [(&str, &str); 20] = [
+const SCREENS: [(&str, &str); 21] = [
     ("help", "--help"),
     ("run_help", "run --help"),
     ("run_mandelbrot_help", "run mandelbrot --help"),
     ("run_mandelbrot_short_help", "run mandelbrot -h"),
     ("run_weather_help", "run weather --help"),
     ("map_help", "map --help"),
+    ("map_short_help", "map -h"),
     ("batch_help", "batch --help"),
     ("resume_help", "resume --help"),
     ("batches_help", "batches --help"),
@@ -105,13 +106,13 @@ fn where_to_run_is_said_the_same_way_everywhere() {
 #[test]
 fn options_have_the_same_place_in_each_command() {
     for heading in ["Scheduling:", "Output:"] {
-        let all = block(&screen("run -h"), heading);
-        let kernel = block(&screen("run mandelbrot -h"), heading);
+        let all = block(&screen("run --help"), heading);
+        let kernel = block(&screen("run mandelbrot --help"), heading);
         for option in all {
             assert!(kernel.contains(&option), "{heading} {option} isn't in {kernel:?}");
         }
     }
-    let hosts = block(&screen("hosts -h"), "Output:");
+    let hosts = block(&screen("hosts --help"), "Output:");
     assert!(hosts.iter().any(|option| option.starts_with("--json")), "{hosts:?}");
 }
 
@@ -124,7 +125,7 @@ fn titan_alone_says_how_to_begin_in_a_few_lines() {
     for (_, rest) in text.match_indices("titan ").map(|(at, found)| text.split_at(at + found.len())) {
         let word: String = rest.chars().take_while(|c| c.is_alphanumeric()).collect();
         let is_command = commands.contains(&word);
-        assert!(is_command || ["turns", ""].contains(&word.as_str()) || word == "COMMAND", "titan {word}");
+        assert!(is_command || word.is_empty() || word == "COMMAND", "titan {word}");
     }
 }
 
@@ -132,6 +133,8 @@ fn titan_alone_says_how_to_begin_in_a_few_lines() {
 fn commands() -> BTreeSet<String> {
     let help = screen("--help");
     let lines = help.lines().skip_while(|line| *line != "Commands:").skip(1).take_while(|line| !line.is_empty());
+    // A wrapped description continues on a line that is indented further.
+    let lines = lines.filter(|line| !line.starts_with("   "));
     lines.filter_map(|line| line.split_whitespace().next()).map(str::to_owned).collect()
 }
 
