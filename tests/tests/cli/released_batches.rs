@@ -55,7 +55,10 @@ fn they_are_listed_told_of_and_exported() {
         titan(&desk, &format!("status {id}")).expect(0);
         assert!(titan(&desk, &format!("logs {id}")).expect(0).text().contains("batch STARTED on localhost"));
         let page = titan(&desk, &format!("report -o - {id}")).expect(0).text();
-        assert!(page.contains(&format!("{completed} of ")) && page.contains("This batch was started by Titan 0.1.0"), "{page}");
+        assert!(
+            page.contains(&format!("{completed} of ")) && page.contains("This batch was started by Titan 0.1.0"),
+            "{page}"
+        );
     }
     assert_eq!(titan(&desk, "logs 2yk7 2").expect(0).text(), "b\n");
 }

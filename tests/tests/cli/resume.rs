@@ -143,9 +143,9 @@ fn what_ctrl_c_stopped_waits_again_and_what_failed_only_if_that_is_asked_for() {
     // The batch is over, and `titan resume` says so.
     let outcome = start(&desk, "$titan resume").wait().expect(1);
     assert!(
-        outcome
-            .stderr
-            .contains("has finished: FAILED, 3 of 4 tasks COMPLETED, 1 FAILED (retry with: titan resume --retry-failed ")
+        outcome.stderr.contains(
+            "has finished: FAILED, 3 of 4 tasks COMPLETED, 1 FAILED (retry with: titan resume --retry-failed "
+        )
     );
     start(&desk, &format!("$titan resume --retry-failed {}", id(&desk))).wait().expect(0);
     assert_eq!(count(&desk, "COMPLETED"), 4);
