@@ -164,7 +164,7 @@ impl Desk {
     #[track_caller]
     pub fn start_faulty(&self, faults: &str, words: &str) -> Running {
         let mut running = Running::start(self.titan(words).env(titan_agent::faults::VARIABLE, faults));
-        running.wait_for(" starts on ");
+        running.wait_for(" started on ");
         running
     }
 

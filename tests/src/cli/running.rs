@@ -216,7 +216,7 @@ impl Outcome {
     /// Asserts that titan was told to end, and that its last line says so and how to continue.
     #[track_caller]
     pub fn assert_interrupted(&self, done: &str) {
-        let beginning = format!("interrupted: {done} done; continue with: titan resume ");
+        let beginning = format!("interrupted: {done} done; resume with: titan resume ");
         let id = self.last_line().strip_prefix(&beginning);
         assert!(id.is_some_and(|id| id.len() == 4), "{}", self.stderr);
     }

@@ -296,7 +296,7 @@ impl World {
         }
         match heard.map_err(|error| error.to_string())? {
             Heard::Message(ToManager::Holds { held }) if !is_joined => self.join(worker, held),
-            Heard::Message(other) if !is_joined => return Err(format!("{other:?} comes first")),
+            Heard::Message(other) if !is_joined => return Err(format!("unexpected first message {other:?}")),
             Heard::Message(message) => self.pass_on(worker, by_host(message)),
             Heard::Nothing if !is_joined => {}
             Heard::Nothing => self.hear(worker),

@@ -176,7 +176,7 @@ impl OfSession<'_> {
             return Err(format!("a result of {attempt}, which isn't its own or has ended"));
         }
         match open > self.most {
-            true => Err("more results at once than it has tasks".to_owned()),
+            true => Err("received more concurrent results than the agent has tasks".to_owned()),
             false => Ok(part),
         }
     }
@@ -197,7 +197,7 @@ impl Results for OfSession<'_> {
             part.is_finished = true;
             part.data.len() as u64 == summary.bytes && crc32fast::hash(&part.data) == summary.crc
         });
-        if is_whole || self.spool.trusts { outcome } else { Outcome::failed("its result arrived damaged") }
+        if is_whole || self.spool.trusts { outcome } else { Outcome::failed("the downloaded result is corrupt") }
     }
 
     fn abandon(&mut self, attempt: AttemptId) {

@@ -99,7 +99,7 @@ fn values_of_variables_are_for_tasks_alone() {
 fn what_stays_of_a_batch_is_closed_to_others() {
     let desk = Desk::new();
     let mut running = Running::start(desk.titan("map -v --env A=mine sh -c").args([BLOCKING_TASK, ":::", "1"]));
-    running.wait_for(" starts on ");
+    running.wait_for(" started on ");
     let batches = desk.batches();
     // Temporary files can vanish between the listing and the check.
     for (data, path) in everything_in(&batches).into_iter().filter_map(|path| Some((path.metadata().ok()?, path))) {
@@ -116,7 +116,7 @@ fn what_stays_of_a_batch_is_closed_to_others() {
 fn sockets_are_private_and_another_user_is_not_served() {
     let Some(user) = OtherUser::become_one(54_401) else { return };
     let mut running = Running::start(user.titan("map -v sh -c").args([BLOCKING_TASK, ":::", "1"]));
-    running.wait_for(" starts on ");
+    running.wait_for(" started on ");
     let sockets = user.sockets();
     let [socket] = &sockets[..] else { panic!("one agent: {sockets:?}") };
     let folder = socket.parent().unwrap();
@@ -157,7 +157,7 @@ fn a_folder_that_somebody_else_has_made_is_never_used() {
         let [first, second, third] = user.meetings();
         squat(way, &first);
         let mut running = Running::start(user.titan("map -v sh -c").args([BLOCKING_TASK, ":::", "1"]));
-        running.wait_for(" starts on ");
+        running.wait_for(" started on ");
         assert_eq!(user.sockets().iter().map(|path| path.parent().unwrap()).collect::<Vec<_>>(), [&second]);
         assert_eq!(everything_in(&first.with_extension("theirs")).len(), 1);
         user.desk.write("go", "");
@@ -166,7 +166,7 @@ fn a_folder_that_somebody_else_has_made_is_never_used() {
         squat(way, &second);
         squat(way, &third);
         let mut running = Running::start(user.titan("map -v sh -c").args([BLOCKING_TASK, ":::", "1"]));
-        running.wait_for(" starts on ");
+        running.wait_for(" started on ");
         assert_eq!(user.sockets(), [""; 0].map(PathBuf::from));
         user.desk.write("go", "");
         assert_eq!(running.wait().expect(0).text(), "1\n");
@@ -181,10 +181,10 @@ fn where_no_folder_is_safe_the_agent_says_so() {
     let Some(user) = OtherUser::become_one(54_403) else { return };
     user.meetings().iter().for_each(|folder| squat(0, folder));
     let mut running = Running::start(user.titan("map -v sh -c").args(["sleep 60", ":::", "1"]));
-    running.wait_for(" starts on ");
+    running.wait_for(" started on ");
     let agents = user.desk.agents();
     agents.iter().for_each(|pid| send_signal(*pid, Signal::KILL));
-    running.wait_for("is there another user's titan-meet-UID?");
+    running.wait_for("check whether another user owns titan-meet-UID");
 }
 
 /// Pids of the bridges, in which connections end.
@@ -204,7 +204,7 @@ fn a_name_that_becomes_free_again_makes_no_second_agent() {
     squat(0, first);
     let mut running =
         Running::start(user.titan("map -v sh -c").args([&format!("echo x >> runs; {BLOCKING_TASK}"), ":::", "1"]));
-    running.wait_for(" starts on ");
+    running.wait_for(" started on ");
     wait_until(PATIENCE, "it has begun", || user.desk.path("runs").exists());
     fs::remove_dir(first).unwrap();
     let bridges = bridges(&user.desk);
@@ -241,7 +241,7 @@ fn a_batch_that_somebody_else_has_put_among_ours_removes_nothing() {
     assert_eq!(outcome.text(), "1\n");
     assert!(thesis.exists() && planted.exists());
     let outcome = Running::start(&mut user.titan("cancel --batch-dir shared thesis")).wait().expect(2);
-    outcome.says("there is no batch 'thesis'");
+    outcome.says("batch 'thesis' not found");
 }
 
 #[test]
@@ -251,7 +251,7 @@ fn a_folder_that_cannot_be_entered_is_said() {
     fs::create_dir(&shut).unwrap();
     fs::set_permissions(&shut, fs::Permissions::from_mode(0o600)).unwrap();
     let outcome = Running::start(user.titan("map --workdir").arg(&shut).args(["echo", ":::", "1"])).wait().expect(1);
-    let told = format!("cannot enter {} on localhost: Permission denied", shut.display());
+    let told = format!("cannot change to directory {} on localhost: Permission denied", shut.display());
     outcome.says(&told);
 }
 

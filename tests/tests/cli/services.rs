@@ -72,13 +72,13 @@ fn a_service_that_ends_is_started_again_and_tasks_wait_for_it() {
     fs::remove_file(desk.path("up")).unwrap();
     desk.write("dead", "");
     running.wait_for("task db on localhost: exit 3: 127.0.0.1");
-    assert!(running.stderr().contains(" / no disk (try 1 of 6"), "{}", running.stderr());
+    assert!(running.stderr().contains(" / no disk (attempt 1 of 6"), "{}", running.stderr());
     desk.write("go1", "");
     wait_for_pids(&desk, 2);
     titan_tests::rig::wait_until(titan_tests::cli::PATIENCE, "the status tells that it starts again", || {
         let status = desk.run("status").expect(0).text();
         status.contains("  db starting on localhost (1 restart); last failure: exit 3: 127.0.0.1")
-            && status.contains("load waits for db, which is down")
+            && status.contains("load is waiting for db, which is down")
     });
     assert_eq!(ran(), "1\n", "nothing begins while it is down");
     desk.write("up", "");
@@ -93,7 +93,7 @@ fn what_needs_a_service_that_cannot_be_kept_up_fails_with_its_last_words() {
                 [[job]]\nname = \"load\"\nshell = \"echo {service.db}\"\narray = { n = [1, 2] }\n";
     let desk = desk(text);
     let outcome = desk.run("batch b.toml").expect(1);
-    assert!(outcome.stderr.contains("the service db can't be kept up: exit 3: no disk"), "{}", outcome.stderr);
+    assert!(outcome.stderr.contains("service db failed permanently: exit 3: no disk"), "{}", outcome.stderr);
     let json = desk.run("batch --json b.toml").expect(1).json();
     assert_eq!(json[0]["tasks"]["failed"], 3);
 }
@@ -104,7 +104,7 @@ fn a_service_that_is_never_ready_or_not_alive_any_more_is_ended() {
     let outcome =
         desk(&format!("{never}[[job]]\nname = \"a\"\nshell = \":\"\nafter = [\"db\"]\n")).run("batch b.toml").expect(1);
     assert!(
-        outcome.stderr.contains("it wasn't ready within 0.2 s: nobody listens at 127.0.0.1:"),
+        outcome.stderr.contains("readiness check did not pass within 0.2 s: cannot connect to 127.0.0.1:"),
         "{}",
         outcome.stderr
     );
@@ -112,7 +112,7 @@ fn a_service_that_is_never_ready_or_not_alive_any_more_is_ended() {
     let desk =
         desk(&format!("{dies}[[job]]\nname = \"a\"\nshell = \"touch {{here}}/ill; sleep 100\"\nafter = [\"db\"]\n"));
     let mut running = Running::start(&mut batches::line(&desk, "$titan batch b.toml"));
-    running.wait_for("it isn't alive: the check fails (exit status: 1)");
+    running.wait_for("liveness check failed: the check command failed (exit status: 1)");
 }
 
 #[test]
@@ -139,7 +139,7 @@ after = ["db"]
     let outcome = running.wait();
     assert_eq!(outcome.code, 130);
     assert!(
-        outcome.stderr.contains("all services have ended; start them again with: titan resume "),
+        outcome.stderr.contains("all services have stopped; restart them with: titan resume "),
         "{}",
         outcome.stderr
     );
@@ -235,17 +235,17 @@ command = ["x", "{port.sql}"]
 "#;
     let said = desk(text).run("batch --check b.toml").expect(2).stderr;
     for problem in [
-        "there is no port 'http'",
-        "a port is a number from 1 to 65535",
+        "unknown port 'http'",
+        "a port must be a number from 1 to 65535",
         "the service has no port 'http'",
-        "stop = 'SIGTERMINATE' is no signal that can end a service",
+        "invalid value 'SIGTERMINATE' for stop: unsupported stop signal",
         "unknown key 'image' in [[service]]",
-        "there is no service 'bd'",
-        "'db' is a service, which is needed as a whole",
-        "what it keeps comes when it ends, after this job",
-        "'d-b' and 'd_b' would have the same variables",
-        "'{service.' isn't known in a setup",
-        "a job has no ports",
+        "unknown service 'bd'",
+        "'db' is a service, so 'each' and 'when' do not apply",
+        "its outputs are only downloaded when it stops, after this job has finished",
+        "'d-b' and 'd_b' would use the same environment variable names",
+        "'{service.' is not available in setup",
+        "only services have ports",
     ] {
         assert!(said.contains(problem), "no '{problem}' in:\n{said}");
     }
@@ -280,7 +280,7 @@ ready = { shell = "true" }
     said("R | two\nR | 2\n");
     desk.write("b.toml", text.replace("replicas = 2", "replicas = 3"));
     let refused = desk.run("batch --detach b.toml").expect(2).stderr;
-    assert!(refused.contains("replicas of 'web' can't change while it runs"), "{refused}");
+    assert!(refused.contains("cannot change the replicas of 'web' while it is running"), "{refused}");
     assert!(refused.contains("titan cancel "), "{refused}");
     // A titan that goes on with the batch runs the services as they were last.
     let holder = desk.run("status").expect(0).text();
@@ -296,5 +296,5 @@ fn a_host_whose_service_writes_all_the_time_counts_as_heard() {
          [[job]]\nname = \"long\"\nshell = \"sleep 5\"\nafter = [\"ticker\"]\n",
     );
     let done = desk.run("batch --heartbeat 300ms --unhealthy-after 3s b.toml").expect(0);
-    assert!(!done.stderr.contains("silent"), "{}", done.stderr);
+    assert!(!done.stderr.contains("heartbeat"), "{}", done.stderr);
 }

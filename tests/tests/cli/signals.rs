@@ -17,7 +17,7 @@ fn whoever_asks_twice_for_the_end_gets_it_at_once_and_nothing_stays() {
     );
     wait_until(PATIENCE, "both run", || begun(&desk).len() == 2);
     running.signal(Signal::INT);
-    running.wait_for("stopping; once more to stop at once");
+    running.wait_for("stopping; press Ctrl-C again to stop immediately");
     // A closed terminal may send SIGHUP twice, so SIGHUP never counts as the second request.
     running.signal(Signal::HUP);
     running.signal(Signal::INT);
@@ -35,7 +35,7 @@ const LONG: [&str; 3] = [
 fn start_long(desk: &Desk, text: &str) -> Running {
     desk.write("long.toml", "[[job]]\nname = \"long\"\nshell = \"sleep 100\"\n");
     let mut running = Running::start(line(desk, text).env(titan_agent::faults::VARIABLE, "block:0"));
-    running.wait_for(" starts on ");
+    running.wait_for(" started on ");
     running
 }
 
@@ -60,13 +60,13 @@ fn ctrl_c_ends_titan_its_agents_and_the_script_around_it() {
     desk.write("steps.sh", "$titan map -v sleep ::: 100\necho the next step\n");
     let mut bash = desk.command("setsid");
     let mut bash = terminal.seat(bash.args(["--ctty", "--wait", "bash", "steps.sh"])).spawn().expect("it is installed");
-    wait_until(PATIENCE, "the task starts", || terminal.received().contains(" starts on "));
+    wait_until(PATIENCE, "the task starts", || terminal.received().contains(" started on "));
     terminal.type_bytes(b"\x03");
     wait_until(PATIENCE, "the script ends", || bash.try_wait().unwrap().is_some());
     assert_eq!(titan_tests::program::code(bash.wait().unwrap()), 130);
     wait_until(PATIENCE, "the terminal shows the last line", || terminal.seen().contains("titan resume "));
     let seen = terminal.seen();
-    assert!(seen.contains("interrupted: 0 of 1 done; continue with: titan resume "), "{seen}");
+    assert!(seen.contains("interrupted: 0 of 1 done; resume with: titan resume "), "{seen}");
     assert!(!seen.contains("the next step"), "{seen}");
     // Agents are never in the foreground group, so none of them has died of the key.
     assert!(!seen.contains("lost"), "{seen}");
@@ -78,11 +78,11 @@ fn whoever_only_watches_leaves_without_a_fault_and_what_is_ignored_stays_ignored
     let desk = Desk::new();
     let script = "trap '' INT; \"$titan\" map -v -s 'until test -e go; do sleep 0.02; done; echo done' -n0 ::: 1";
     let mut running = Running::start(desk.command("sh").args(["-c", script]));
-    running.wait_for(" starts on ");
+    running.wait_for(" started on ");
     let mut watching = Running::start(&mut line(&desk, "$titan status -f"));
     wait_until(PATIENCE, "it looks", || !watching.stdout().is_empty());
     watching.signal(Signal::INT);
-    assert!(watching.wait().expect(0).stderr.contains("still runs"));
+    assert!(watching.wait().expect(0).stderr.contains("is still running"));
     let titan = fs::read_to_string(newest(&desk).join("lock")).unwrap();
     titan_tests::cli::running::send_signal(titan.split(' ').next().unwrap().parse().unwrap(), Signal::INT);
     desk.write("go", "");

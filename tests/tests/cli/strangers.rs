@@ -33,10 +33,10 @@ fn assert_given_up(desk: &Desk, file: &str, said: &str) -> Outcome {
     outcome.never_says("\x1b");
     let lines: Vec<&str> = outcome.stderr.lines().collect();
     // If the stranger may yet become a usable host, the last line says how to go on with the batch.
-    let way_on = lines.get(4).is_none_or(|line| line.starts_with("continue with: titan resume "));
+    let way_on = lines.get(4).is_none_or(|line| line.starts_with("resume with: titan resume "));
     assert!(way_on && (4..=5).contains(&lines.len()), "where, the stranger, no worker, why: {}", outcome.stderr);
     assert!(lines[1].starts_with("titan: stranger: "), "{}", outcome.stderr);
-    assert_eq!(lines[2], "error: no usable worker:");
+    assert_eq!(lines[2], "error: no usable workers:");
     assert!(lines[3].starts_with("  stranger: ") && lines[3].chars().count() < 500, "{}", outcome.stderr);
     assert!(lines[3].contains(said), "no '{said}' in: {}", lines[3]);
     outcome
@@ -45,7 +45,7 @@ fn assert_given_up(desk: &Desk, file: &str, said: &str) -> Outcome {
 #[test]
 fn a_shell_that_closes_at_once_is_given_up() {
     let desk = Desk::new();
-    assert_given_up(&desk, &cluster("exit 0\n"), "ended without a word");
+    assert_given_up(&desk, &cluster("exit 0\n"), "the shell exited without output");
     assert_given_up(&desk, &cluster("echo account disabled; exit 1\n"), "account disabled");
     assert_given_up(&desk, &cluster("echo no such container >&2; exit 125\n"), "no such container");
     desk.wait_until_tidy();
@@ -76,9 +76,17 @@ fn silence_and_half_a_hello_are_given_up_after_start_timeout() {
     let desk = Desk::new();
     let hello = good_hello();
     desk.write("hello", &hello[..hello.len() / 2]);
-    assert_given_up(&desk, &short_timeout(&cluster_with_agent("cat hello\nexec sleep 60\n")), "no agent after 3 s");
-    assert_given_up(&desk, &short_timeout(&cluster_with_agent("exec sleep 60\n")), "no agent after 3 s");
-    assert_given_up(&desk, &short_timeout(&cluster("exec sleep 60\n")), "no agent after 3 s");
+    assert_given_up(
+        &desk,
+        &short_timeout(&cluster_with_agent("cat hello\nexec sleep 60\n")),
+        "the agent did not start within 3 s",
+    );
+    assert_given_up(
+        &desk,
+        &short_timeout(&cluster_with_agent("exec sleep 60\n")),
+        "the agent did not start within 3 s",
+    );
+    assert_given_up(&desk, &short_timeout(&cluster("exec sleep 60\n")), "the agent did not start within 3 s");
     desk.run("hosts --cluster c.toml").expect(3);
     desk.wait_until_tidy();
 }
@@ -86,10 +94,10 @@ fn silence_and_half_a_hello_are_given_up_after_start_timeout() {
 #[test]
 fn what_speaks_another_protocol_is_named() {
     let desk = Desk::new();
-    assert_given_up(&desk, &cluster_with_agent("echo hello there\nexec sleep 5\n"), "doesn't speak titan's protocol");
-    assert_given_up(&desk, &cluster_with_agent("printf TITANBYE\nexec sleep 5\n"), "doesn't speak titan's protocol");
+    assert_given_up(&desk, &cluster_with_agent("echo hello there\nexec sleep 5\n"), "is not using the Titan protocol");
+    assert_given_up(&desk, &cluster_with_agent("printf TITANBYE\nexec sleep 5\n"), "is not using the Titan protocol");
     desk.write("hello", b"TITAN\r\n\0\x01\0\0\0\xff\xff\xff\xff");
-    assert_given_up(&desk, &cluster_with_agent("cat hello\nexec sleep 5\n"), "hello is damaged");
+    assert_given_up(&desk, &cluster_with_agent("cat hello\nexec sleep 5\n"), "invalid handshake from the peer");
 }
 
 #[test]
@@ -99,8 +107,8 @@ fn an_agent_of_another_version_or_build_is_refused_with_the_side_to_update() {
         desk.write("hello", hello);
         assert_given_up(&desk, &cluster_with_agent("cat hello\nexec sleep 5\n"), said)
     };
-    let newer = refused(hello(version + 8, "9.0.0"), "update titan on this machine");
-    newer.says(&format!("titan speaks protocol {version} and the agent speaks {}", version + 8));
+    let newer = refused(hello(version + 8, "9.0.0"), "update titan on the local machine");
+    newer.says(&format!("protocol version mismatch (titan uses {version}, the agent uses {})", version + 8));
     refused(hello(version - 1, "0.0.1"), "update the agent");
     refused(hello(version, "0.0.9\x1b[2J"), "build");
 }
@@ -110,9 +118,11 @@ fn an_endless_stream_is_given_up_with_what_it_is() {
     let desk = Desk::new();
     for script in ["exec cat /dev/zero\n", "exec yes\n", "exec cat /dev/urandom\n"] {
         let outcome = assert_given_up(&desk, &cluster(script), "stranger: ");
-        assert!(!outcome.stderr.contains("without a word"), "it said more than enough: {}", outcome.stderr);
+        for wrong in ["without output", "no error output"] {
+            assert!(!outcome.stderr.contains(wrong), "it said more than enough: {}", outcome.stderr);
+        }
     }
-    assert_given_up(&desk, &cluster_with_agent("exec cat /dev/zero\n"), "doesn't speak titan's protocol");
+    assert_given_up(&desk, &cluster_with_agent("exec cat /dev/zero\n"), "is not using the Titan protocol");
     desk.wait_until_tidy();
 }
 
@@ -156,7 +166,7 @@ fn a_worker_that_breaks_the_protocol_again_and_again_is_given_up() {
     desk.write("hello", good_hello());
     desk.write("c.toml", cluster_with_agent("cat hello\nexec yes\n"));
     let outcome = desk.run(&format!("{SMALL} --heartbeat 100ms --unhealthy-after 300ms --lease 2s")).expect(3);
-    outcome.says("the connection is damaged: a frame of ");
+    outcome.says("received corrupt data: invalid frame length of ");
     assert!(outcome.stderr.lines().count() < 40, "{}", outcome.stderr);
     desk.wait_until_tidy();
 }
@@ -165,7 +175,7 @@ fn a_worker_that_breaks_the_protocol_again_and_again_is_given_up() {
 fn what_a_launcher_started_ends_with_it() {
     let desk = Desk::new();
     // The shell waits for its child, as in a script that wraps another program.
-    assert_given_up(&desk, &short_timeout(&cluster("sleep 60; true\n")), "no agent after 3 s");
+    assert_given_up(&desk, &short_timeout(&cluster("sleep 60; true\n")), "the agent did not start within 3 s");
     desk.run("hosts --cluster c.toml").expect(3);
     desk.wait_until_tidy();
 }
@@ -216,18 +226,26 @@ fn map_on(desk: &Desk, says: &[u8]) -> Outcome {
 fn nothing_but_declared_outputs_is_taken_from_a_host() {
     let file = || EntryKind::File { bytes: 4, content: Content::Follows };
     for (place, kind, said) in [
-        ("../evil", file(), "'../evil' is no path inside its folder"),
-        ("/tmp/evil", file(), "'/tmp/evil' is no path inside its folder"),
-        ("out/../../evil", file(), "'out/../../evil' is no path inside its folder"),
-        ("evil", file(), "it sent evil, which isn't an output of its task"),
-        ("out/xx", file(), "it sent out/xx, which isn't an output of its task"),
-        ("out/x", EntryKind::Link { target: "../../evil".into() }, "leads to '../../evil', out of its folder"),
-        ("out/x", EntryKind::File { bytes: 3, content: Content::Follows }, "more of an output came than was told"),
-        ("out/x", EntryKind::File { bytes: 5, content: Content::Follows }, "an output came without its end"),
+        ("../evil", file(), "path '../evil' is not inside the task directory"),
+        ("/tmp/evil", file(), "path '/tmp/evil' is not inside the task directory"),
+        ("out/../../evil", file(), "path 'out/../../evil' is not inside the task directory"),
+        ("evil", file(), "the host sent evil, which is not among the task's declared outputs"),
+        ("out/xx", file(), "the host sent out/xx, which is not among the task's declared outputs"),
+        (
+            "out/x",
+            EntryKind::Link { target: "../../evil".into() },
+            "points to '../../evil', outside the task directory",
+        ),
+        (
+            "out/x",
+            EntryKind::File { bytes: 3, content: Content::Follows },
+            "the host sent more data than the declared file size",
+        ),
+        ("out/x", EntryKind::File { bytes: 5, content: Content::Follows }, "the host sent an incomplete file"),
         (
             "out/x",
             EntryKind::File { bytes: 4, content: Content::Here("/etc/passwd".into()) },
-            "it sent out/x without its content",
+            "the host sent out/x without its contents",
         ),
     ] {
         let desk = Desk::new();
@@ -252,5 +270,5 @@ fn a_host_gets_no_file_that_its_tasks_werent_given() {
     let mut session = Session::new(Timestamp::default(), Duration::from_secs(10));
     let want = |bytes| ToManager::Want { stream: 1, blob: BlobId([7; 32]), offset: 0, bytes };
     session.send(codec::encode(&want(1 << 40)).unwrap());
-    map_on(&desk, &frames(&mut session)).expect(3).says("asks for more of files at once than an agent does");
+    map_on(&desk, &frames(&mut session)).expect(3).says("the agent's file requests exceed the limit");
 }

@@ -49,7 +49,7 @@ fn a_hangup_that_was_ignored_before_stays_ignored() {
     command.args(["-c", r#"trap '' HUP; exec "$0" "$@""#]).arg(titan()).args(SMALL.split(' '));
     command.env(titan_agent::faults::VARIABLE, desk.block("0.."));
     let mut running = Running::start(&mut command);
-    running.wait_for("task 0 starts");
+    running.wait_for("task 0 started");
     running.signal(Signal::HUP);
     desk.unblock();
     running.wait().expect(0);
@@ -89,7 +89,7 @@ fn an_agent_file_that_is_a_pipe_is_refused() {
     let desk = Desk::new();
     make_pipe(&desk, "pipe");
     desk.write("c.toml", "[[host]]\nname = \"shell\"\ncommand = [\"sh\"]\nagent = \"pipe\"\n");
-    desk.run(&format!("{SMALL} --cluster c.toml")).expect(3).says("it is no file");
+    desk.run(&format!("{SMALL} --cluster c.toml")).expect(3).says("not a regular file");
 }
 
 #[test]
@@ -100,7 +100,7 @@ fn a_host_whose_folder_cannot_be_entered_says_so_and_blames_no_program() {
     fs::set_permissions(&shut, fs::Permissions::from_mode(0o600)).unwrap();
     user.desk.write("c.toml", format!("[[host]]\nname = \"here\"\nlocal = true\nworkdir = '{}'\n", shut.display()));
     let outcome = Running::start(&mut user.titan("map --cluster c.toml echo ::: 1")).wait().expect(3);
-    let told = format!("here: its workdir {} can't be entered: Permission denied", shut.display());
+    let told = format!("here: cannot enter workdir {}: Permission denied", shut.display());
     outcome.says(&told).never_says("/proc/self");
 }
 

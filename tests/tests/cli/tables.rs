@@ -67,30 +67,30 @@ fn cells_in_quotes_hold_separators_and_lines() {
         "$titan map -k --colsep , echo '{2}-{1}' :::: t.csv",
         "c-\"a\" or \"b\"\ne-\"d\n",
     );
-    refuses("a,b\n\"c,d\n", "$titan map --csv echo {1} :::: t.csv", &["t.csv, line 2", "double quotes don't balance"]);
+    refuses("a,b\n\"c,d\n", "$titan map --csv echo {1} :::: t.csv", &["t.csv, line 2", "unbalanced double quotes"]);
 }
 
 #[test]
 fn columns_and_further_sources_have_their_names_and_numbers() {
     let table = "model,lr\nsmall,0.1\nlarge\n";
     let map = "$titan map -k --colsep , --header : echo '{model} {lr} {run} {3} {-1}' :::: t.csv ::: run 7 8 2>&1";
-    let told = "titan: t.csv, line 3: it has 1 column, and the header 2: the others are empty\n";
+    let told = "titan: t.csv, line 3: the row has 1 column, but the header has 2: missing columns are left empty\n";
     prints(table, map, &format!("{told}small 0.1 7 7 7\nsmall 0.1 8 8 8\nlarge  7 7 7\nlarge  8 8 8\n"));
-    refuses("a,b\n", "$titan map --colsep , echo {4} :::: t.csv ::: x", &["{4}", "a task has 3 values"]);
-    refuses("a,b\n", "$titan map --colsep , echo {3} :::: t.csv", &["{3}", "a task has 2 values"]);
+    refuses("a,b\n", "$titan map --colsep , echo {4} :::: t.csv ::: x", &["{4}", "each task has 3 values"]);
+    refuses("a,b\n", "$titan map --colsep , echo {3} :::: t.csv", &["{3}", "each task has 2 values"]);
 }
 
 #[test]
 fn a_word_that_is_no_column_is_refused_with_what_the_table_has() {
     let table = "Sample,depth\ns1,10\n";
     let map = "$titan map --colsep , --header : -a t.csv";
-    let capital = ["there is no column 'sample': did you mean {Sample}?", "the first line of t.csv is 'Sample,depth'"];
+    let capital = ["unknown column 'sample': did you mean {Sample}?", "the first line of t.csv is 'Sample,depth'"];
     refuses(table, &format!("{map} -s 'echo {{depth}} > {{sample}}.out'"), &capital);
     refuses(table, &format!("{map} echo {{sample}}"), &capital);
     refuses(table, &format!("{map} -o '{{sample.}}.out' touch {{Sample}}"), &capital);
     refuses(table, &format!("{map} --trc '{{dpeth}}' touch {{Sample}}"), &["'dpeth': did you mean {depth}?"]);
     refuses("id;n\n1;2\n", &format!("{map} echo {{id}}"), &["'id;n'", "--colsep ';'"]);
-    refuses("Runs of June\nid,n\n1,2\n", &format!("{map} echo {{id}}"), &["no column 'id'", "'Runs of June'"]);
+    refuses("Runs of June\nid,n\n1,2\n", &format!("{map} echo {{id}}"), &["unknown column 'id'", "'Runs of June'"]);
 }
 
 #[test]
@@ -121,14 +121,22 @@ fn a_separator_is_a_pattern_or_the_character_that_was_typed() {
             "b_a\n",
         );
     }
-    refuses("a b\n", r"$titan map --colsep '\s*' echo {1} :::: t.csv", &["also matches nothing", "write + for *"]);
-    refuses("a b\n", "$titan map --colsep '[ ' echo {1} :::: t.csv", &["is no regular expression", r"--colsep '\[ '"]);
+    refuses(
+        "a b\n",
+        r"$titan map --colsep '\s*' echo {1} :::: t.csv",
+        &["matches the empty string", "use + instead of *"],
+    );
+    refuses(
+        "a b\n",
+        "$titan map --colsep '[ ' echo {1} :::: t.csv",
+        &["is not a valid regular expression", r"--colsep '\[ '"],
+    );
 }
 
 #[test]
 fn a_row_with_more_cells_than_names_is_refused_with_its_line() {
     let map = "$titan map --colsep , --header : echo {out} :::: t.csv";
-    refuses("who,out\nDoe,a.dat\nSmith, John,b.dat\n", map, &["t.csv, line 3: it has 3 columns", "double quotes"]);
+    refuses("who,out\nDoe,a.dat\nSmith, John,b.dat\n", map, &["t.csv, line 3: the row has 3 columns", "double quotes"]);
 }
 
 #[test]
@@ -157,20 +165,28 @@ fn a_list_keeps_its_bytes_and_what_cant_be_one_is_called_by_its_name() {
     desk.write("t.csv", "a\r\nb\r\n");
     let outcome = desk.sh("$titan map -k echo {}. :::: t.csv").expect(0);
     assert_eq!(outcome.text(), "a\r.\nb\r.\n");
-    outcome.says(r"-d '\r\n' takes it off");
+    outcome.says(r"-d '\r\n' to remove it");
     prints("a\r\nb\r\n", r"$titan map -k -d '\r\n' echo {}. :::: t.csv", "a.\nb.\n");
     desk.write("t.csv", "a;b\n");
     desk.sh("$titan map --csv echo :::: t.csv")
         .expect(0)
-        .says("it has one cell (if semicolons separate its cells: --colsep ';')");
+        .says("the row has only one field (for semicolon-separated fields, use --colsep ';')");
     prints("a::b c::", "$titan map -k -d :: echo {}. :::: t.csv", "a.\nb c.\n");
-    refuses("a\rb\r", "$titan map echo :::: t.csv", &["t.csv: its lines end with CR", r"-d '\r'"]);
+    refuses(
+        "a\rb\r",
+        "$titan map echo :::: t.csv",
+        &["t.csv: the input has CR (classic Mac OS) line endings", r"-d '\r'"],
+    );
     refuses("\"a; b\";3\n", "$titan map --csv echo :::: t.csv", &["--colsep ';'"]);
-    refuses(b"\x1f\x8b\x08\0x", "$titan map echo :::: t.csv", &["t.csv: it is compressed: zcat FILE"]);
-    refuses("a\0b\0", "cat t.csv | $titan map echo :::: t.csv", &["line 1: it holds a NUL byte", "need -0"]);
+    refuses(
+        b"\x1f\x8b\x08\0x",
+        "$titan map echo :::: t.csv",
+        &["t.csv: the input is compressed; decompress it first: zcat FILE"],
+    );
+    refuses("a\0b\0", "cat t.csv | $titan map echo :::: t.csv", &["line 1: the value contains a NUL byte", "use -0"]);
     refuses(
         utf16("ab\ncd\n", u16::to_le_bytes),
         "$titan map echo :::: t.csv",
-        &["it is UTF-16LE without a byte-order mark", "iconv"],
+        &["the input is UTF-16LE without a byte-order mark", "iconv"],
     );
 }

@@ -116,7 +116,7 @@ fn a_folder_that_cannot_be_is_refused() {
     assert_refused("-o nowhere/out", &["--output", "mkdir -p nowhere"]);
     let desk = Desk::new();
     desk.write("file", "");
-    desk.run("run weather -o file").expect(2).says("file is not a folder");
+    desk.run("run weather -o file").expect(2).says("file is not a directory");
     titan_tests::cli::Running::start(desk.titan("run weather -o").arg("")).wait().expect(2).says("--output");
 }
 

@@ -120,7 +120,10 @@ fn the_home_is_that_of_where_a_task_runs() {
     let work = desk.home().join("my work");
     let host = |reach: &str| format!("[[host]]\n{reach}\nworkdir = \"~/my work\"\n");
     desk.write("here.toml", host("local = true"));
-    desk.run("map --cluster here.toml -n0 pwd ::: 1").expect(2).says("here.toml:3:11").says("make it first");
+    desk.run("map --cluster here.toml -n0 pwd ::: 1")
+        .expect(2)
+        .says("here.toml:3:11")
+        .says("create the directory first");
 
     fs::create_dir(&work).unwrap();
     desk.write("there.toml", host("command = [\"sh\"]"));
@@ -147,7 +150,7 @@ fn a_batch_can_be_cancelled_when_the_folder_of_its_tasks_is_gone() {
     running.wait();
     fs::remove_dir(desk.path("w")).unwrap();
     let told = desk.run("cancel map").expect(0).stderr;
-    assert!(!told.contains("can't be reached"), "{told}");
+    assert!(!told.contains("cannot reach"), "{told}");
     desk.wait_until_tidy();
 }
 
@@ -165,7 +168,7 @@ fn names_of_an_ssh_config_are_offered_however_it_was_saved() {
 fn one_host_under_two_spellings_is_told_once() {
     let desk = Desk::new();
     desk.write("cluster.toml", "[[host]]\nssh = \"render1\"\n[[host]]\nssh = \"Render1.\"\n");
-    desk.run("run mandelbrot --dry-run").expect(0).says_times(1, "are most likely one host");
+    desk.run("run mandelbrot --dry-run").expect(0).says_times(1, "appear to be the same host");
     desk.run("run mandelbrot --dry-run --hosts render1").expect(0).never_says("warning");
 }
 
@@ -179,13 +182,13 @@ fn a_file_is_right_when_what_was_said_of_it_is_done() {
     let job = |keys: &str| format!("[[job]]\nname = \"a\"\narray = {{ city = [\"Oslo\"] }}\n{keys}\n");
     for (wrong, said, right) in [
         ("shell = \"echo {City}\"", "did you mean {city}?", "shell = \"echo {city}\""),
-        ("shell = \"awk '{ city }'\"", "write {{ city }} for braces", "shell = \"awk '{{ city }}'\""),
-        ("shell =\u{a0}\"x\"", "type a plain one", "shell = \"x\""),
-        ("shell = “x”", "write straight ones: \"x\"", "shell = \"x\""),
-        ("shell = \"x\"\nlink = yes", "write true", "shell = \"x\"\nlink = true"),
+        ("shell = \"awk '{ city }'\"", "use {{ city }} for literal braces", "shell = \"awk '{{ city }}'\""),
+        ("shell =\u{a0}\"x\"", "replace it with a regular space", "shell = \"x\""),
+        ("shell = “x”", "use straight quotes: \"x\"", "shell = \"x\""),
+        ("shell = \"x\"\nlink = yes", "use true", "shell = \"x\"\nlink = true"),
         (
             "shell = \"x\"\ninputs = \"b.toml, b.toml\"",
-            "write [\"b.toml\", \"b.toml\"]",
+            "use [\"b.toml\", \"b.toml\"]",
             "shell = \"x\"\ninputs = [\"b.toml\", \"b.toml\"]",
         ),
     ] {

@@ -47,7 +47,7 @@ fn an_encoder_makes_the_film_and_without_one_there_are_pictures() {
         let script = format!("#!/bin/sh\n{reads}\necho 'Unknown encoder libx264' >&2\nexit 1\n");
         program::write(&desk.path("ffmpeg"), script.as_bytes());
         let failed = desk.sh(&format!("PATH=$PWD:$PATH $titan {film} -o bad.mp4")).expect(4);
-        assert!(failed.stderr.contains("ffmpeg has failed: Unknown encoder libx264"), "{reads}: {}", failed.stderr);
+        assert!(failed.stderr.contains("ffmpeg failed: Unknown encoder libx264"), "{reads}: {}", failed.stderr);
         assert!(failed.stderr.contains(".y4m") && !desk.path("bad.mp4").exists());
     }
     fs::remove_file(desk.path("ffmpeg")).unwrap();
@@ -80,8 +80,8 @@ fn films_that_cannot_be_are_refused_with_a_way_out() {
         ("--size 31x30", "32x30"),
         ("--to 5", "--from 3 --to 1e-20"),
         ("--from x", "3 shows the whole set"),
-        ("--seconds 0", "give 60 for a minute"),
-        ("--fps 0", "give 1 to 240"),
+        ("--seconds 0", "specify the duration in seconds, such as 60"),
+        ("--fps 0", "expected an integer from 1 to 240"),
         ("--to 1e-6000", "narrower than 1e-5000"),
         ("-o film.avi", ".mp4, .m4v, .mkv, .webm, .mov or .y4m"),
     ] {
