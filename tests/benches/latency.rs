@@ -103,7 +103,7 @@ fn small_image() -> Duration {
 
 fn start_long_tasks(desk: &Desk) -> Running {
     let mut running = Running::start(&mut desk.titan("map -v --local 2 -j1 sleep ::: 1000 1000"));
-    running.wait_for_times(2, " starts on ");
+    running.wait_for_times(2, " started on ");
     running
 }
 
@@ -159,10 +159,10 @@ fn interrupt_login() -> Duration {
 fn second_interrupt_over_ssh() -> Duration {
     let scene = Scene::new(1);
     let mut running = start_long_task_over_ssh(&scene);
-    running.wait_for(" starts on ");
+    running.wait_for(" started on ");
     scene.rig.host("alpha").cut();
     running.signal(Signal::INT);
-    running.wait_for("once more");
+    running.wait_for("press Ctrl-C again");
     time_to_exit(running)
 }
 
@@ -176,7 +176,7 @@ fn second_interrupt_while_disconnecting() -> Duration {
         || scene.rig.host("alpha").processes().iter().any(|process| process.line().ends_with("sleep 1000"));
     wait_until(PATIENCE, "the task runs", is_sleeping);
     scene.rig.host("beta").cut();
-    running.wait_for("beta: silent for");
+    running.wait_for("beta: no heartbeat for");
     running.signal(Signal::INT);
     wait_until(PATIENCE, "the agent on alpha has exited", || {
         !scene.rig.host("alpha").processes().iter().any(|process| process.line().contains("agent"))

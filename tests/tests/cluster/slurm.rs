@@ -18,7 +18,7 @@ fn nodes_come_when_tasks_wait_and_go_when_they_are_idle() {
         format!(": {{}}; echo $SLURMD_NODENAME; until test -e {}; do sleep 0.05; done", desk.path("go").display());
     let words = ["map", "-v", "--slurm", "-c 2 -N 2 -t 5", "-s", &line, ":::", "1", "2", "3", "4"];
     let mut running = Running::start(&mut slurm.titan(&desk, &words));
-    for task in ["task 1 starts", "task 2 starts", "task 3 starts", "task 4 starts"] {
+    for task in ["task 1 started", "task 2 started", "task 3 started", "task 4 started"] {
         running.wait_for(task);
     }
     assert_eq!(slurm.jobs().len(), 2, "as many as were asked for");
@@ -49,7 +49,7 @@ fn nodes_come_when_tasks_wait_and_go_when_they_are_idle() {
     let line = format!(": {{}}; test $TITAN_HOST != localhost || {}", desk.blocking_script());
     let words = ["map", "-v", "--cluster", "c.toml", "-s", &line, ":::", "1", "2", "3", "4", "5"];
     let mut running = Running::start(&mut slurm.titan(&desk, &words));
-    running.wait_for(" starts on pool-");
+    running.wait_for(" started on pool-");
     wait_for_no_jobs(&slurm);
     desk.unblock();
     running.wait().expect(0);
@@ -63,9 +63,9 @@ fn nothing_is_left_in_the_queue_however_titan_ends() {
     for signal in [Signal::TERM, Signal::KILL] {
         // The first one has the only node, and the second one waits.
         let mut first = Running::start(&mut slurm.titan(&desk, &words));
-        first.wait_for("task 1 starts");
+        first.wait_for("task 1 started");
         let mut second = Running::start(&mut slurm.titan(&desk, &words));
-        second.wait_for("slurm: waits in Slurm's queue (Resources)");
+        second.wait_for("slurm: pending in the Slurm queue (Resources)");
         assert_eq!(slurm.jobs().len(), 2);
         for mut titan in [second, first] {
             titan.signal(signal);
@@ -85,12 +85,12 @@ fn a_killed_titans_batch_goes_on_without_waiting_for_its_lease() {
     let line = format!("echo {{}}; until test -e {}; do sleep 0.05; done", desk.path("go").display());
     let words = ["map", "-v", "--slurm=-c 2 -N 2", "-s", &line, ":::", "1", "2", "3", "4"];
     let mut running = Running::start(&mut slurm.titan(&desk, &words));
-    running.wait_for_times(4, " starts on ");
+    running.wait_for_times(4, " started on ");
     running.signal(Signal::KILL);
     running.wait();
     desk.write("go", "");
     let resumed = Running::start(&mut slurm.titan(&desk, &["resume"])).wait().expect(0);
-    assert!(!resumed.stderr.contains("may not run twice"), "{}", resumed.stderr);
+    assert!(!resumed.stderr.contains("must not run twice"), "{}", resumed.stderr);
     assert_eq!(resumed.text().lines().collect::<BTreeSet<_>>().len(), 4);
     wait_for_no_jobs(&slurm);
 }
@@ -103,7 +103,7 @@ fn tasks_get_what_slurm_gave_and_go_on_without_a_node_that_is_lost() {
     let large = run(&["map", "--slurm=--mem=300", "--memory", "20G", "echo", ":::", "1"]).expect(1);
     assert!(large.stderr.contains("300 MiB of memory"), "{}", large.stderr);
     let late = run(&["map", "--slurm=-t 10", "--timeout", "1h", "echo", ":::", "1"]).expect(2);
-    assert!(late.stderr.contains("nodes last no longer: -t 10"), "{}", late.stderr);
+    assert!(late.stderr.contains("must be shorter than the allocation's time limit (-t 10)"), "{}", late.stderr);
     let shown = run(&["map", "--dry-run", "--slurm=-c 2 -t 1h", "echo", ":::", "1"]).expect(0);
     assert!(
         shown.stderr.contains("srun -u -N1 -n1 '--job-name=titan-ID' '--cpus-per-task=2' '--time=60' sh"),
@@ -121,7 +121,7 @@ fn tasks_get_what_slurm_gave_and_go_on_without_a_node_that_is_lost() {
     // Somebody else has the first GPU of the second node.
     let mut other =
         Running::start(&mut slurm.titan(&desk, &["map", "--slurm=-w n2 --gres=gpu:1", "-v", "sleep", ":::", "1000"]));
-    other.wait_for("task 1 starts");
+    other.wait_for("task 1 started");
     let line = "echo $CUDA_VISIBLE_DEVICES $TITAN_RESOURCE_GPU; : {}";
     let given = run(&["map", "--slurm=-w n2 --gres=gpu:1", "--resource", "gpu=1", "-s", line, ":::", "1"]).expect(0);
     assert_eq!(given.text(), "1 0\n", "the second device, which is the only one that this job has");
@@ -131,9 +131,9 @@ fn tasks_get_what_slurm_gave_and_go_on_without_a_node_that_is_lost() {
     let line = format!("{}; echo {{}}", desk.blocking_script());
     let words = ["map", "-v", "--slurm=-c 2 -N 2", "--retries", "1", "-s", &line, ":::", "1", "2", "3", "4"];
     let mut running = Running::start(&mut slurm.titan(&desk, &words));
-    running.wait_for_times(4, " starts on ");
+    running.wait_for_times(4, " started on ");
     slurm.ask("scontrol", &["update", "nodename=n1", "state=down", "reason=test"]);
-    running.wait_for("lost: ");
+    running.wait_for("worker lost: ");
     desk.unblock();
     let outcome = running.wait().expect(0);
     assert_eq!(outcome.text().lines().collect::<BTreeSet<_>>().len(), 4);

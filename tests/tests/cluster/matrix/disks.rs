@@ -29,7 +29,7 @@ fn all_of_a_hosts_disks_full_at_bootstrap() -> Row {
         ..Row::new(|stage| {
             stage.run().wait_for("beta is given up", |events| events.was("beta", "down"));
             let said = stage.run().events().to_string();
-            assert!(said.contains("no directory there takes an agent"), "{said}");
+            assert!(said.contains("cannot install the agent in any directory"), "{said}");
             stage.restart_clock();
         })
     }

@@ -69,9 +69,9 @@ fn all_hosts_powered_off_one_on_again_while_titan_waits() -> Row {
         options: &["--wait-for-hosts", "10m"],
         ..Row::new(|stage| {
             stage.scene.rig.hosts().iter().for_each(Host::power_off);
-            stage
-                .run()
-                .wait_for("titan says that it waits", |events| events.text().contains("no host is up: waiting up to "));
+            stage.run().wait_for("titan says that it waits", |events| {
+                events.text().contains("no host is available; waiting up to ")
+            });
             stage.host("alpha").power_on();
             stage.open_gate();
             stage.restart_clock();

@@ -105,7 +105,7 @@ fn the_hosts_memory_runs_out() -> Row {
         recovery: Recovery::NewAttempt,
         ends: "test ! -e /run/matrix/small || { head -c 400M /dev/zero | tail -c 400M >/dev/null || exit; }",
         mend: |stage| {
-            assert!(stage.past.contains("killed by the kernel: beta had no memory left"), "{}", stage.past);
+            assert!(stage.past.contains("killed by the OOM killer: beta ran out of memory"), "{}", stage.past);
             stage.host("beta").unbound_memory();
         },
         ..Row::new(|stage| {
@@ -126,7 +126,7 @@ fn kill_tasks_as_the_kernel_does(stage: &mut Stage) {
 fn take_too_much_memory(stage: &mut Stage) {
     stage.open_gate();
     let done = stage.end_titan(1);
-    assert!(done.summary["failures"].to_string().contains("of its 48 MiB"), "{}", done.summary);
+    assert!(done.summary["failures"].to_string().contains(" of 48 MiB)"), "{}", done.summary);
     for host in stage.scene.rig.hosts() {
         host.exec(&format!("touch {NOTES}/enough"));
     }

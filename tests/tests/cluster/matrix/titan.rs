@@ -138,7 +138,7 @@ fn resume_twice(stage: &mut Stage) {
     let refused = refused.finish();
     refused.assert_code(2);
     let said = refused.events.text();
-    assert!(said.contains(&format!("batch {id} is being run by titan with pid ")), "{said}");
+    assert!(said.contains(&format!("batch {id} is already being run by titan process ")), "{said}");
     stage.go_on_with(goes_on);
 }
 
