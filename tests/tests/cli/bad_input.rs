@@ -142,6 +142,20 @@ fn without_times(text: &str) -> String {
     text.lines().map(line).collect()
 }
 
+/// Replaces the batch ID in suggested commands, which differs from run to run.
+fn without_batch_ids(text: &str) -> String {
+    let line = |line: &str| {
+        let commands = ["with: titan logs ", "with: titan resume --retry-failed "];
+        match commands.iter().find_map(|command| Some((command, line.split_once(command)?))) {
+            Some((command, (front, rest))) => {
+                format!("{front}{command}ID{}\n", rest.trim_start_matches(char::is_alphanumeric))
+            }
+            None => format!("{line}\n"),
+        }
+    };
+    text.lines().map(line).collect()
+}
+
 #[test]
 fn what_is_said_of_bad_input_is_as_it_was() {
     let mut screens = String::new();
@@ -156,7 +170,8 @@ fn what_is_said_of_bad_input_is_as_it_was() {
         assert_ne!(outcome.code, 0, "titan {case}: nothing is wrong with it");
         assert!(outcome.stdout.is_empty(), "titan {case} prints: {}", outcome.text());
         assert!(!outcome.stderr.contains("panicked"), "titan {case}: {}", outcome.stderr);
-        screens.push_str(&format!("$ titan {case}\n{}exit {}\n\n", without_times(&outcome.stderr), outcome.code));
+        let stderr = without_batch_ids(&without_times(&outcome.stderr));
+        screens.push_str(&format!("$ titan {case}\n{stderr}exit {}\n\n", outcome.code));
     }
     assert_snapshot("bad_input", &screens);
 }

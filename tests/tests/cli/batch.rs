@@ -87,7 +87,7 @@ fn one_job_can_be_run_alone() {
         "[[job]]\nname = 'part'\nshell = 'echo {n} > {n}.part'\narray = { n = [1, 2] }\noutputs = ['{n}.part']\n\
          [[job]]\nname = 'join'\nshell = 'cat *.part'\ninputs = [{ job = 'part' }]\n",
     );
-    desk.run("batch b.toml --only join").expect(1).says("its input '1.part' isn't there");
+    desk.run("batch b.toml --only join").expect(1).says("input '1.part' does not exist on the local machine");
     desk.run("batch b.toml --only part").expect(0);
     assert_eq!(desk.run("batch b.toml --only join").expect(0).text(), "1\n2\n");
     desk.run("batch b.toml --only jion").expect(2).says("did you mean 'join'?");
@@ -122,7 +122,7 @@ fn what_waits_for_a_failure_is_cancelled_and_says_so() {
     for said in [
         "1 task FAILED on localhost: exit 3 (task a 2)",
         "stderr: broken",
-        "one alone: titan batch --only a:2 b.toml",
+        "reproduce with: titan batch --only a:2 b.toml",
         "1 task CANCELLED: task 2 of a FAILED (task b 2)",
         "1 task CANCELLED: task 2 of b CANCELLED (task c)",
     ] {
@@ -174,8 +174,9 @@ fn a_dry_run_shows_each_task_and_runs_none() {
         text.contains("titan run mandelbrot --center -0.746,0.102 --iterations 100 --size 64x36 --tiles 1x1 --width 3")
     );
     assert!(text.contains("./stamp.sh frames/0002.png stamped/0002.png\n"), "{text}");
-    outcome
-        .says("stamp: 4 tasks, after frame; a task that is slow or whose host falls silent may run on another one too");
+    outcome.says(
+        "stamp: 4 tasks, after frame; a task may also run on a second host if it is slow or its host stops responding",
+    );
     outcome.says("task 3: 1 file, 2 B");
     assert!(!desk.path("frames").exists());
 }
@@ -184,7 +185,7 @@ fn a_dry_run_shows_each_task_and_runs_none() {
 fn a_file_is_checked_and_nothing_is_run() {
     let desk = film();
     let outcome = desk.run("batch b.toml --check").expect(0);
-    assert_eq!((outcome.text(), &outcome.stderr[..]), (String::new(), "b.toml: 4 jobs, 13 tasks, nothing wrong\n"));
+    assert_eq!((outcome.text(), &outcome.stderr[..]), (String::new(), "b.toml: 4 jobs, 13 tasks, no errors\n"));
     assert!(!desk.path("frames").exists());
     desk.write("b.toml", FILM.replace("kernel = \"mandelbrot\"", "kernel = \"mandelbrot\"\nretires = 3"));
     desk.run("batch b.toml --check").expect(2).says("did you mean 'retries'?");
@@ -229,7 +230,7 @@ fn options_of_kernels_name_files_beside_the_batch_file() {
     }
     desk.write("sub/batch.toml", job.replace("own.map", "other.map").replace("'a.kfr', size", "'c.kfr', size"));
     let outcome = desk.run("batch sub/batch.toml").expect(2);
-    outcome.says("palette: neither a name nor a file").says("location: cannot read c.kfr: No such file");
+    outcome.says("palette: not a built-in name or an existing file").says("location: cannot read c.kfr: No such file");
 }
 
 #[test]
@@ -252,7 +253,7 @@ fn a_run_whose_picture_cannot_be_written_is_told_and_the_others_go_on() {
     std::fs::create_dir_all(desk.path("f/3.png")).unwrap();
     let outcome = desk.run("batch b.toml").expect(4);
     // The tile that ends last reports the error.
-    let said = |tile: &str| format!("titan: task frame 3 ({tile}) on localhost: cannot write its output");
+    let said = |tile: &str| format!("titan: task frame 3 ({tile}) on localhost: cannot write output");
     assert!(["1 of 2", "2 of 2"].iter().any(|tile| outcome.stderr.contains(&said(tile))), "{}", outcome.stderr);
     for picture in ["f/1.png", "f/2.png", "f/4.png"] {
         assert!(desk.read(picture).starts_with(b"\x89PNG"), "{picture}");
@@ -352,7 +353,7 @@ fn failures_of_one_kind_are_one_line() {
                [[job]]\nname = 'b'\nshell = 'true {n}'\narray = { n = { range = [1, 30] } }\n\
                after = [{ job = 'a', each = true }]\n";
     let (_, outcome) = batch(job, "", 1);
-    outcome.says("30 tasks FAILED on localhost: it made no output o/");
+    outcome.says("30 tasks FAILED on localhost: the task did not create output o/");
     outcome.says("30 tasks CANCELLED: task ");
-    outcome.says_times(2, ", and the like");
+    outcome.says_times(2, ", and similar errors");
 }

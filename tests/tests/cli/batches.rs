@@ -17,7 +17,7 @@ fn a_second_titan_on_one_batch_is_refused_with_the_first_ones_name() {
     let mut running = start(&desk, &waiting(&desk, "", 0, "::: 1 2"));
     wait_until(PATIENCE, "they run", || begun(&desk).len() == 2);
     let outcome = desk.sh(&format!("$titan resume {}", id(&desk))).expect(2);
-    let told = format!("batch {} is being run by titan with pid {} on ", id(&desk), running.pid());
+    let told = format!("batch {} is already being run by titan process {} on ", id(&desk), running.pid());
     outcome.says(&told);
     // Without a name titan finds no batch to go on with, and tells which one is still running.
     desk.sh("$titan resume").expect(2).says(&told).says("titan status -f");
@@ -32,9 +32,9 @@ fn a_cancelled_batch_is_over_for_good_whoever_works_on_it() {
     let desk = Desk::new();
     let mut running = start(&desk, &waiting(&desk, "-v", 1, "::: 1 2 3"));
     running.wait_for("task 1 on localhost: done");
-    desk.sh(&format!("$titan cancel {}", id(&desk))).expect(0).says("is over: CANCELLED, 1 of 3 tasks COMPLETED");
+    desk.sh(&format!("$titan cancel {}", id(&desk))).expect(0).says("has finished: CANCELLED, 1 of 3 tasks COMPLETED");
     running.wait().expect(1);
-    desk.sh(&format!("$titan resume --retry-failed {}", id(&desk))).expect(1).says("is over: CANCELLED");
+    desk.sh(&format!("$titan resume --retry-failed {}", id(&desk))).expect(1).says("has finished: CANCELLED");
     desk.wait_until_tidy();
     // Cancels a batch that nobody works on.
     let running = start(&desk, &waiting(&desk, "", 1, "::: 1 2 3"));
@@ -69,9 +69,12 @@ fn what_has_happened_can_be_asked_live_and_afterwards() {
     wait_until(PATIENCE, "it has followed to the end", || following.has_ended());
     assert_eq!(following.wait().expect(0).text(), "out 2\n");
     let log = desk.sh(&format!("$titan logs {id}")).expect(0).text();
-    assert!(log.contains("batch begun on localhost") && log.contains("batch over: 4 completed"), "{log}");
+    assert!(
+        log.contains("batch STARTED on localhost") && log.contains("batch STOPPED (finished): 4 completed"),
+        "{log}"
+    );
     assert_eq!(log.matches("COMPLETED in ").count(), 4, "{log}");
-    assert!(desk.sh(&format!("$titan logs {id} 9")).expect(2).stderr.contains("there are 4 tasks, from 1"));
+    assert!(desk.sh(&format!("$titan logs {id} 9")).expect(2).stderr.contains("the job has 4 tasks, numbered from 1"));
     let table = desk.sh(&format!("$titan export {id}")).expect(0).text();
     assert_eq!(table.lines().count(), 5, "{table}");
     assert!(table.lines().nth(2).unwrap().contains(",COMPLETED,1,1-2,localhost,0,"), "{table}");
@@ -84,7 +87,7 @@ fn what_has_happened_can_be_asked_live_and_afterwards() {
     assert_eq!(object["batches"][0]["batch"], id.as_str());
     assert!(newest(&desk).exists());
     desk.sh("$titan clean").expect(0);
-    assert_eq!(desk.sh("$titan batches").expect(0).stderr, "titan: there is no batch\n");
+    assert_eq!(desk.sh("$titan batches").expect(0).stderr, "titan: no batches found\n");
 }
 
 #[test]
@@ -93,7 +96,7 @@ fn a_batch_is_known_by_a_beginning_of_its_id_or_its_name_and_a_near_miss_is_told
     desk.sh("$titan map echo ::: 1").expect(0);
     let id = id(&desk);
     desk.sh(&format!("$titan status {}", &id[..3])).expect(0);
-    desk.sh("$titan status mapp").expect(2).says("there is no batch 'mapp'\n  hint: did you mean 'map'?");
+    desk.sh("$titan status mapp").expect(2).says("batch 'mapp' not found\n  hint: did you mean 'map'?");
     desk.sh("$titan status ''").expect(2);
 }
 
@@ -139,6 +142,7 @@ fn a_journal_that_is_cut_or_damaged_is_gone_on_with_or_refused_and_never_misread
         .map(|entry| entry.unwrap().path())
         .map(|path| (path.clone(), fs::read(path).unwrap()))
         .collect();
+    let refusal = format!("cannot resume batch {}: ", id(&desk));
     let try_with = |bytes: &[u8], what: &str| {
         for (path, content) in files.iter().chain(&kept) {
             fs::create_dir_all(path.parent().unwrap()).unwrap();
@@ -150,8 +154,8 @@ fn a_journal_that_is_cut_or_damaged_is_gone_on_with_or_refused_and_never_misread
         let outcome = desk.sh("$titan resume");
         match outcome.code {
             0 => {}
-            2 => assert!(outcome.stderr.contains("there is no batch"), "{what}: {}", outcome.stderr),
-            4 => assert!(outcome.stderr.contains("can't be gone on with: "), "{what}: {}", outcome.stderr),
+            2 => assert!(outcome.stderr.contains("no batch to resume"), "{what}: {}", outcome.stderr),
+            4 => assert!(outcome.stderr.contains(&refusal), "{what}: {}", outcome.stderr),
             code => panic!("{what}: exit {code}: {}", outcome.stderr),
         }
         if outcome.code == 0 {
@@ -176,7 +180,7 @@ fn a_journal_that_is_cut_or_damaged_is_gone_on_with_or_refused_and_never_misread
     fs::write(path, damaged).unwrap();
     fs::write(journal, whole).unwrap();
     let _ = fs::remove_file(journal.with_file_name("ended"));
-    desk.sh("$titan resume").expect(4).says("specification: it is damaged");
+    desk.sh("$titan resume").expect(4).says("specification: the file is corrupt");
 }
 
 #[test]
@@ -184,7 +188,7 @@ fn a_state_directory_that_cannot_be_written_is_told_with_the_way_out() {
     let desk = Desk::new();
     desk.write("file", "");
     let outcome = desk.sh("$titan map --batch-dir file/x echo ::: 1").expect(4);
-    outcome.says("cannot make a batch's directory: ");
+    outcome.says("cannot create the batch directory: ");
     outcome.says("\n  hint: ");
 }
 
@@ -214,7 +218,7 @@ fn a_cancel_ends_what_runs_here_though_the_folder_is_gone() {
     kill(running);
     std::fs::remove_dir_all(&folder).unwrap();
     let outcome = desk.sh(&format!("$titan resume {}", id(&desk))).expect(2);
-    outcome.says(&format!("bring it back, or: titan cancel {}", id(&desk)));
+    outcome.says(&format!("restore the directory, or cancel the batch: titan cancel {}", id(&desk)));
     desk.sh(&format!("$titan cancel {}", id(&desk))).expect(0);
     desk.wait_until_tidy();
 }
@@ -225,7 +229,7 @@ fn a_batch_without_a_host_yet_can_be_gone_on_with() {
     let desk = Desk::new();
     for (name, command) in [("away", "exit 255"), ("unset", "exec sh")] {
         desk.write("c.toml", format!("[[host]]\nname = \"{name}\"\ncommand = [\"sh\", \"-c\", \"{command}\"]\n"));
-        desk.run("map --cluster c.toml --setup false echo ::: 1").expect(3).says("continue with: titan resume ");
+        desk.run("map --cluster c.toml --setup false echo ::: 1").expect(3).says("resume with: titan resume ");
         let listed = desk.run("batches").expect(0).text();
         assert!(listed.lines().nth(1).is_some_and(|line| line.contains("INTERRUPTED")), "{listed}");
         // The hosts that are named here replace the batch's, but its setup stays, and fails again.
@@ -245,10 +249,10 @@ fn a_batch_that_no_host_has_begun_is_over() {
     run_with_mock("map -k --hosts nobody.invalid echo ::: 1 2").expect(3);
     let listed = desk.run("batches").expect(0).text();
     assert!(listed.contains("FAILED") && listed.contains("0/2"), "{listed}");
-    desk.run("resume").expect(3).says("is over: FAILED, 0 of 2 tasks COMPLETED (the rest: ");
+    desk.run("resume").expect(3).says("has finished: FAILED, 0 of 2 tasks COMPLETED (run the remaining tasks with: ");
     let id = listed.lines().nth(1).and_then(|line| line.split(' ').next()).expect("a batch").to_owned();
     let outcome = run_with_mock(&format!("resume {id} --retry-failed --hosts nobody.invalid")).expect(3);
-    let left = format!("continue with: titan resume {id}; to drop it: titan cancel {id}");
+    let left = format!("resume with: titan resume {id}; or cancel with: titan cancel {id}");
     outcome.says(&left);
     assert_eq!(desk.run(&format!("resume {id} --retry-failed --local")).expect(0).text(), "1\n2\n");
 }
@@ -260,20 +264,20 @@ fn without_a_name_what_has_just_failed_is_tried_again_and_nothing_older_from_els
     fs::create_dir(&elsewhere).unwrap();
     let old = format!("$titan map -v -s 'test -e {0}/go || sleep 100; echo old' -n0 ::: 1", desk.path("").display());
     let mut running = Running::start(line(&desk, &old).current_dir(elsewhere));
-    running.wait_for(" starts on ");
+    running.wait_for(" started on ");
     running.signal(Signal::TERM);
     running.wait().expect(143);
     desk.sh("$titan map -s 'test -e go && echo new' -n0 ::: 1").expect(1);
     desk.write("go", "");
     let outcome = desk.sh("$titan resume --retry-failed").expect(0);
     assert_eq!(outcome.text(), "new\n");
-    outcome.never_says("was begun in");
+    outcome.never_says("will resume in its original directory");
     let outcome = desk.sh("$titan resume").expect(0);
     assert_eq!(outcome.text(), "old\n");
-    outcome.says("elsewhere, and goes on there: titan map ");
+    outcome.says("will resume in its original directory, ").says("elsewhere: titan map ");
     desk.sh("$titan map -s 'echo tried >>tries; exit 1' -n0 ::: 1").expect(1);
     desk.sh("$titan map echo ::: other").expect(0);
-    desk.sh("$titan resume --retry-failed").expect(0).says("is over: COMPLETED");
+    desk.sh("$titan resume --retry-failed").expect(0).says("has finished: COMPLETED");
     assert_eq!(desk.text("tries"), "tried\n", "something else has run since");
     desk.wait_until_tidy();
 }

@@ -23,7 +23,7 @@ fn a_panic_of_any_thread_ends_titan_and_the_batch_goes_on() {
         let said = format!("{thread}: {}", outcome.stderr);
         assert_eq!(outcome.code, 70, "{said}");
         assert!(said.contains(&format!("told to panic in thread {thread}")), "{said}");
-        assert!(said.contains("continue with: titan resume ") && said.contains("this is a bug of titan"), "{said}");
+        assert!(said.contains("resume with: titan resume ") && said.contains("this is a bug in Titan"), "{said}");
         // The agents were told goodbye, so none of them waits for its lease.
         desk.wait_for_agents(0);
         let outcome = desk.sh("$titan resume");

@@ -49,7 +49,7 @@ fn hosts_selects_from_the_file_and_adds_nothing_that_it_does_not_have() {
     desk.write("c.toml", "[[host]]\nlocal = true\nname = \"one\"\n[[host]]\nlocal = true\nname = \"two\"\n");
     let outcome = desk.run(&format!("{SMALL} --cluster c.toml --hosts two")).expect(0);
     outcome.says("  two ").never_says("  one ");
-    assert_eq!(first_line(&outcome), "titan: hosts: --hosts (1 host of c.toml)");
+    assert_eq!(first_line(&outcome), "titan: hosts: --hosts (1 host from c.toml)");
     desk.run(&format!("{SMALL} --cluster c.toml --hosts tow")).expect(2).says("'tow'").says("'two'");
     let outcome = desk.run(&format!("{SMALL} --cluster c.toml --local 2")).expect(0);
     assert_eq!(first_line(&outcome), "titan: hosts: c.toml (2 hosts) and 2 local agents");
@@ -58,9 +58,9 @@ fn hosts_selects_from_the_file_and_adds_nothing_that_it_does_not_have() {
 /// Number of tasks that start when none of them ends. Waits until as many as expected have started.
 fn started_at_once(desk: &Desk, words: &str, expected: usize) -> usize {
     let mut running = Running::start(&mut desk.titan(&format!("{SMALL} -v {words}")));
-    running.wait_for_times(expected, " starts on ");
+    running.wait_for_times(expected, " started on ");
     running.signal(rustix::process::Signal::INT);
-    running.wait().expect(130).stderr.matches(" starts on ").count()
+    running.wait().expect(130).stderr.matches(" started on ").count()
 }
 
 #[test]
@@ -86,7 +86,7 @@ fn any_command_that_gives_a_shell_is_a_host() {
     desk.write("c.toml", "[[host]]\nname = \"box\"\ncommand = [\"sh\"]\n");
     let words = format!("{SMALL} -v --cluster c.toml --json -o out.png");
     let first = desk.run(&words).expect(0);
-    first.says("of agent sent");
+    first.says("; agent uploaded, ");
     let sent = first.one_object()["hosts"][0]["sent_bytes"].as_u64().unwrap();
     let agent = std::fs::metadata(titan_tests::program::titan()).unwrap().len();
     // The agent is sent compressed or not, which titan finds out on the way.
@@ -97,7 +97,7 @@ fn any_command_that_gives_a_shell_is_a_host() {
 
     let picture = desk.read("out.png");
     let second = desk.run(&words).expect(0);
-    second.says("agent there already");
+    second.says("; agent cached");
     assert_eq!(second.one_object()["hosts"][0]["sent_bytes"], 0);
     assert!(desk.read("out.png") == picture);
     desk.run(&format!("{SMALL} -o out.png")).expect(0);
@@ -139,7 +139,7 @@ fn an_interrupted_command_host_leaves_no_process() {
     let desk = Desk::new();
     desk.write("c.toml", "[[host]]\nname = \"box\"\ncommand = [\"sh\"]\n[[host]]\nlocal = true\n");
     let mut running = desk.start_faulty("block:0..", &format!("{SMALL} -v --cluster c.toml"));
-    running.wait_for(" starts on box");
+    running.wait_for(" started on box");
     running.signal(rustix::process::Signal::INT);
     running.wait().expect(130);
     desk.wait_until_tidy();
@@ -153,7 +153,7 @@ fn a_command_host_that_is_killed_is_started_afresh() {
     let agents = desk.agents().into_iter();
     agents.for_each(|pid| titan_tests::cli::running::send_signal(pid, rustix::process::Signal::KILL));
     desk.unblock();
-    running.wait().expect(0).says("box: lost: ").says("afresh");
+    running.wait().expect(0).says("box: worker lost: ").says("restarting the agent");
     desk.wait_until_tidy();
 }
 
@@ -166,7 +166,7 @@ fn a_file_that_was_merely_found_may_not_run_programs() {
         assert_snapshot("found_command", &outcome.stderr);
     }
     desk.write("cluster.toml", format!("{LOCAL}agent = \"./evil\"\n[ssh]\nconfig_file = \"evil\"\n"));
-    desk.run(SMALL).expect(2).says_times(2, "merely found");
+    desk.run(SMALL).expect(2).says_times(2, "auto-discovered");
     assert_eq!(desk.work_files(), ["cluster.toml"]);
 }
 
@@ -190,7 +190,7 @@ fn what_is_wrong_with_a_file_is_shown_at_its_place() {
     desk.run(&format!("{SMALL} --cluster .")).expect(2);
     desk.run(&format!("{SMALL} --cluster /dev/zero")).expect(2);
     desk.write("empty.toml", "");
-    desk.run(&format!("{SMALL} --cluster empty.toml")).expect(2).says("has no host");
+    desk.run(&format!("{SMALL} --cluster empty.toml")).expect(2).says("defines no hosts");
     assert!(desk.home_files().is_empty());
 }
 
@@ -207,12 +207,12 @@ fn init_writes_a_file_that_can_be_used_and_never_over_another() {
     }
     assert!(!text.contains(".lab") && !text.contains("ssh = \"*\""), "wildcards are left out");
     assert!(text.lines().all(|line| line.is_empty() || line.starts_with('#')), "all of it is commented out");
-    desk.run("hosts").expect(2).says("./cluster.toml has no host");
+    desk.run("hosts").expect(2).says("./cluster.toml defines no hosts");
     // Batches here can be removed all the same.
     desk.run("clean").expect(0);
 
     for words in ["init", "init render9"] {
-        desk.run(words).expect(2).says("there already").says("hint:");
+        desk.run(words).expect(2).says("already exists").says("hint:");
     }
     assert_eq!(desk.text("cluster.toml"), text, "untouched");
     std::fs::remove_file(desk.path("cluster.toml")).unwrap();
@@ -255,13 +255,13 @@ fn a_host_with_faults_of_its_own_gets_no_tasks_for_a_while() {
     let run = |more: &str, faults: usize| {
         let command = "run mandelbrot --cluster c.toml --size 64x64 --iterations 50 --tiles 4x4 -o out.png --json -v";
         let mut running = Running::start(&mut desk.titan(&format!("{command} {more}")));
-        running.wait_for_times(faults + 1, "bad: up after");
+        running.wait_for_times(faults + 1, "bad: connected in");
         desk.unblock();
         let outcome = running.wait().expect(0);
         std::fs::remove_file(desk.gate()).unwrap();
         let summary: Value = serde_json::from_str(&outcome.text()).unwrap();
-        let told =
-            outcome.stderr.matches("titan: bad: 3 faults in a row, the last: its agent was lost; it gets no").count();
+        let message = "titan: bad: 3 consecutive host failures (last: the agent was lost); quarantined for";
+        let told = outcome.stderr.matches(message).count();
         (told, summary["hosts"][0]["state"].clone(), summary["hosts"][0]["faults"].as_u64().unwrap(), outcome)
     };
     let (told, state, faults, outcome) = run("", 3);

@@ -53,7 +53,7 @@ fn the_path_is_searched_past_what_may_not_be_executed() {
     ]);
     prints(&desk, "PATH=$PWD/a:$PWD/b:$PWD/c:$PATH; $titan map tool ::: 1", "found 1\n");
     let line = "PATH=$PWD/a:$PWD/b:$PATH; $titan map --joblog log other ::: 1";
-    fails(&desk, line, &["b/other may not be executed: permission denied (chmod +x "]);
+    fails(&desk, line, &["b/other is not executable: permission denied (chmod +x "]);
     let log = desk.text("log");
     assert_eq!(log.lines().nth(1).unwrap().split('\t').nth(6), Some("126"), "{log}");
 }
@@ -85,24 +85,24 @@ fn a_first_line_that_ends_in_cr_lf_is_said_with_a_remedy_that_works() {
     for first in ["#!/bin/sh", "#!/usr/bin/env bash", "#!/bin/bash -e"] {
         let desk = desk(&[("run it", 0o755, &format!("{first}\r\necho $1\r\n"))]);
         let line = "$titan map './run it' ::: 1";
-        fails(&desk, line, &["its first line ends in CR LF", "sed -i 's/\\r$//' './run it'"]);
+        fails(&desk, line, &["the shebang line ends in CRLF", "sed -i 's/\\r$//' './run it'"]);
         prints(&desk, &format!("sed -i 's/\\r$//' './run it'; {line}"), "1\n");
     }
     let desk = desk(&[("run.sh", 0o755, "#!/bin/bash\r\necho $1\r\n")]);
-    let problem = "exit 127: ./run.sh: its first line ends in CR LF";
+    let problem = "exit 127: ./run.sh: the shebang line ends in CRLF";
     fails(&desk, "$titan map -s 'cd . && ./run.sh {}' ::: 1", &[problem, "sed -i 's/\\r$//' ./run.sh"]);
 }
 
 #[test]
 fn a_program_its_interpreter_or_its_loader_is_named_if_it_is_not_there() {
     let desk = desk(&[("run.pl", 0o755, "#!/opt/none/perl -w\nprint 1;\n")]);
-    fails(&desk, "$titan map no-such-program ::: 1", &["no-such-program isn't found on localhost (PATH="]);
-    let interpreter = "./run.pl on localhost: its interpreter /opt/none/perl isn't there";
+    fails(&desk, "$titan map no-such-program ::: 1", &["no-such-program: command not found on localhost (PATH="]);
+    let interpreter = "./run.pl on localhost: interpreter /opt/none/perl does not exist";
     fails(&desk, "$titan map ./run.pl ::: 1", &["cannot start ", interpreter]);
-    fails(&desk, "$titan map -s 'true; ./run.pl {}' ::: 1", &["./run.pl: its interpreter /opt/none/perl isn't there"]);
+    fails(&desk, "$titan map -s 'true; ./run.pl {}' ::: 1", &["./run.pl: interpreter /opt/none/perl does not exist"]);
     // The new name has the same length, because a program names its loader at a place of its own.
     let line = "sed 's,/ld-linux,/ld-absent,' \"$(command -v env)\" > tool; chmod +x tool; $titan map ./tool ::: 1";
-    fails(&desk, line, &["cannot start ./tool on localhost: its loader /lib", "/ld-absent"]);
+    fails(&desk, line, &["cannot start ./tool on localhost: loader /lib", "/ld-absent"]);
 }
 
 #[test]
@@ -133,7 +133,7 @@ fn a_function_is_copied_to_other_hosts_by_its_name() {
     let line =
         |options: &str| format!("f() {{ echo \"f $1\"; }}; export -f f; $titan map --cluster c.toml {options} f ::: 1");
     prints(&desk, &line("--env f"), "f 1\n");
-    bash(&desk, &line("")).expect(2).says("'f' is a function of your shell").says("--env f");
+    bash(&desk, &line("")).expect(2).says("'f' is a local shell function").says("--env f");
 }
 
 #[test]
@@ -142,11 +142,13 @@ fn what_tasks_leave_running_ends_with_them_and_is_said_once() {
     let server = "$titan map OPTION -s 'nohup sleep 1000 > /dev/null 2>&1 & echo {}' ::: 1 2 3 | sort";
     let outcome = bash(&desk, &server.replace("OPTION", "-j2")).expect(0);
     assert_eq!(outcome.text(), "1\n2\n3\n");
-    outcome.says_times(1, "left sleep running");
+    outcome.says_times(1, "left background processes running, which were killed: sleep (");
     assert_eq!(outcome.stderr.lines().count(), 1, "{}", outcome.stderr);
     desk.wait_until_tidy();
     prints(&desk, &server.replace("OPTION", "-q"), "1\n2\n3\n");
-    bash(&desk, "$titan map -s 'setsid sleep 1000 & exit 3' ::: 1").expect(1).says("left sleep running");
+    bash(&desk, "$titan map -s 'setsid sleep 1000 & exit 3' ::: 1")
+        .expect(1)
+        .says("left background processes running, which were killed: sleep (");
     // titan doesn't name processes of a task that it has ended itself.
     bash(&desk, "$titan map --timeout 300ms -s 'sleep 1000 & wait; : {}' ::: 1").expect(1).never_says("left");
     desk.wait_until_tidy();
@@ -173,7 +175,7 @@ fn commands_run_on_systems_that_lack_later_calls() {
             &text_of("seq 200 | cksum"),
         );
         fails(&desk, &format!("$older {system} $titan map --timeout 200ms sleep ::: 60"), &["timed out after 200ms"]);
-        fails(&desk, &format!("$older {system} $titan map no-such-program ::: 1"), &["isn't found on localhost"]);
+        fails(&desk, &format!("$older {system} $titan map no-such-program ::: 1"), &["command not found on localhost"]);
         // Through a shell, as over ssh, an agent lives apart from its connection.
         desk.write("c.toml", "[[host]]\nname = \"shell\"\ncommand = [\"sh\"]\n");
         prints(

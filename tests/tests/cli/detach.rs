@@ -41,9 +41,9 @@ fn a_batch_that_cannot_begin_says_so_at_once_with_its_exit_code() {
     assert!(desk.sh("$titan map --detach --dry-run echo ::: 1").expect(0).text().contains("echo 1"));
     desk.write("c.toml", "[[host]]\nname = \"gone\"\ncommand = [\"false\"]\n");
     let outcome = desk.sh("$titan map --detach --cluster c.toml true ::: 1").expect(3);
-    outcome.says("no usable worker");
+    outcome.says("no usable workers");
     assert_eq!(outcome.text(), "");
-    desk.sh("$titan attach nosuch").expect(2).says("there is no batch 'nosuch'");
+    desk.sh("$titan attach nosuch").expect(2).says("batch 'nosuch' not found");
     desk.wait_until_tidy();
 }
 
@@ -52,7 +52,7 @@ fn a_batch_that_no_other_host_can_take_over_goes_on_when_that_is_refused() {
     let desk = Desk::new();
     let runs = start(&desk, &waiting(&desk, "", 1, "::: 1 2"));
     wait_until(PATIENCE, "it has begun", || !begun(&desk).is_empty());
-    desk.run("detach").expect(2).says("no host that could go on without this machine");
+    desk.run("detach").expect(2).says("none of its hosts can run without the local machine");
     desk.write("go", "");
     runs.wait().expect(0);
 }
@@ -93,7 +93,7 @@ fn a_detached_batch_outlives_its_terminal_and_can_be_cancelled() {
 fn an_interrupted_batch_goes_on_detached_and_others_cannot_be_attached() {
     let desk = Desk::new();
     desk.sh("$titan map -k -s 'test -e go && echo {}' ::: 1 2").expect(1);
-    desk.sh("$titan attach").expect(2).says("there is no batch that was begun with --detach");
+    desk.sh("$titan attach").expect(2).says("no detached batch found");
     let id = id(&desk);
     desk.sh(&format!("$titan attach {id}")).expect(2).says("titan status -f");
     desk.write("go", "");
@@ -107,7 +107,7 @@ fn nothing_is_detached_before_a_pipe_has_given_all_its_values() {
     let desk = Desk::new();
     let values = format!("seq 2; {}; seq 3 4", desk.blocking_script());
     let mut running = Running::start(&mut desk.line(&format!("{{ {values}; }} | $titan map --detach -k echo")));
-    running.wait_for("goes on without this terminal when");
+    running.wait_for("will move to the background once");
     desk.unblock();
     running.wait().expect(0);
     assert_eq!(desk.sh("$titan attach").expect(0).text(), "1\n2\n3\n4\n");
@@ -118,7 +118,7 @@ fn nothing_is_detached_before_a_pipe_has_given_all_its_values() {
     pipe.write_all(b"1000\n").unwrap();
     wait_until(PATIENCE, "a task runs", || desk.sh("$titan status").text().contains("1 running"));
     running.signal(Signal::INT);
-    running.wait().expect(130).says("continue with: titan resume --detach");
+    running.wait().expect(130).says("resume with: titan resume --detach");
     assert!(desk.sh("$titan status").expect(0).text().contains("INTERRUPTED"));
 }
 
@@ -131,7 +131,7 @@ fn output_that_went_elsewhere_is_told_and_no_success() {
     desk.sh(&format!("$titan resume --retry-failed --detach {id}")).expect(0);
     let shown = desk.sh("$titan attach -q").expect(1);
     assert_eq!(shown.text(), "2\n");
-    shown.says("what it printed then isn't shown here");
+    shown.says("ran without --detach, and that output is not shown");
 }
 
 /// Hosts that are this machine, each with a home of the desk's own.
@@ -143,7 +143,7 @@ fn what_hosts_have_done_can_be_read_before_it_is_home() {
     desk.write("c.toml", HOSTS);
     let typed = "seq 4 | $titan map --detach --cluster c.toml -s 'echo out {}; test {} = 1 || until test -e go; do sleep 0.1; done'";
     let begun = desk.sh(&typed.replace("go;", &format!("{};", desk.path("go").display()))).expect(0);
-    begun.says("a, b and c keep its record");
+    begun.says("is detached, managed by a, b and c");
     let id = begun.text().trim().to_owned();
     wait_until(PATIENCE, "the first task is done", || {
         desk.run(&format!("export {id}")).text().contains("map,0,1,COMPLETED")
@@ -166,7 +166,7 @@ fn what_hosts_have_done_can_be_read_before_it_is_home() {
         assert_eq!(lines, ["out 1", "out 2", "out 3", "out 4"]);
     }
     let log = followed.wait().expect(0).text();
-    assert!(log.contains("batch over: 4 completed"), "{log}");
+    assert!(log.contains("batch STOPPED (finished): 4 completed"), "{log}");
     assert_eq!(log.matches("  COMPLETED in ").count(), 4, "{log}");
     desk.wait_until_tidy();
 }
@@ -187,6 +187,25 @@ fn what_a_cancelled_batch_has_done_stays_on_its_hosts_until_it_is_brought_home()
 }
 
 #[test]
+fn managers_local_means_the_local_machine_unless_a_host_has_that_name() {
+    let _permit = Permit::acquire(3);
+    let cases = [("a", "local", vec![]), ("a", "here", vec![]), ("local", "local", vec!["local"])];
+    for (first_host, managers, expected) in cases {
+        let desk = Desk::new();
+        desk.write("c.toml", HOSTS.replace("name = \"a\"", &format!("name = \"{first_host}\"")));
+        let script = format!("{}; echo out {{}}", desk.blocking_script());
+        let typed = format!("$titan map --detach --managers {managers} --cluster c.toml -s '{script}' ::: 1");
+        let id = desk.sh(&typed).expect(0).text().trim().to_owned();
+        let status = || desk.run(&format!("status --json {id}")).expect(0).one_object();
+        wait_until(PATIENCE, "the task runs", || status()["tasks"]["running"] == 1);
+        assert_eq!(status()["managers"], serde_json::json!(expected), "{typed}, with a host named {first_host}");
+        desk.unblock();
+        assert_eq!(desk.run(&format!("attach {id}")).expect(0).text(), "out 1\n");
+        desk.wait_until_tidy();
+    }
+}
+
+#[test]
 fn hosts_tell_whom_they_reach() {
     let (_permit, desk) = (Permit::acquire(3), Desk::new());
     desk.write("c.toml", HOSTS);
@@ -194,6 +213,6 @@ fn hosts_tell_whom_they_reach() {
     assert!(shown.ends_with("\nwith --detach: managed by a, b, c\n"), "{shown}");
     let told = &desk.run("hosts --detach --json --cluster c.toml").expect(0).json()[0];
     Contract::read().check(told);
-    assert_eq!(told["detached"]["hosts"][1], serde_json::json!({"host": "b", "lacks": []}));
+    assert_eq!(told["detached"]["hosts"][1], serde_json::json!({"host": "b", "unreachable": [], "lacks": []}));
     desk.wait_until_tidy();
 }

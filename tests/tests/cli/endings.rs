@@ -61,12 +61,12 @@ fn a_second_signal_does_not_wait_for_anybody() {
     let desk = Desk::new();
     // With one signal, titan would wait an hour for the stopped agents.
     let mut running = Running::start(&mut desk.titan("map -v --local 2 -j1 --kill-after 1h sleep ::: 1000 1000"));
-    ["starts on local-1", "starts on local-2"].into_iter().for_each(|text| running.wait_for(text));
+    ["started on local-1", "started on local-2"].into_iter().for_each(|text| running.wait_for(text));
     let agents = desk.agents();
     assert_eq!(agents.len(), 2);
     agents.iter().for_each(|agent| send_signal(*agent, Signal::STOP));
     running.signal(Signal::INT);
-    running.wait_for("stopping; once more to stop at once");
+    running.wait_for("stopping; press Ctrl-C again to stop immediately");
     running.signal(Signal::TERM);
     let outcome = running.wait();
     assert!([130, 143].contains(&outcome.code), "{outcome:?}");
@@ -90,7 +90,7 @@ fn one_signal_ends_it_even_if_the_agents_do_not_answer() {
 fn a_killed_titans_leftovers_go_with_the_next_and_its_agents_end_by_themselves() {
     let desk = Desk::new();
     let mut running = desk.start_faulty(BLOCKED, &format!("{SMALL} --local 2 -o out.png --lease 0 -j 2"));
-    running.wait_for_times(4, " starts on ");
+    running.wait_for_times(4, " started on ");
     running.signal(Signal::KILL);
     assert_eq!(running.wait().code, 137);
     wait_until(PATIENCE, "the agents end by themselves", || desk.processes().is_empty());
@@ -108,11 +108,11 @@ fn a_killed_titans_leftovers_go_with_the_next_and_its_agents_end_by_themselves()
 fn a_killed_agent_is_started_afresh_and_the_picture_is_the_same() {
     let desk = Desk::new();
     let mut running = desk.start_faulty(&desk.block("0.."), &format!("{SMALL} -o out.png --local 2 -j 2"));
-    running.wait_for_times(4, " starts on ");
+    running.wait_for_times(4, " started on ");
     desk.agents().into_iter().for_each(|pid| send_signal(pid, Signal::KILL));
-    running.wait_for_times(2, "starting it afresh");
+    running.wait_for_times(2, "restarting the agent");
     desk.unblock();
-    running.wait().expect(0).says_times(2, "starting it afresh");
+    running.wait().expect(0).says_times(2, "restarting the agent");
     assert!(desk.read("out.png") == picture());
     desk.wait_until_tidy();
 }
@@ -123,10 +123,10 @@ fn a_silent_agent_loses_its_tasks_to_another() {
     let words = format!("{SMALL} -o out.png --cluster cluster.toml --hosts : --local 2 -j 1 {SHORT_LEASE}");
     desk.write("cluster.toml", "[scheduler]\ntick = \"50ms\"\n[[host]]\nlocal = true\n");
     let mut running = desk.start_faulty(&desk.block("0.."), &words);
-    running.wait_for_times(3, " starts on ");
+    running.wait_for_times(3, " started on ");
     let agent = desk.agents()[0];
     send_signal(agent, Signal::STOP);
-    running.wait_for("silent for");
+    running.wait_for("no heartbeat for");
     desk.unblock();
     running.wait().expect(0);
     assert!(desk.read("out.png") == picture());
@@ -144,7 +144,7 @@ fn a_task_that_hangs_at_the_end_is_tried_by_an_idle_host_too_and_leaves_one_outp
     let line = format!("test {{}} = 4 && mv {} . 2>&- && sleep 1000; echo $TITAN_ATTEMPT > {{}}.txt", free.display());
     let mut titan = desk.titan("map -v --cluster c.toml --retries 0 -o {}.txt -s");
     titan.arg(&line).args([":::", "1", "2", "3", "4"]);
-    Running::start(&mut titan).wait().expect(0).says("tries it too");
+    Running::start(&mut titan).wait().expect(0).says("starting a speculative attempt on");
     assert_eq!(desk.read("4.txt"), b"2\n");
     desk.wait_until_tidy();
 }
@@ -158,7 +158,7 @@ fn all_that_the_agent_of_a_killed_titan_ran_ends_with_its_lease_even_if_the_agen
         let mut titan = desk.titan(&format!("map -v --cluster cluster.toml {times}"));
         titan.args(["-s", "setsid sleep 1000 & sleep 1000", ":::", "1"]);
         let mut running = Running::start(&mut titan);
-        running.wait_for("task 1 starts");
+        running.wait_for("task 1 started");
         wait_until(PATIENCE, "the task runs", || desk.processes().len() >= 5);
         if stands_still {
             desk.agents().into_iter().for_each(|pid| send_signal(pid, Signal::STOP));
@@ -201,7 +201,7 @@ fn a_closed_terminal_ends_titan() {
     let mut command = desk.command("setsid");
     command.args(["--ctty", "--wait"]).arg(titan()).args(SMALL.split(' ')).env(titan_agent::faults::VARIABLE, BLOCKED);
     let mut child = terminal.seat(&mut command).spawn().expect("util-linux is installed");
-    wait_until(PATIENCE, "a task starts", || terminal.received().contains(" starts on "));
+    wait_until(PATIENCE, "a task starts", || terminal.received().contains(" started on "));
     assert!(desk.processes().len() >= 2, "titan and its agent run");
     terminal.close();
     desk.wait_until_tidy();

@@ -52,12 +52,12 @@ fn sweep_gathers_every_result() {
 #[test]
 fn film_has_all_its_frames_and_says_what_became_of_them() {
     let desk = desk();
-    let outcome = run(&desk, "film.toml");
+    let outcome = run(&desk, "video.toml");
     for frame in 1..=24 {
         assert!(desk.read(&format!("frames/{frame:04}.png")).starts_with(b"\x89PNG"));
     }
     let said = outcome.text();
-    assert!(said.contains("no ffmpeg here") || said.contains("film.mp4"), "{said}");
+    assert!(said.contains("ffmpeg is not installed") || said.contains("video.mp4"), "{said}");
 }
 
 #[test]
@@ -110,7 +110,8 @@ fn minimise_goes_down_to_the_smallest_result() {
 #[test]
 fn the_files_about_services_are_right() {
     let desk = desk();
-    let page = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/guides/services.md")).unwrap();
+    let page =
+        std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/guides/services.md")).unwrap();
     desk.write("page.toml", page.split("```toml\n").nth(1).unwrap().split("```").next().unwrap());
     ["README.md", "LICENSE-MIT"].iter().for_each(|name| drop(desk.write(name, "a page\n")));
     // Tests over sshd run the examples, where their servers are installed.

@@ -27,7 +27,7 @@ fn one_is_when_a_tile_failed_and_the_picture_shows_which() {
 
     let outcome = desk.run_faulty("panic:3", &format!("{words} --retries 0")).expect(1);
     outcome.says("titan: task 3 on localhost: ");
-    outcome.says("told to panic at task 3 (try 1 of 1)");
+    outcome.says("told to panic at task 3 (attempt 1 of 1)");
     outcome.says("1 task FAILED on localhost: ");
     let (broken, broken_counts) = (read_png(&desk.path("out.png")), Counts::read(&desk.path("out.npy")));
     let (mut missing, mut colours) = (0, std::collections::BTreeSet::new());
@@ -50,9 +50,9 @@ fn one_is_when_a_tile_failed_and_the_picture_shows_which() {
 fn a_task_that_fails_is_tried_twice_more_on_its_own() {
     let desk = Desk::new();
     let outcome = desk.run_faulty("panic:5", &format!("{SMALL} -v")).expect(1);
-    outcome.says_times(3, "task 5 starts on");
-    outcome.says("(try 3 of 3)");
-    desk.run_faulty("panic:5", &format!("{SMALL} -v --retries 1")).expect(1).says_times(2, "task 5 starts on");
+    outcome.says_times(3, "task 5 started on");
+    outcome.says("(attempt 3 of 3)");
+    desk.run_faulty("panic:5", &format!("{SMALL} -v --retries 1")).expect(1).says_times(2, "task 5 started on");
 }
 
 #[test]
@@ -63,7 +63,7 @@ fn a_task_that_takes_its_agent_down_five_times_has_failed_and_the_others_have_no
     assert_eq!(summary["tasks"]["completed"], 15, "{summary}");
     assert_eq!(summary["tasks"]["failed"], 1, "{summary}");
     assert_eq!(summary["failures"][0]["tasks"], serde_json::json!([3]), "{summary}");
-    outcome.says_times(5, "starting it afresh");
+    outcome.says_times(5, "restarting the agent");
     // The time that the failed tries took doesn't count as encoding.
     let phases = &summary["phases"];
     let encoding = phases["encoding"].as_f64().unwrap();
@@ -75,7 +75,7 @@ fn a_task_that_takes_its_agent_down_five_times_has_failed_and_the_others_have_no
 fn three_is_when_no_worker_can_be_used_or_too_few() {
     let desk = Desk::new();
     desk.write("none.toml", "[[host]]\ncommand = [\"false\"]\n");
-    desk.run(&format!("{SMALL} --cluster none.toml")).expect(3).says("error: no usable worker");
+    desk.run(&format!("{SMALL} --cluster none.toml")).expect(3).says("error: no usable workers");
     assert!(!desk.path("mandelbrot.png").exists());
     let two = "[scheduler]\nmin_workers = 2\n[[host]]\nlocal = true\n[[host]]\ncommand = [\"false\"]\n";
     desk.write("two.toml", two);
@@ -108,7 +108,7 @@ fn four_is_when_the_disk_is_too_small_from_the_start() {
     assert!(!outcome.stderr.contains("titan: hosts"), "it had begun: {}", outcome.stderr);
     let script = "$titan run mandelbrot --size 2000x2000 -v -o small/out.png; code=$?; ls -A small; exit $code";
     let outcome = with_small_disk(&desk, script).unwrap().expect(4);
-    outcome.says("small has").never_says("titan: hosts");
+    outcome.says("not enough disk space in ").says("small: ").never_says("titan: hosts");
     assert_eq!(outcome.text(), "", "nothing is left there");
     desk.wait_until_tidy();
 }
@@ -116,7 +116,7 @@ fn four_is_when_the_disk_is_too_small_from_the_start() {
 #[test]
 fn four_is_when_the_disk_fills_up_on_the_way() {
     let desk = Desk::new();
-    let fill = "until grep -q 'starts on' log; do sleep 0.02; done; head -c 2m /dev/zero >small/fill 2>/dev/null";
+    let fill = "until grep -q 'started on' log; do sleep 0.02; done; head -c 2m /dev/zero >small/fill 2>/dev/null";
     let end = "wait $!; code=$?; cat log; find small -name '.*' -o -name '*.png' | grep -v lock; exit $code";
     let run = "TITAN_TEST_FAULTS=block:0..:$PWD/go $titan run mandelbrot --size 400x400 --tiles 1x4 -v --palette titan";
     for (state, output) in [("$HOME/state", "small/out.png"), ("$PWD/small", "out.png")] {
