@@ -78,7 +78,7 @@ fn main() {
         return measure_jobs();
     }
     let mut costs = Vec::new();
-    println!("| workers | tasks | mean of an event | 999 of 1,000 events | memory for a task, half way |");
+    println!("| workers | tasks | mean per event | p99.9 | memory per task at 50% |");
     println!("|---|---|---|---|---|");
     for tasks in TASKS {
         for workers in WORKERS {
@@ -99,7 +99,7 @@ fn main() {
 
 /// Measures batch files whose jobs run `true`: independent ones, and chains of three.
 fn measure_jobs() {
-    println!("| jobs | check the file | run it, for each job | with `after` | most memory |");
+    println!("| jobs | check time | time per job | with `after` | peak memory |");
     println!("|---|---|---|---|---|");
     for jobs in JOBS {
         let desk = Desk::new();
@@ -315,7 +315,8 @@ fn plot(costs: &[Cost]) -> String {
     for workers in WORKERS {
         let _ = writeln!(svg, "<text x=\"{}\" y=\"240\" text-anchor=\"middle\">{workers}</text>", x(workers));
     }
-    svg += "<text x=\"295\" y=\"260\" text-anchor=\"middle\">workers; mean time of the manager for one event</text>\n";
+    svg +=
+        "<text x=\"295\" y=\"260\" text-anchor=\"middle\">mean manager time per event, by number of workers</text>\n";
     for (&tasks, colour) in TASKS.iter().zip(COLOURS) {
         let line: Vec<&Cost> = costs.iter().filter(|cost| cost.tasks == tasks).collect();
         let points: String = line.iter().fold(String::new(), |mut points, cost| {

@@ -69,10 +69,7 @@ fn what_has_happened_can_be_asked_live_and_afterwards() {
     wait_until(PATIENCE, "it has followed to the end", || following.has_ended());
     assert_eq!(following.wait().expect(0).text(), "out 2\n");
     let log = desk.sh(&format!("$titan logs {id}")).expect(0).text();
-    assert!(
-        log.contains("batch STARTED on localhost") && log.contains("batch STOPPED (finished): 4 completed"),
-        "{log}"
-    );
+    assert!(log.contains("batch STARTED on localhost") && log.contains("batch FINISHED: 4 completed"), "{log}");
     assert_eq!(log.matches("COMPLETED in ").count(), 4, "{log}");
     assert!(desk.sh(&format!("$titan logs {id} 9")).expect(2).stderr.contains("the job has 4 tasks, numbered from 1"));
     let table = desk.sh(&format!("$titan export {id}")).expect(0).text();

@@ -166,7 +166,7 @@ fn what_hosts_have_done_can_be_read_before_it_is_home() {
         assert_eq!(lines, ["out 1", "out 2", "out 3", "out 4"]);
     }
     let log = followed.wait().expect(0).text();
-    assert!(log.contains("batch STOPPED (finished): 4 completed"), "{log}");
+    assert!(log.contains("batch FINISHED: 4 completed"), "{log}");
     assert_eq!(log.matches("  COMPLETED in ").count(), 4, "{log}");
     desk.wait_until_tidy();
 }

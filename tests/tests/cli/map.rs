@@ -110,7 +110,7 @@ fn a_failing_task_says_so_and_the_exit_code_is_1() {
     let desk = Desk::new();
     let outcome = desk.sh("$titan map -k -s 'echo {}; exit {}' ::: 0 3").expect(1);
     assert_eq!(outcome.text(), "0\n3\n");
-    outcome.says("titan: task 2 on localhost: exit 3 (attempt 1 of 1): echo 3; exit 3");
+    outcome.says("titan: task 2 on localhost: exit 3 (attempt 1 of 1); command: echo 3; exit 3");
     desk.sh("$titan map -s 'kill -9 $$' ::: 1").expect(1).says("killed by signal 9");
     desk.wait_until_tidy();
 }

@@ -381,7 +381,7 @@ impl Reader<'_, '_, '_> {
                 match (from, to, job) {
                     (None, None, Some(job)) if self.others.services.contains_key(&job) => {
                         let problem = format!(
-                            "'{job}' is a service: its outputs are only downloaded when it stops, \
+                            "service '{job}' cannot be an input: its outputs are only downloaded when it stops, \
                              after this job has finished"
                         );
                         self.note(item.span(), &problem);

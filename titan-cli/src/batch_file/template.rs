@@ -108,7 +108,7 @@ fn hole(text: &str, axes: &AxisNames<'_>) -> Result<Option<(Hole, usize)>, Strin
 /// Parses what a text in braces says of services. None: it says nothing of them, or the file has none.
 fn of_services(inner: &str, axes: &AxisNames<'_>) -> Result<Option<Hole>, String> {
     let has_none = |what: &str, name: &str, there: Vec<&str>| {
-        let near = nearest(name, there.iter().copied()).map(|near| format!("did you mean {near}? otherwise "));
+        let near = nearest(name, there.iter().copied()).map(|near| format!("did you mean '{near}'? otherwise "));
         format!(
             "unknown {what} '{}': {}use {{{{{inner}}}}} for literal braces",
             shorten(name),

@@ -23,7 +23,7 @@ use titan::launch::{Lasting, LaunchError, Launching, Shell, launcher_for};
 use titan::text::{columns, printable};
 use titan::units::{human_duration, human_size};
 
-/// Check the connectivity, latency and resources of the hosts, without uploading anything
+/// Check each host's connectivity, latency and resources, without uploading anything
 #[derive(Debug, Args)]
 #[command(after_help = HOSTS_EXAMPLES)]
 pub(crate) struct HostsArgs {

@@ -152,7 +152,7 @@ impl Progress {
     /// Returns a task's command, to be put after a line about the task.
     fn what(&self, task: TaskId) -> String {
         let Some(command) = self.names.command(task) else { return String::new() };
-        format!(": {}", cut(&printable(&String::from_utf8_lossy(&command)), MAX_COMMAND_CHARS))
+        format!("; command: {}", cut(&printable(&String::from_utf8_lossy(&command)), MAX_COMMAND_CHARS))
     }
 
     /// Shows a line to people, unless they want quiet.

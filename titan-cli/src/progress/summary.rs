@@ -47,7 +47,8 @@ impl Summary<'_> {
         let mut lines = vec![self.headline()];
         let width = self.progress.tally.present().map(|host| printable(&host.name).chars().count()).max().unwrap_or(0);
         for host in self.progress.tally.present() {
-            let mut text = format!("  {:width$}  {:5} tasks", printable(&host.name), host.done);
+            let tasks = if host.done == 1 { "task" } else { "tasks" };
+            let mut text = format!("  {:width$}  {:5} {tasks}", printable(&host.name), host.done);
             if host.faults > 0 {
                 text.push_str(&format!(", {}", counted(host.faults, "host failure")));
             }
@@ -184,7 +185,7 @@ fn outputs_named(outputs: &[String]) -> String {
     let named: Vec<String> = outputs.iter().take(MAX_NAMED_OUTPUTS).map(|path| printable(path)).collect();
     match outputs.len() - named.len() {
         0 => named.join(", "),
-        more => format!("{} and {} more", named.join(", "), counted(more as u64, "file")),
+        more => format!("{} and {}", named.join(", "), counted(more as u64, "more file")),
     }
 }
 

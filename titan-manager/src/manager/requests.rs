@@ -98,8 +98,12 @@ impl Manager {
     }
 }
 
+fn cores(count: u32) -> String {
+    format!("{count} {}", if count == 1 { "core" } else { "cores" })
+}
+
 pub(super) fn what_is_asked(request: &Request) -> String {
-    let cpus = (request.cpus > 0).then(|| format!("{} cores", request.cpus));
+    let cpus = (request.cpus > 0).then(|| cores(request.cpus));
     let memory = (request.memory_bytes > 0).then(|| format!("{} of memory", memory(request.memory_bytes)));
     let resources = request.resources.iter().map(|(name, number)| match name.starts_with("port ") {
         true => name.clone(),
@@ -121,7 +125,7 @@ fn labels_of(capacity: &Capacity) -> String {
 }
 
 fn what_it_has(capacity: &Capacity, request: &Request) -> String {
-    let first = [format!("{} cores", capacity.most_cores()), format!("{} of memory", memory(capacity.memory_bytes))];
+    let first = [cores(capacity.most_cores()), format!("{} of memory", memory(capacity.memory_bytes))];
     let resources = request.resources.keys().map(|name| format!("{name}={}", capacity.of(name)));
     first.into_iter().chain(resources).collect::<Vec<_>>().join(", ")
 }

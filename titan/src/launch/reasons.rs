@@ -89,7 +89,7 @@ impl LaunchError {
 
     /// An agent's file on this machine can't be sent.
     pub fn agent_file(path: &Path, reason: &str) -> Self {
-        let hint = "build the agent: cargo build --release -p titan-agent".to_owned();
+        let hint = "check the host's 'agent' key, or build the agent: cargo build --release -p titan-agent".to_owned();
         Self::new(format!("cannot upload the agent {}: {reason}", path.display()), Some(hint), Lasting::Permanent)
     }
 

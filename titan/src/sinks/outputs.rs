@@ -281,6 +281,9 @@ pub fn place_of(path: &Path) -> PathBuf {
 
 /// Checks that files can be made in a folder, which messages call `shown`.
 fn check_writable(folder: &Path, shown: &Path) -> Result<(), String> {
+    if folder.exists() && !folder.is_dir() {
+        return Err(format!("{} is not a directory", shown.display()));
+    }
     if !folder.is_dir() {
         return Err(format!("directory {0} does not exist; create it with: mkdir -p {0}", shown.display()));
     }

@@ -198,7 +198,7 @@ impl Names {
             }
             Entry::Manager { record, at_ms } => self.of_record(record, *at_ms),
             Entry::Ended { verdict, is_final, at_ms, .. } => {
-                let end = if *is_final { "STOPPED (finished)" } else { "STOPPED (resumable)" };
+                let end = if *is_final { "FINISHED" } else { "STOPPED (resumable)" };
                 let what = format!(
                     "batch {end}: {} completed, {} failed, {} cancelled",
                     verdict.completed, verdict.failed, verdict.cancelled
@@ -229,9 +229,7 @@ impl Names {
             what,
         };
         match record {
-            Record::Given { task, host, .. } => {
-                Some(event(*task, "GIVEN", Some(host.0), None, "ASSIGNED to".to_owned()))
-            }
+            Record::Given { task, host, .. } => Some(event(*task, "GIVEN", Some(host.0), None, "ASSIGNED".to_owned())),
             Record::Over { attempt } => {
                 let (task, host) = *self.given.get(attempt)?;
                 let what = "REVERTED to pending: the attempt was interrupted or never started; the task runs again \
@@ -270,7 +268,7 @@ impl Event {
         let at = time(self.at_ms);
         let at = at.as_str().unwrap_or("?");
         let task = self.label.as_ref().map(|label| format!("task {}  ", printable(label))).unwrap_or_default();
-        let host = self.host.as_ref().map(|host| format!("  {}", printable(host))).unwrap_or_default();
+        let host = self.host.as_ref().map(|host| format!("  (host {})", printable(host))).unwrap_or_default();
         format!("{at}  {task}{}{host}", self.what)
     }
 
