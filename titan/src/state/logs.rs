@@ -119,6 +119,6 @@ mod tests {
         logs.write(task, b"the end", 7).unwrap();
         let [older, newer] = files(folder.path(), task).map(|file| fs::read(file).unwrap());
         assert_eq!(older.len() as u64, MAX_BYTES);
-        assert!(newer.len() < 8 << 20 && newer.ends_with(b"\n[7 bytes are left out here]\nthe end"));
+        assert!(newer.len() < 8 << 20 && newer.ends_with(b"\n[7 bytes omitted]\nthe end"));
     }
 }

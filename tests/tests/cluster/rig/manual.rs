@@ -77,5 +77,5 @@ fn the_steps_of_the_tutorial_work_in_order() {
     let log = &outcomes.iter().find(|(line, _)| line.starts_with("titan logs")).unwrap().1;
     log.says("division by zero");
     let printed = stdout_of(&outcomes, "Ctrl-C") + &stdout_of(&outcomes, "titan resume");
-    assert!((1..=8).all(|task| printed.contains(&format!("task {task} done\n"))), "{printed}");
+    assert!((1..=20).all(|task| printed.contains(&format!("task {task} done\n"))), "{printed}");
 }
