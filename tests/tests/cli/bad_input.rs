@@ -137,6 +137,7 @@ const MORE: [&str; 9] = [
 fn without_times(text: &str) -> String {
     let line = |line: &str| {
         let parts = [" tasks in ", " task in "].iter().find_map(|words| Some((line.split_once(words)?.0, words)));
+        let parts = parts.filter(|_| line.starts_with("map: "));
         parts.map_or_else(|| format!("{line}\n"), |(front, words)| format!("{front}{words}… s\n"))
     };
     text.lines().map(line).collect()

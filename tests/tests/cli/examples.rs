@@ -129,7 +129,7 @@ fn the_files_of_the_reference_are_right_and_run() {
     let desk = Desk::new();
     desk.write("raw/one.txt", "word ".repeat(40));
     desk.write("raw/two.txt", "other ".repeat(40));
-    desk.write("places/valley.kfr", "Re: -0.746\r\nIm: -0.102\r\nZoom: 1E3\r\nIterations: 500\r\n");
+    desk.write("locations/valley.kfr", "Re: -0.746\r\nIm: -0.102\r\nZoom: 1E3\r\nIterations: 500\r\n");
     desk.write("maps/blues.map", "0 0 90\n90 90 255\n");
     for (number, block) in blocks.into_iter().enumerate() {
         let name = format!("{number}.toml");
@@ -139,7 +139,7 @@ fn the_files_of_the_reference_are_right_and_run() {
     }
     let text: Vec<u8> = desk.read("all.txt").into_iter().filter(|byte| *byte != b'\n').collect();
     assert_eq!(text.len(), 2 * (40 * "word ".len() + 40 * "other ".len()), "both texts in both widths");
-    for picture in ["stamped/0048.png", "pictures/valley.png"] {
+    for picture in ["stamped/0048.png", "images/valley.png"] {
         assert!(desk.read(picture).starts_with(b"\x89PNG"), "{picture}");
     }
 }

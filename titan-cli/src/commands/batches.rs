@@ -23,7 +23,7 @@ use titan::units::human_duration;
 pub(crate) struct BatchesArgs {
     #[command(flatten)]
     state: StateArgs,
-    /// Print a JSON object instead of a table
+    /// Print the result as a JSON object
     #[arg(long, help_heading = "Output")]
     json: bool,
 }

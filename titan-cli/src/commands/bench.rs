@@ -44,7 +44,7 @@ pub(crate) struct BenchArgs {
     /// Exit with code 1 if a ratio misses its limit by more than a factor of two
     #[arg(long)]
     check: bool,
-    /// Print one JSON object instead of the table
+    /// Print the result as a JSON object
     #[arg(long, help_heading = "Output")]
     json: bool,
 }

@@ -18,10 +18,11 @@ pub(crate) struct ExploreArgs {
     #[command(flatten)]
     place: PlaceOptions,
     /// Print the URL without opening a browser
-    #[arg(long)]
+    #[arg(long, help_heading = None)]
     no_open: bool,
     /// Time to wait before exiting after the last browser tab is closed
     #[arg(long, alias = "stay", value_name = "TIME", value_parser = parse_duration, default_value = "1m")]
+    #[arg(help_heading = None)]
     idle_timeout: Duration,
 }
 

@@ -32,7 +32,7 @@ pub(crate) struct HostsArgs {
     /// Also check which hosts can reach each other, and which would manage a detached batch
     #[arg(long, help_heading = "Output")]
     detach: bool,
-    /// Print a JSON object instead of a table
+    /// Print the result as a JSON object
     #[arg(long, help_heading = "Output")]
     json: bool,
 }

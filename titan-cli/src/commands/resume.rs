@@ -31,7 +31,7 @@ use crate::{released, report};
 #[derive(Debug, Args)]
 #[command(after_help = RESUME_EXAMPLES)]
 pub(crate) struct ResumeArgs {
-    /// Batch ID, ID prefix or name [default: the most recent interrupted batch]
+    /// Batch ID, ID prefix or name [default: the most recent batch that can be resumed or retried]
     #[arg(value_name = "BATCH")]
     batch: Option<String>,
     /// Also retry failed tasks

@@ -217,7 +217,7 @@ fn text(batch: &Stored, view: &View) -> String {
         (live.scheduled, "scheduled"),
         (pending, "pending"),
         (live.failed, "failed"),
-        (live.cancelled, if view.state == BatchState::Interrupted { "stopped" } else { "cancelled" }),
+        (live.cancelled, if view.state == BatchState::Interrupted { "remaining" } else { "cancelled" }),
         (live.retries, "retried"),
     ] {
         if count > 0 {

@@ -122,7 +122,10 @@ impl Summary<'_> {
             )];
             let example = examples.of(&kind.reason).filter(|_| !kind.is_cancelled);
             if let Some(Example { stderr, command }) = example {
-                lines.extend(stderr.map(|line| format!("    stderr: {}", cut(&printable(&line), MAX_EXCERPT_CHARS))));
+                lines.extend(
+                    stderr
+                        .map(|line| format!("    last line of stderr: {}", cut(&printable(&line), MAX_EXCERPT_CHARS))),
+                );
                 let alone = sorted.first().and_then(|task| names.alone(*task));
                 let alone = alone.unwrap_or_else(|| cut(&printable(&command), MAX_COMMAND_CHARS));
                 lines.push(format!("    reproduce with: {alone}"));

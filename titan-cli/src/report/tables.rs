@@ -21,11 +21,12 @@ pub(super) fn failures(page: &mut String, failures: &[FailureKind]) {
         let hosts = if kind.hosts.is_empty() { String::new() } else { format!(" on {}", kind.hosts.join(", ")) };
         let _ = write!(
             page,
-            "<article><h3>{} {}{}: {}</h3>\n<p>{}{}</p>\n",
+            "<article><h3>{} {}{}: {}</h3>\n<p>{} {}{}</p>\n",
             counted(kind.count as u64, "task"),
             kind.state,
             escape(&hosts),
             escape(&printable(&kind.reason)),
+            if kind.count == 1 { "Task" } else { "Tasks" },
             escape(&kind.tasks.join(", ")),
             if kind.count > kind.tasks.len() { ", …" } else { "" },
         );

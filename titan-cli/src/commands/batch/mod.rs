@@ -38,20 +38,20 @@ pub(crate) struct BatchArgs {
     #[command(flatten)]
     pub(crate) common: CommonOptions,
     /// Validate the file and report all errors without running anything
-    #[arg(long)]
+    #[arg(long, help_heading = None)]
     pub(crate) check: bool,
     /// Run only this job, or only task N of its array; its inputs must already exist
-    #[arg(long, value_name = "JOB[:N]")]
+    #[arg(long, value_name = "JOB[:N]", help_heading = None)]
     pub(crate) only: Option<String>,
     /// Allow jobs with more than ten million tasks
-    #[arg(long)]
+    #[arg(long, help_heading = None)]
     pub(crate) yes: bool,
     /// Reuse results from earlier runs of this file for tasks whose command, environment, input contents and outputs
     /// are unchanged
-    #[arg(long, conflicts_with = "fresh")]
+    #[arg(long, conflicts_with = "fresh", help_heading = None)]
     pub(crate) reuse: bool,
     /// Run every task, and do not suggest --reuse
-    #[arg(long)]
+    #[arg(long, help_heading = None)]
     pub(crate) fresh: bool,
     /// Print each task's shell command without running it
     #[arg(long, help_heading = "Output")]

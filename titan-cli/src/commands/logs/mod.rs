@@ -55,7 +55,7 @@ pub(crate) struct LogsArgs {
 
 const LOGS_EXAMPLES: &str = "\
 Examples:
-  titan logs k3f9            Show the events of batch k3f9, including why each task failed
+  titan logs k3f9            Show the events of batch k3f9, including each failure's exit code
   titan logs -f k3f9         Follow the events until the batch finishes
   titan logs k3f9 17         Show the stdout and stderr of task 17
   titan logs video stamp:7   Show the output of task 7 of job 'stamp' in batch 'video'
@@ -71,7 +71,11 @@ const READ_BYTES: usize = 64 << 10;
 
 pub(super) fn run(args: &LogsArgs) -> Result<u8, Failure> {
     let store = Store::existing(args.state.batch_dir.as_deref())?;
-    let source = Source::of(store.named(&args.batch)?)?;
+    let batch = store.named(&args.batch).map_err(|error| match (&args.task, args.batch.parse::<u32>()) {
+        (None, Ok(task)) => error.with_remedy(format!("to show task {task}, name its batch: titan logs BATCH {task}")),
+        _ => error,
+    })?;
+    let source = Source::of(batch)?;
     match &args.task {
         Some(task) => titan::runtime::block_on(written(args, source, task)),
         None => titan::runtime::block_on(events(args, source)),
