@@ -37,7 +37,7 @@ pub(crate) fn measure(bench: &mut Bench) -> io::Result<()> {
 fn command(bench: &mut Bench, name: &str, words: &[&str], target: Target) -> io::Result<()> {
     let mut all = vec!["run", "mandelbrot", "-o", "picture.png"];
     all.extend(words);
-    bench.add(Subject::new(name, "s", "same iterations at all-core peak", target), |runner| {
+    bench.add(Subject::new(name, "s", "ideal time at peak CPU throughput", target), |runner| {
         let limit = measure::limit(Simd::chosen(), Bench::cores(), LIMIT_SPAN);
         let (ran, summary) = runner.summary(&all)?;
         let iterations = summary["totals"]["iterations"].as_u64().unwrap_or(0);

@@ -135,23 +135,25 @@ pub(crate) struct ScheduleOptions {
     /// Heartbeat interval [default: 10s]
     #[arg(long, value_name = "TIME", value_parser = parse_duration, allow_hyphen_values = true, global = true)]
     pub(crate) heartbeat: Option<Duration>,
-    /// Time without a heartbeat after which a worker gets no new tasks [default: 30s]
+    /// Stop assigning tasks to a worker that has sent no heartbeat for this long [default: 30s]
     #[arg(long, value_name = "TIME", value_parser = parse_duration, allow_hyphen_values = true, global = true)]
     pub(crate) unhealthy_after: Option<Duration>,
-    /// Time an agent keeps running tasks without contact with the manager. Must be longer than --unhealthy-after plus
-    /// --heartbeat (40s by default), or 0 to stop the agent as soon as its connection closes [default: 10m]
+    /// How long an agent keeps its tasks running after it loses contact with the manager. The lease must be longer than
+    /// the sum of --unhealthy-after and --heartbeat (that sum is 40s by default). Use 0 to stop the agent as soon as
+    /// its connection closes [default: 10m]
     #[arg(long, value_name = "TIME", value_parser = parse_duration, allow_hyphen_values = true, global = true)]
     pub(crate) lease: Option<Duration>,
-    /// Time to wait when no host is available; if set, also applies at startup [default: the lease, at least 10s]
+    /// How long to wait when no host is available. If you set this option, Titan also waits for hosts at startup
+    /// [default: the --lease time, but at least 10s]
     #[arg(long, value_name = "TIME", value_parser = parse_duration, allow_hyphen_values = true, global = true)]
     pub(crate) wait_for_hosts: Option<Duration>,
-    /// Time a host gets no tasks after three consecutive host failures; 0 disables quarantine [default: 5m]
+    /// How long to stop using a host after three consecutive host failures; 0 disables quarantine [default: 5m]
     #[arg(long, value_name = "TIME", value_parser = parse_duration, allow_hyphen_values = true, global = true)]
     pub(crate) quarantine: Option<Duration>,
     /// Number of retries for a failed task [default: 0; 2 for kernels]
     #[arg(long, value_name = "N", allow_negative_numbers = true, global = true)]
     pub(crate) retries: Option<u32>,
-    /// Backoff before the first retry; doubles with each retry, up to 5m or TIME, whichever is longer
+    /// Delay before the first retry. The delay doubles with each retry, up to 5m; a TIME longer than 5m stays constant
     /// [default: 0; 1s if the task failed to start]
     #[arg(long, value_name = "TIME", value_parser = parse_duration, allow_hyphen_values = true, global = true)]
     pub(crate) retry_wait: Option<Duration>,
@@ -190,7 +192,7 @@ const WAYS: [(&str, ProgressMode, &str); 5] = [
     (
         "auto",
         ProgressMode::Auto,
-        "Progress bars on a terminal, with a live image preview if it supports color; otherwise plain",
+        "Progress bars on a terminal, and plain lines elsewhere. Color terminals also show a live image preview",
     ),
     ("bar", ProgressMode::Bar, "Progress bars"),
     ("plain", ProgressMode::Plain, "Plain lines, at increasing intervals"),

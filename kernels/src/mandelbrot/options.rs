@@ -58,24 +58,25 @@ pub(super) static OPTIONS: &[OptionSpec] = &[
         name: "iterations",
         value: "N",
         default: None,
-        help: "Iteration limit; points that have not escaped by then count as inside the set. `auto` chooses a limit \
-               [default: the view's limit (1000 for `full`), or `auto` for custom locations narrower than 1e-13]",
+        help: "Maximum number of iterations per point, or `auto` to let Titan choose. Points that reach the limit \
+            count as inside the set. The default comes from the --location file or the --view preset (1000 for \
+            `full`). If a custom location is narrower than 1e-13 and sets no limit, the default is `auto`",
         choices: &[],
     },
     OptionSpec {
         name: "tiles",
         value: "COLSxROWS",
         default: Some("auto"),
-        help: "Tile grid, with one task per tile. `auto` picks a grid for the image size and slot count, and lets the \
-               hosts compress the tiles",
+        help: "Tile grid, with one task per tile. With `auto`, Titan chooses a grid based on the image size and the \
+            number of slots, and the hosts compress the tiles",
         choices: &[],
     },
     OptionSpec {
         name: "samples",
         value: "N",
         default: Some("1"),
-        help: "Samples per pixel for antialiasing, such as 4, 9 or 16; render time grows in proportion. --counts \
-               records the lowest count among a pixel's samples",
+        help: "Samples per pixel for antialiasing, such as 4, 9 or 16; render time grows in proportion. The --counts \
+            file stores the lowest iteration count among each pixel's samples",
         choices: &[],
     },
     OptionSpec {
@@ -308,7 +309,7 @@ mod tests {
     fn values_outside_their_bounds_are_refused() {
         assert!(refused("size", "0x10").0.starts_with("--size: width and height"));
         assert!(refused("width", "nan").0.starts_with("--width: NaN"));
-        assert!(refused("width", "0").0.starts_with("--width: 0 is not a positive number"));
+        assert!(refused("width", "0").0.starts_with("--width: 0 is out of range: the width must be positive"));
         for width in ["1e-9000", "1e-5001", "0.99e-5000"] {
             assert_eq!(refused("width", width).0, format!("--width: {width} is narrower than 1e-5000"));
         }

@@ -133,7 +133,8 @@ impl Params {
             return Ok(());
         }
         if !(self.width > 0.0 && self.width <= LARGEST_COORDINATE) {
-            let reason = format!("{} is not a positive number of at most {LARGEST_COORDINATE}", self.width);
+            let reason =
+                format!("{} is out of range: the width must be positive and at most {LARGEST_COORDINATE}", self.width);
             return Err(refused("width", reason, "use --width 3 to show the whole set"));
         }
         self.check_resolution()
@@ -246,7 +247,12 @@ impl Params {
                 let place = place.map(|place| Place::decode(place).ok_or("invalid location")).transpose()?;
                 (u32::from_le_bytes(*samples), place)
             }
-            _ => return Err("not mandelbrot parameters, or written by an incompatible version".to_owned()),
+            _ => {
+                return Err(
+                    "the mandelbrot kernel does not recognize their format (they may be from another version of Titan)"
+                        .to_owned(),
+                );
+            }
         };
         if !(1..=MOST_ACROSS).contains(&samples) {
             return Err(format!("invalid sample grid size {samples}"));
@@ -325,7 +331,10 @@ pub(super) mod tests {
 
     #[test]
     fn values_outside_their_bounds_are_refused_by_name() {
-        assert_eq!(problem(|p| p.width = 0.0), "--width: 0 is not a positive number of at most 1000000");
+        assert_eq!(
+            problem(|p| p.width = 0.0),
+            "--width: 0 is out of range: the width must be positive and at most 1000000"
+        );
         assert!(problem(|p| p.width = f64::NAN).starts_with("--width: NaN"));
         assert!(problem(|p| p.width = -1.0).starts_with("--width: -1"));
         assert!(problem(|p| p.width = f64::INFINITY).starts_with("--width: inf"));

@@ -96,8 +96,8 @@ fn check(model: &Model, member: u32, steps: u32) -> Result<(), ComputeError> {
         return Ok(());
     }
     let reason = format!(
-        "member {member} became unstable after {steps} steps (a water depth is not a positive number); use a smaller \
-         --perturb"
+        "member {member} became unstable after {steps} steps (the water depth in a cell is no longer a positive \
+         number); use a smaller --perturb"
     );
     Err(ComputeError::NoResult { reason })
 }

@@ -53,8 +53,9 @@ pub(super) static OUTPUTS: &[OutputSpec] = &[OutputSpec {
     value: "DIR",
     default: Some("weather"),
     kind: OutputKind::Folder,
-    help: "Output directory for the mean and standard deviation of the surface height over all completed members: \
-           mean.png, spread.png, mean.npy and spread.npy (float64 NumPy arrays of shape (H, W))",
+    help: "Output directory for mean.png, spread.png, mean.npy and spread.npy. These files contain the mean and \
+        standard deviation of the surface height across all completed members. The .npy files are float64 NumPy arrays \
+        of shape (H, W)",
 }];
 
 /// Reads the ensemble that a person asked for.

@@ -98,7 +98,10 @@ impl Params {
         let bytes: &[u8; ENCODED_BYTES] =
             bytes.try_into().map_err(|_| format!("expected {ENCODED_BYTES} bytes, got {}", bytes.len()))?;
         if bytes[..4] != MAGIC {
-            return Err("not weather parameters, or written by an incompatible version".to_owned());
+            return Err(
+                "the weather kernel does not recognize their format (they may be from another version of Titan)"
+                    .to_owned(),
+            );
         }
         let int = |i: usize| u32::from_le_bytes(field(bytes, 4 + 4 * i));
         let params = Self {

@@ -136,7 +136,8 @@ fn a_sea_that_is_none_any_more_fails_with_a_sentence() {
     let error = check(&model, 2, 7).unwrap_err().to_string();
     assert_eq!(
         error,
-        "member 2 became unstable after 7 steps (a water depth is not a positive number); use a smaller --perturb"
+        "member 2 became unstable after 7 steps (the water depth in a cell is no longer a positive number); use a \
+         smaller --perturb"
     );
 }
 

@@ -175,7 +175,8 @@ fn a_dry_run_shows_each_task_and_runs_none() {
     );
     assert!(text.contains("./stamp.sh frames/0002.png stamped/0002.png\n"), "{text}");
     outcome.says(
-        "stamp: 4 tasks, after frame; a task may also run on a second host if it is slow or its host stops responding",
+        "stamp: 4 tasks, after frame; if a task is slow or its host stops responding, Titan may also run the task on a \
+         second host",
     );
     outcome.says("task 3: 1 file, 2 B");
     assert!(!desk.path("frames").exists());
@@ -240,7 +241,9 @@ fn a_run_that_cannot_be_planned_fails_its_own_tasks_alone() {
     let desk = desk(job);
     // The list has more lines than titan looks at before anything starts.
     desk.write("w.txt", "1\n".repeat(1_000) + "-1\n2\n");
-    desk.run("batch b.toml").expect(1).says("1 task FAILED on localhost: --width: -1 is not a positive");
+    desk.run("batch b.toml")
+        .expect(1)
+        .says("1 task FAILED on localhost: --width: -1 is out of range: the width must be positive");
     assert!(desk.path("o/1000.png").exists() && desk.path("o/1002.png").exists() && !desk.path("o/1001.png").exists());
 }
 

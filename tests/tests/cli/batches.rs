@@ -72,7 +72,7 @@ fn what_has_happened_can_be_asked_live_and_afterwards() {
     assert!(log.contains("batch STARTED on localhost") && log.contains("batch FINISHED: 4 completed"), "{log}");
     assert_eq!(log.matches("COMPLETED in ").count(), 4, "{log}");
     assert!(desk.sh(&format!("$titan logs {id} 9")).expect(2).stderr.contains("the job has 4 tasks, numbered from 1"));
-    desk.run("logs 12345").expect(2).says("hint: to show task 12345, name its batch: titan logs BATCH 12345");
+    desk.run("logs 12345").expect(2).says("hint: to show task 12345, also specify its batch: titan logs BATCH 12345");
     let table = desk.sh(&format!("$titan export {id}")).expect(0).text();
     assert_eq!(table.lines().count(), 5, "{table}");
     assert!(table.lines().nth(2).unwrap().contains(",COMPLETED,1,1-2,localhost,0,"), "{table}");

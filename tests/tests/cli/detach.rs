@@ -131,7 +131,7 @@ fn output_that_went_elsewhere_is_told_and_no_success() {
     desk.sh(&format!("$titan resume --retry-failed --detach {id}")).expect(0);
     let shown = desk.sh("$titan attach -q").expect(1);
     assert_eq!(shown.text(), "2\n");
-    shown.says("ran without --detach, and that output is not shown");
+    shown.says("ran without --detach, so the output of that part is not shown");
 }
 
 /// Hosts that are this machine, each with a home of the desk's own.

@@ -117,6 +117,6 @@ fn other_batches_of_a_file_that_write_the_same_are_told() {
     desk.write("b.toml", file("new"));
     desk.sh("$titan batch --fresh b.toml").expect(0);
     let newer = id(&desk);
-    desk.sh(&format!("$titan resume {stopped}")).expect(0).says(&format!("batch {newer} of b.toml is newer"));
+    desk.sh(&format!("$titan resume {stopped}")).expect(0).says(&format!("batch {newer} is a newer run of b.toml"));
     desk.wait_until_tidy();
 }

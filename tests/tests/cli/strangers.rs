@@ -270,5 +270,5 @@ fn a_host_gets_no_file_that_its_tasks_werent_given() {
     let mut session = Session::new(Timestamp::default(), Duration::from_secs(10));
     let want = |bytes| ToManager::Want { stream: 1, blob: BlobId([7; 32]), offset: 0, bytes };
     session.send(codec::encode(&want(1 << 40)).unwrap());
-    map_on(&desk, &frames(&mut session)).expect(3).says("the agent's file requests exceed the limit");
+    map_on(&desk, &frames(&mut session)).expect(3).says("the agent requested too much file data at once");
 }

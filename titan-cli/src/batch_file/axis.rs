@@ -172,7 +172,11 @@ fn ends(section: &mut Section<'_, '_>, key: &str) -> Option<[f64; 2]> {
 fn range(section: &mut Section<'_, '_>) -> Option<Set> {
     let [first, last] = ends(section, "range")?;
     if first.fract() != 0.0 || last.fract() != 0.0 || first.abs() > 1e15 || last.abs() > 1e15 {
-        section.refuse("range", "range must be two integers of at most 10^15", "use linear for other numbers");
+        section.refuse(
+            "range",
+            "range must be two integers, each between -10^15 and 10^15",
+            "use linear for other numbers",
+        );
         return None;
     }
     let (first, last) = (first as i64, last as i64);

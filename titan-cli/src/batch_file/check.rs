@@ -290,7 +290,10 @@ impl Made {
         let (entry, is_glob) = (&entries[number], output.has_glob());
         let simple = |message, label: &str| Problem { span: span.clone(), message, label: label.into(), related: None };
         if is_glob && !entry.job.is_command() {
-            return Some(simple("a kernel output cannot be a glob pattern".into(), "name one file or directory"));
+            return Some(simple(
+                "a kernel output cannot be a glob pattern".into(),
+                "specify a single file or directory",
+            ));
         }
         let most = if is_glob { MAX_PATTERNS } else { MAX_LOOKED_AT };
         let count = entry.array().count();
@@ -381,7 +384,7 @@ impl Made {
         match unawaited {
             Some(maker) if entries[*maker].job.service.is_some() => Err((
                 format!(
-                    "'{shown}' is an output of service '{}', which is only downloaded when the service stops",
+                    "'{shown}' is an output of service '{}', so it is not downloaded until the service stops",
                     entries[*maker].job.name
                 ),
                 "create the file on the host where it is needed, or request the data from the service".to_owned(),
@@ -438,7 +441,10 @@ impl Given<'_> {
         match self {
             Self::Path(path) => Input::new(&path.path(values, sequence), path.has_glob()),
             Self::Mapped { from, .. } if from.has_glob() => {
-                return Err(("a glob pattern cannot be renamed with 'to'".into(), "name one file or directory".into()));
+                return Err((
+                    "a glob pattern cannot be renamed with 'to'".into(),
+                    "specify a single file or directory".into(),
+                ));
             }
             Self::Mapped { from, to } => {
                 let to = to.text(values, sequence);

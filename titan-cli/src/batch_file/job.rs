@@ -381,8 +381,8 @@ impl Reader<'_, '_, '_> {
                 match (from, to, job) {
                     (None, None, Some(job)) if self.others.services.contains_key(&job) => {
                         let problem = format!(
-                            "service '{job}' cannot be an input: its outputs are only downloaded when it stops, \
-                             after this job has finished"
+                            "service '{job}' cannot be an input: its outputs are not downloaded until the service \
+                             stops, which is after this job finishes"
                         );
                         self.note(item.span(), &problem);
                         None

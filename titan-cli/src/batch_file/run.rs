@@ -47,7 +47,10 @@ impl Reader<'_, '_, '_> {
 
     fn command(&mut self) -> Option<Run> {
         if let Some(DeValue::String(line)) = self.section.value("command").map(Spanned::get_ref) {
-            let label = format!("use [\"PROGRAM\", \"ARGUMENT\", …], or to run it in sh: shell = {}", quoted(line));
+            let label = format!(
+                "use [\"PROGRAM\", \"ARGUMENT\", …], or run the string as a shell command: shell = {}",
+                quoted(line)
+            );
             self.section.refuse("command", "command must be an array of strings, not a string", label);
             return None;
         }
@@ -144,7 +147,7 @@ pub(super) fn read_named_files(run: &mut Run, array: &mut Array, anchor: Anchor<
             bytes += texts.last().map_or(0, Vec::len);
             if bytes > MOST_NAMED_BYTES {
                 return Err(format!(
-                    "{name}: the total size of the files for all runs exceeds {}",
+                    "{name}: across all runs of the job, the files that this option reads total more than {}",
                     human_size(MOST_NAMED_BYTES as u64)
                 ));
             }

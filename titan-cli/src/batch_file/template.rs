@@ -90,7 +90,7 @@ fn hole(text: &str, axes: &AxisNames<'_>) -> Result<Option<(Hole, usize)>, Strin
     let (name, rest) = inner.split_at(name_end.unwrap_or(inner.len()));
     let is_name = name.starts_with(|c: char| c.is_ascii_lowercase());
     let refuse = |near: Option<String>| {
-        let near = near.map(|near| format!("did you mean {{{near}}}? otherwise ")).unwrap_or_default();
+        let near = near.map(|near| format!("did you mean {{{near}}}? if not, ")).unwrap_or_default();
         format!("'{{{}}}' is not an axis of this job: {near}use {{{{{inner}}}}} for literal braces", shorten(inner))
     };
     let Some((part, width)) = form(rest).filter(|_| is_name) else {
@@ -108,7 +108,7 @@ fn hole(text: &str, axes: &AxisNames<'_>) -> Result<Option<(Hole, usize)>, Strin
 /// Parses what a text in braces says of services. None: it says nothing of them, or the file has none.
 fn of_services(inner: &str, axes: &AxisNames<'_>) -> Result<Option<Hole>, String> {
     let has_none = |what: &str, name: &str, there: Vec<&str>| {
-        let near = nearest(name, there.iter().copied()).map(|near| format!("did you mean '{near}'? otherwise "));
+        let near = nearest(name, there.iter().copied()).map(|near| format!("did you mean '{near}'? if not, "));
         format!(
             "unknown {what} '{}': {}use {{{{{inner}}}}} for literal braces",
             shorten(name),
@@ -220,7 +220,7 @@ mod tests {
         let refusal = parse("{wave}", &axes()).unwrap_err();
         assert_eq!(
             refusal,
-            "'{wave}' is not an axis of this job: did you mean {wav}? otherwise use {{wave}} for literal braces"
+            "'{wave}' is not an axis of this job: did you mean {wav}? if not, use {{wave}} for literal braces"
         );
         let refusal = parse("{frame:04}", &axes()).unwrap_err();
         assert_eq!(refusal, "'{frame:04}' is not an axis of this job: use {{frame:04}} for literal braces");
@@ -239,7 +239,7 @@ mod tests {
         ] {
             let refusal = parse(text, &axes()).unwrap_err();
             assert!(
-                refusal.contains(&format!("did you mean {meant}? otherwise use {{{text}}} for literal braces")),
+                refusal.contains(&format!("did you mean {meant}? if not, use {{{text}}} for literal braces")),
                 "{refusal}"
             );
             assert!(parse(meant, &axes()).is_ok() && parse(&format!("{{{text}}}"), &axes()).is_ok());

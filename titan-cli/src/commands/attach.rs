@@ -39,7 +39,8 @@ pub(crate) struct AttachArgs {
     /// Print only task output, without progress or messages
     #[arg(short, long, help_heading = "Output")]
     quiet: bool,
-    /// Hosts to search for a batch that was started from another machine, such as ann@render1:2222
+    /// Hosts on which to look for the batch, such as ann@render1:2222. Use this option if the batch was started from
+    /// another machine
     #[arg(short = 'S', long, value_name = "LIST", help_heading = "Where to run")]
     hosts: Vec<String>,
     #[command(flatten)]
@@ -90,7 +91,8 @@ pub(super) fn run(args: &AttachArgs) -> Result<u8, Failure> {
     }
     if batch.path.join(ELSEWHERE).exists() {
         tell::to_stderr(&format!(
-            "titan: part of batch {0} ran without --detach, and that output is not shown; see: titan logs {0} TASK",
+            "titan: part of batch {0} ran without --detach, so the output of that part is not shown; view it with: \
+             titan logs {0} TASK",
             batch.id
         ));
     }

@@ -134,7 +134,7 @@ async fn end_away(store: &Store, batch: &Stored, away: &Away) -> Result<Option<E
                 break live.end;
             }
             _ if begun.elapsed() > MAX_WAIT => {
-                return Err(cannot("timed out waiting for its hosts to stop it".to_owned()));
+                return Err(cannot("timed out waiting for the hosts to stop the batch".to_owned()));
             }
             _ => tokio::time::sleep(ASK_SPAN).await,
         }

@@ -19,7 +19,7 @@ use titan::state::{Store, Stored, lock};
 use titan::text::printable;
 use titan::units::human_size;
 
-/// Remove finished batches and Titan's caches on the hosts
+/// Remove finished batches, and clear Titan's caches on the hosts
 #[derive(Debug, Args)]
 #[command(after_help = CLEAN_EXAMPLES)]
 pub(crate) struct CleanArgs {
@@ -38,8 +38,8 @@ pub(crate) struct CleanArgs {
 const CLEAN_EXAMPLES: &str = "\
 Examples:
   titan clean --dry-run         Show what would be removed, with sizes
-  titan clean                   Remove finished batches and the caches on the default hosts
-  titan clean --hosts render1   Remove finished batches and the caches on render1";
+  titan clean                   Remove finished batches, and clear the caches on the default hosts
+  titan clean --hosts render1   Remove finished batches, and clear the caches on render1";
 
 /// A batch that is removed, or would be without `--dry-run`.
 struct Gone {

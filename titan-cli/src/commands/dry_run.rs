@@ -75,7 +75,9 @@ pub(super) fn show_inputs(task: &str, root: &Path, inputs: &[Input], waits: bool
 /// Says when a task may run again on another host.
 pub(super) fn when_again(rerun: Rerun) -> &'static str {
     match rerun {
-        Rerun::Anytime => "a task may also run on a second host if it is slow or its host stops responding",
-        Rerun::Lost => "after a host failure, a task is rerun only once it is known to have stopped",
+        Rerun::Anytime => {
+            "if a task is slow or its host stops responding, Titan may also run the task on a second host"
+        }
+        Rerun::Lost => "after a host failure, Titan does not rerun a task until the task is known to have stopped",
     }
 }

@@ -10,7 +10,7 @@ use crate::explore::{self, Options};
 use crate::place::{DEFAULT, Place, PlaceOptions};
 use crate::tell::to_stderr;
 
-/// Explore the Mandelbrot set in a browser, rendered by your hosts
+/// Explore the Mandelbrot set in a browser while your hosts render it
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  titan explore                          Render on the default hosts\n  \
                   titan explore --hosts render1,render2  Render on two remote hosts")]

@@ -48,7 +48,8 @@ pub(super) fn run(args: &InitArgs) -> Result<u8, Failure> {
             "uncomment the hosts that you want to use"
         };
         crate::tell::to_stderr(&format!(
-            "titan: {remedy}, then run 'titan hosts'; until then, pass --local in this directory or remove {FILE}"
+            "titan: {remedy}, then run 'titan hosts'; to run a batch in this directory before then, pass --local or \
+             remove {FILE}"
         ));
         return Ok(exit::SUCCESS);
     }

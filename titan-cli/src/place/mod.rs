@@ -32,8 +32,8 @@ pub(crate) const DEFAULT: &str = "hosts: localhost (no cluster file, no --hosts)
 /// Most agents on this machine: each is a process with pipes of its own.
 const MOST_AGENTS: u32 = 1024;
 /// Not a doc comment: its brackets would be links.
-const HOSTS_HELP: &str =
-    "Comma-separated hosts, each [SLOTS/][USER@]HOST[:PORT] or `:` for localhost; with --cluster, names from that file";
+const HOSTS_HELP: &str = "Comma-separated list of hosts. Write each host as [SLOTS/][USER@]HOST[:PORT], or as `:` for \
+     localhost. With --cluster, use host names from the cluster file";
 
 /// Where to run; the same for every command.
 #[derive(Debug, Clone, Default, Args)]
@@ -44,7 +44,7 @@ pub(crate) struct PlaceOptions {
     pub(crate) cluster: Option<PathBuf>,
     #[arg(short = 'S', long, alias = "sshlogin", value_name = "LIST", global = true, help = HOSTS_HELP)]
     pub(crate) hosts: Vec<String>,
-    /// Run locally, with one agent using all cores or N agents sharing them
+    /// Run on the local machine. One agent uses all cores; if you specify N, then N agents share the cores
     #[arg(long, value_name = "N", num_args = 0..=1, value_parser = parse_local, global = true)]
     #[expect(clippy::option_option, reason = "not given, given, given with a number")]
     pub(crate) local: Option<Option<u32>>,
@@ -52,7 +52,8 @@ pub(crate) struct PlaceOptions {
     #[arg(long, value_name = "OPTIONS", num_args = 0..=1, value_parser = parse_slurm, require_equals = true, global = true)]
     #[expect(clippy::option_option, reason = "not given, given, given with options")]
     pub(crate) slurm: Option<Option<String>>,
-    /// Number of concurrent tasks per host: N, or relative to its cores as N%, +N or -N [default: 100%]
+    /// Number of concurrent tasks per host. The forms N%, +N and -N are relative to the host's number of cores
+    /// [default: 100%]
     #[arg(
         short,
         long,
@@ -179,7 +180,7 @@ impl Place {
         };
         if let Some(twice) = agents.iter().find(|agent| hosts.iter().any(|host| host.name == agent.name)) {
             let problem = format!(
-                "'{}' is already a host, and --local adds it again (hint: remove the host or --local)",
+                "'{}' is already a host, and --local adds it again (hint: remove the host, or omit --local)",
                 twice.name
             );
             return Err(Failure::plain(exit::USAGE, problem));
@@ -235,8 +236,8 @@ impl Place {
     pub(crate) fn warn_of_twins(&self) {
         if let Some([first, second]) = self.cluster.find_twice().map(|twice| twice.map(printable)) {
             crate::tell::to_stderr(&format!(
-                "titan: warning: '{first}' and '{second}' appear to be the same host, which would run \
-                 twice as many tasks: remove one of them"
+                "titan: warning: '{first}' and '{second}' appear to be the same host, so that host would run twice as \
+                 many concurrent tasks; remove one of the two entries"
             ));
         }
     }

@@ -64,8 +64,7 @@ pub(super) fn nodes(words: Option<&str>, jobs: Option<Jobs>) -> Result<Vec<Host>
     match (words, env::var("SLURM_JOB_NODELIST")) {
         (None, Ok(list)) => Ok(own_nodes(&list)?.into_iter().map(|node| own(&asked, &like, node)).collect()),
         (None, Err(_)) => {
-            let problem =
-                "--slurm without options uses the current Slurm allocation, but Titan is not running inside one";
+            let problem = "--slurm requires srun options, because Titan is not running inside a Slurm allocation";
             Err(Failure::hinted(exit::USAGE, problem, "pass srun options, such as --slurm='-p batch -c 8 -t 1h -N 4'"))
         }
         (Some(_), _) => Ok(asked.hosts(&like, asked.nodes.unwrap_or(1))),

@@ -228,7 +228,7 @@ fn what_can_not_be_is_refused_with_what_to_do() {
     insta::assert_snapshot!(machine.refusal(&["--cluster=empty.toml"]), @r#"error: empty.toml defines no hosts (hint: add a [[host]] with ssh = "alias", or run locally with --hosts :)"#);
     insta::assert_snapshot!(machine.refusal(&["--hosts=a,2/a"]), @"error: --hosts lists 'a' twice (hint: to run N concurrent tasks on this host, use N/a)");
     insta::assert_snapshot!(machine.refusal(&["--hosts=::1,[::1]"]), @"error: --hosts lists '::1' twice (hint: to run N concurrent tasks on this host, use N/::1)");
-    insta::assert_snapshot!(machine.refusal(&["--hosts=:", "--local"]), @"error: 'localhost' is already a host, and --local adds it again (hint: remove the host or --local)");
+    insta::assert_snapshot!(machine.refusal(&["--hosts=:", "--local"]), @"error: 'localhost' is already a host, and --local adds it again (hint: remove the host, or omit --local)");
     insta::assert_snapshot!(machine.refusal(&["--hosts=a b"]), @"error: --hosts: 'a b' contains whitespace (hint: use USER@HOST:PORT or an alias from your ssh config)");
 }
 

@@ -23,8 +23,8 @@ impl Progress {
                 ))
             }
             Report::Held { host, tasks, span } => Some(format!(
-                "{}: {} may still be running and must not run twice; waiting up to {} more, until 10 s after the \
-                 lease expires",
+                "{}: {} may still be running and must not run twice; waiting up to {} more (the rest of the lease, \
+                 plus 10 s)",
                 name(host),
                 counted(u64::from(*tasks), "task"),
                 human_duration(*span)

@@ -243,11 +243,11 @@ impl Manager {
         if up().next().is_none() {
             waits.extend((!is_starting).then(|| "no host is up; waiting for one to connect".to_owned()));
         } else if up().all(|worker| worker.is_throttled(&self.config)) {
-            waits.push("every host is above its load limit or below its free memory limit".to_owned());
+            waits.push("every host is either overloaded or low on memory".to_owned());
         } else if up().all(|worker| self.queue.heads().all(|task| !self.has_time(task.job, worker))) {
             waits.push(
-                "no host has enough allocation time left for another task (based on --timeout or the duration of \
-                 similar tasks)"
+                "no host has enough time left in its allocation for another task (Titan estimates the time needed from \
+                 --timeout or the duration of similar tasks)"
                     .to_owned(),
             );
         }

@@ -312,7 +312,7 @@ fn check_name(name: &str) -> Result<(), String> {
         _ if name.starts_with('-') => "the name starts with '-': it would be parsed as an option",
         _ if name.chars().any(char::is_control) => "the name contains a control character",
         _ if name.contains(',') => "the name contains ',': --hosts uses commas to separate hosts",
-        _ if name == ":" => "':' means the local machine in --hosts: choose another name",
+        _ if name == ":" => "the name is reserved for the local machine: choose another name",
         _ if looks_like_slots => "the name starts with a number and '/': --hosts would parse it as SLOTS/HOST",
         _ if name.trim() != name => "the name starts or ends with whitespace",
         _ => return Ok(()),

@@ -235,7 +235,7 @@ fn durations_that_do_not_fit_together_are_told_where_they_were_written() {
      --> cluster.toml:3:9
       |
     3 | lease = 50
-      |         ^^ set lease = "75s" (--lease 75s), or 0 to stop agents as soon as they disconnect
+      |         ^^ set lease = "75s" (--lease 75s), or set it to 0 to stop agents as soon as they disconnect
     "#);
     insta::assert_snapshot!(refusal("[scheduler]\nheartbeat = 40\n"), @r#"
     error: unhealthy_after = 30s must be longer than heartbeat = 40s

@@ -121,8 +121,9 @@ impl Scheduler {
             let (lease, sum) = (shown(lease), shown(least));
             let problem = format!("lease = {lease} must be longer than unhealthy_after + heartbeat = {sum}");
             let enough = shown(least.saturating_add(least / 2));
-            let remedy =
-                format!("set lease = \"{enough}\" (--lease {enough}), or 0 to stop agents as soon as they disconnect");
+            let remedy = format!(
+                "set lease = \"{enough}\" (--lease {enough}), or set it to 0 to stop agents as soon as they disconnect"
+            );
             return refuse(&["lease", "unhealthy_after", "heartbeat"], problem, remedy);
         }
         Ok(())

@@ -20,7 +20,7 @@ pub const IDLE: Duration = Duration::from_secs(120);
 const OWN: [(&str, &str, &str); 8] = [
     ("-n", "--ntasks", "Titan starts one agent per node; use -N for the number of nodes and -c for the cores per node"),
     ("", "--ntasks-per-node", "Titan starts one agent per node; use -c for the cores per node"),
-    ("-J", "--job-name", "Slurm jobs are named after their batch"),
+    ("-J", "--job-name", "Titan names each Slurm job after its batch"),
     ("-i", "--input", "Titan uses the job's stdin and stdout to communicate with its agent"),
     ("-o", "--output", "Titan uses the job's stdin and stdout to communicate with its agent"),
     ("", "--pty", "Titan uses the job's stdin and stdout to communicate with its agent"),

@@ -343,7 +343,7 @@ fn tell_reach(openings: &[Opening], members: &[u16], reached: &[BTreeSet<u16>], 
     if members.len() == 1 && openings.len() > 1 {
         let name = printable(&openings[usize::from(members[0]) - 1].host.name);
         tell(&format!(
-            "{name} is the only manager replica: there is no failover, so the batch pauses while it is down"
+            "{name} is the only manager replica: there is no failover, so the batch pauses whenever that host is down"
         ));
     }
 }

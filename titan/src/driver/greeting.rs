@@ -72,8 +72,8 @@ pub fn remarks(surroundings: &Surroundings, lease: Duration, is_local: bool) -> 
     let end = surroundings.end_after_logout.filter(|end| !is_local && *end < lease).map(|end| {
         let when = if end.is_zero() { "immediately".to_owned() } else { format!("{} s", end.as_secs_f32()) };
         format!(
-            "systemd kills your tasks {when} after your last session on this host closes, before the lease expires \
-             (to prevent this, run on the host: loginctl enable-linger)"
+            "systemd kills your tasks {when} after your last session on this host closes, even though the lease has \
+             not expired (to prevent this, run 'loginctl enable-linger' on the host)"
         )
     });
     locale.into_iter().chain(end).collect()

@@ -74,7 +74,7 @@ impl Offers {
     /// Queues the agent's request for a piece of a file. Refuses to read more than an agent ever asks for.
     pub(crate) fn ask(&mut self, stream: u64, blob: BlobId, offset: u64, bytes: u64) -> Result<(), String> {
         if self.wants.len() >= MAX_WANTS || bytes > MAX_PIECE_BYTES {
-            return Err("the agent's file requests exceed the limit".to_owned());
+            return Err("the agent requested too much file data at once".to_owned());
         }
         self.wants.push_back(Want { stream, blob, offset, bytes });
         Ok(())

@@ -149,7 +149,7 @@ impl OutputCheck {
         if self.targets.len() > MAX_FILES || self.paths_bytes > MAX_PATHS_BYTES {
             let most = human_size(MAX_PATHS_BYTES as u64);
             return Err(Refused::OfTask(format!(
-                "the task's outputs exceed the limit of {MAX_FILES} files or {most} of path names"
+                "the task's outputs exceed a limit: at most {MAX_FILES} files, whose names total at most {most}"
             )));
         }
         Ok(())

@@ -212,8 +212,8 @@ fn check_place(text: &[u8], place: &[u8]) -> Result<(), String> {
                 None => (".", shown.as_str()),
             };
             format!(
-                "'{shown}' is outside the current directory: insert /./ before the part of the path to use in the \
-                 task directory, such as {folder}/./{name}"
+                "'{shown}' is outside the current directory: insert /./ to mark where the path inside the task \
+                 directory starts, as in {folder}/./{name}"
             )
         }
     })
@@ -244,8 +244,8 @@ mod tests {
     fn paths_without_a_place_are_refused_with_the_way_out() {
         assert_eq!(
             Input::new(b"/data/a.mov", false).unwrap_err(),
-            "'/data/a.mov' is outside the current directory: insert /./ before the part of the path to use in the \
-             task directory, such as /data/./a.mov"
+            "'/data/a.mov' is outside the current directory: insert /./ to mark where the path inside the task \
+             directory starts, as in /data/./a.mov"
         );
         assert!(Input::new(b"../a", false).unwrap_err().contains(".././a"));
         assert!(Input::new(b"/data/./../a", false).unwrap_err().contains("the part after /./"));

@@ -103,8 +103,9 @@ impl LaunchError {
             Some(line) => format!("cannot start the agent: {line}"),
             None => "the shell exited without output".to_owned(),
         };
-        let hint =
-            "check that the login shell can run commands; an 'exec' in a shell startup file prevents this".to_owned();
+        let hint = "check that the login shell can run commands; one possible cause is an 'exec' in a shell startup \
+             file"
+            .to_owned();
         Self::new(reason, Some(hint), Lasting::Away)
     }
 
@@ -143,8 +144,8 @@ impl LaunchError {
     /// No directory on the host takes an agent.
     pub fn nowhere(why: &str) -> Self {
         let reason = format!("cannot install the agent in any directory: {}", why.trim().trim_end_matches(';'));
-        let hint = "in the host's shell startup file, set XDG_CACHE_HOME to a directory that you own, has free space \
-                    and is not mounted noexec";
+        let hint = "in the host's shell startup file, set XDG_CACHE_HOME to a directory that you own; the directory \
+             must have free space and must not be mounted noexec";
         Self::new(reason, Some(hint.to_owned()), Lasting::Permanent)
     }
 
@@ -159,7 +160,7 @@ impl LaunchError {
     /// The host prints more than any rc file has to say.
     pub fn endless(bytes: usize) -> Self {
         let reason = format!("the login shell printed more than {} KiB before the agent started", bytes >> 10);
-        let hint = "check what the host's shell startup files run and print";
+        let hint = "check the host's shell startup files for commands that print output";
         Self::new(reason, Some(hint.to_owned()), Lasting::Permanent)
     }
 

@@ -119,8 +119,8 @@ impl Scanner<'_> {
             }
             Within::Double => Ok(ShellPlace::DoubleQuoted),
             _ if self.is_in_subscript() => {
-                Err("the placeholder is inside an array subscript, which the shell evaluates; assign it to a variable \
-                 first: v={}")
+                Err("the placeholder is inside an array subscript, where the shell would evaluate its value as an \
+                 expression; assign the placeholder to a variable first: v={}")
             }
             _ if self.is_word(hole) => Ok(ShellPlace::Word),
             _ if self.before().is_some_and(|byte| MARKS.contains(&byte)) => Ok(ShellPlace::AfterMark),
@@ -201,7 +201,7 @@ impl Scanner<'_> {
         let is_quoted = self.stack.contains(&Within::Double);
         match byte {
             b'$' if rest.starts_with(b"$'") => {
-                self.doubt("the placeholder follows a $'…' inside ${…}; use $(printf …) instead")
+                self.doubt("the placeholder follows a $'…' inside ${…}; use $(printf …) instead");
             }
             b'}' => return self.close(1),
             b'\'' | b'"' if is_quoted => {

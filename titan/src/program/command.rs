@@ -46,7 +46,7 @@ impl Command {
         match ShellLine::new(pattern(line.as_ref())) {
             Ok(line) => command.job.run = Run::Shell(line),
             Err(refusal) => {
-                command.refuse(Error::asked(format!("cannot use a placeholder at this position: {}", refusal.reason)))
+                command.refuse(Error::asked(format!("cannot use a placeholder at this position: {}", refusal.reason)));
             }
         }
         command

@@ -25,7 +25,7 @@ use crate::values::combine::{Rows, Values};
 /// Results that may wait for the program. Beyond them tasks wait.
 const MAX_WAITING: usize = 64;
 
-/// An iterator over the results of a running [`Command`], in the order in which tasks finish.
+/// An iterator over the results of a running [`Command`](crate::Command), in the order in which tasks finish.
 ///
 /// The iterator returns `None` when no unfinished task remains. Dropping it cancels all unfinished tasks and blocks
 /// until they have stopped.

@@ -266,7 +266,8 @@ impl<'a> Ready<'a> {
         let plan = plan_of(self.jobs.iter().map(|job| &job.spec));
         if self.past.plan().is_some_and(|before| before != plan) {
             let problem = format!("cannot resume batch {}: the task list has changed", self.directory.id());
-            let remedy = "start a new batch; the titan binary or a file that the batch reads has changed";
+            let remedy = "start a new batch, because either the titan binary or a file that the batch reads has \
+                 changed";
             return Err(Error::asked(problem).with_remedy(remedy));
         }
         let began = Entry::Began {

@@ -127,8 +127,8 @@ fn failure(said: &Said) -> io::Error {
     let lines: Vec<&str> = said.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
     let reason = if lines.is_empty() { "no error message".to_owned() } else { lines.join("; ") };
     io::Error::other(format!(
-        "{ENCODER} failed: {reason} (if it does not support this video format, use .webm, or .{RAW}, which does not \
-         need {ENCODER})"
+        "{ENCODER} failed: {reason} (if {ENCODER} does not support this video format, try .webm; the .{RAW} format \
+         does not need {ENCODER})"
     ))
 }
 

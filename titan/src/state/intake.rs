@@ -231,7 +231,7 @@ impl Intake {
         Some(Missing {
             problem: format!("{name} was not read to the end: Titan read {}{last}", counted(number, "line")),
             remedy: format!(
-                "to run the remaining values: {rest}{resume} -a -; if there are none: {resume} -a /dev/null"
+                "to run the remaining values: {rest}{resume} -a -; if no values remain, run: {resume} -a /dev/null"
             ),
         })
     }

@@ -123,7 +123,7 @@ fn skip_taken(values: &mut Rows, marks: &[ValuesMark]) -> Result<(), String> {
     for (index, mark) in marks.iter().enumerate() {
         let Some(now) = values.next().transpose()? else {
             return Err(format!(
-                "the input has changed: the number of values is now {index}, but {} had already been read",
+                "the input has changed: the number of values is now {index}, but Titan had already read {}",
                 marks.len()
             ));
         };
@@ -153,7 +153,7 @@ mod tests {
         assert_eq!(skip(&["a", "b"], &["a", "x", "b"]).unwrap_err(), "the input has changed: value 2 is now 'x'");
         assert_eq!(
             skip(&["a", "b"], &["a"]).unwrap_err(),
-            "the input has changed: the number of values is now 1, but 2 had already been read"
+            "the input has changed: the number of values is now 1, but Titan had already read 2"
         );
     }
 }

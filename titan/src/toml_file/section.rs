@@ -287,7 +287,7 @@ impl<'t, 'p> Section<'t, 'p> {
                 Some(text) => match no_nul(&text) {
                     Ok(()) => drop(variables.insert(name.get_ref().to_string(), text)),
                     Err(problem) => {
-                        self.problems.add(value.span(), format!("invalid environment variable: {problem}"), "")
+                        self.problems.add(value.span(), format!("invalid environment variable: {problem}"), "");
                     }
                 },
                 None => {

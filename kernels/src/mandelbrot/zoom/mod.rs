@@ -114,16 +114,16 @@ static OPTIONS: &[OptionSpec] = &[
         name: "iterations",
         value: "N",
         default: None,
-        help: "Iteration limit for all frames; points that have not escaped by then count as inside the set. `auto` \
-               chooses a limit for the last frame",
+        help: "Maximum number of iterations per point, in all frames. Points that reach the limit count as inside the \
+            set. With `auto`, Titan chooses a limit that suits the last frame",
         choices: &[],
     },
     OptionSpec {
         name: "samples",
         value: "N",
         default: Some("1"),
-        help: "Supersampling factor, on top of the one or two samples per pixel in every frame; 4 or 9 reduces \
-               flicker in fine detail",
+        help: "Multiplier for the number of samples per pixel, which is normally one or two. Use 4 or 9 to reduce \
+            flicker in fine detail",
         choices: &[],
     },
     OptionSpec {
@@ -260,7 +260,9 @@ fn film(request: &Request) -> Result<Film, OptionError> {
     let fps = fps.unwrap_or(30).min(most);
     let frames = seconds * f64::from(fps);
     if !(1.0..=MOST_FRAMES).contains(&frames) {
-        let reason = format!("{seconds} seconds is {frames} frames, but a video must have 1 to {MOST_FRAMES} frames");
+        let reason = format!(
+            "a duration of {seconds} s gives {frames} frames, but a video must have from 1 to {MOST_FRAMES} frames"
+        );
         return Err(refused("seconds", reason, "specify the duration in seconds, such as 60"));
     }
     let course = Course { octaves, frames: frames as u32, is_soft: is_smooth(request)? };

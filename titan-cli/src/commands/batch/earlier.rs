@@ -54,7 +54,8 @@ pub(crate) fn warn(batch: &Batch, batch_dir: Option<&Path>, resumed: Option<&Bat
             ));
         } else if is_newer {
             to_stderr(&format!(
-                "titan: batch {} of {name} is newer; the remaining tasks of the resumed batch will overwrite its outputs",
+                "titan: batch {} is a newer run of {name}; the batch that you are resuming will overwrite the newer \
+                 outputs as its remaining tasks finish",
                 other.id
             ));
         }
@@ -83,8 +84,8 @@ fn offer(newest: &Stored, before: &FileMark, file: &FileMark) {
     }
     let (done, id) = (counted(brief.completed, "task"), &newest.id);
     to_stderr(&format!(
-        "titan: an earlier run of {} completed {done} (batch {id}); use --reuse to skip unchanged tasks, or --fresh \
-         to run all tasks without this message",
+        "titan: an earlier run of {} completed {done} (batch {id}); use --reuse to skip unchanged tasks, or --fresh to \
+         run all tasks and hide this message",
         file.shown.display()
     ));
 }

@@ -46,8 +46,8 @@ pub(crate) struct BatchArgs {
     /// Allow jobs with more than ten million tasks
     #[arg(long, help_heading = None)]
     pub(crate) yes: bool,
-    /// Reuse results from earlier runs of this file for tasks whose command, environment, input contents and outputs
-    /// are unchanged
+    /// Reuse results from earlier runs of this file. Titan skips a task if its command, environment, input contents and
+    /// outputs are all unchanged
     #[arg(long, conflicts_with = "fresh", help_heading = None)]
     pub(crate) reuse: bool,
     /// Run every task, and do not suggest --reuse
@@ -77,8 +77,13 @@ Example batch file (see docs/reference/batch-file.md for all keys):
   outputs = [\"{file}.gz\"]";
 
 const BATCH_EXIT_CODES: &str = "\
-Exit codes: 0 all tasks completed, 1 some tasks failed, 2 usage error, 3 no usable worker,
-4 local write error, 129, 130 or 143 stopped by a signal.";
+Exit codes:
+  0              All tasks completed
+  1              Some tasks failed
+  2              Usage error
+  3              No usable worker
+  4              Local write error
+  129, 130, 143  Stopped by a signal";
 
 pub(crate) fn run(args: &BatchArgs) -> Result<u8, Failure> {
     if (args.check || args.dry_run) && args.common.noise.json {

@@ -72,7 +72,9 @@ const READ_BYTES: usize = 64 << 10;
 pub(super) fn run(args: &LogsArgs) -> Result<u8, Failure> {
     let store = Store::existing(args.state.batch_dir.as_deref())?;
     let batch = store.named(&args.batch).map_err(|error| match (&args.task, args.batch.parse::<u32>()) {
-        (None, Ok(task)) => error.with_remedy(format!("to show task {task}, name its batch: titan logs BATCH {task}")),
+        (None, Ok(task)) => {
+            error.with_remedy(format!("to show task {task}, also specify its batch: titan logs BATCH {task}"))
+        }
         _ => error,
     })?;
     let source = Source::of(batch)?;
@@ -355,7 +357,8 @@ fn explain_nothing(batch: &Stored, past: &Past, task: TaskId) {
     let label = label(&past.names, task);
     let why = match past.is_told(task) {
         true => {
-            "has no stored output: it printed nothing, or exceeded the log size limit (--results DIR saves all output)"
+            "has no stored output: either the task printed nothing, or its output exceeded the log size limit (use \
+             --results DIR to save all output)"
         }
         false => "has no output yet",
     };

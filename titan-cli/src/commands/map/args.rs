@@ -15,7 +15,10 @@ use crate::rules::{Wanted, parse_halt, parse_load, parse_resource, parse_where};
 /// Run a command once per value, in parallel across hosts
 #[derive(Debug, Args)]
 #[command(
-    override_usage = "titan map [OPTION…] [--] COMMAND [ARG…] [SOURCE…]\n       titan map [OPTION…] -s SCRIPT [SOURCE…]\n\nA SOURCE is `::: VALUE…` or `:::: FILE…` (- for stdin). Without one, values are read from stdin.\nSeveral sources run every combination; :::+ and ::::+ pair values with the previous source.",
+    override_usage = "titan map [OPTION…] [--] COMMAND [ARG…] [SOURCE…]\n       titan map [OPTION…] -s SCRIPT \
+         [SOURCE…]\n\nA SOURCE is `::: VALUE…` or `:::: FILE…` (- for stdin). Without one, values are read from \
+         stdin.\nWith several sources, Titan runs every combination of their values. To pair a source's values\nwith \
+         those of the previous source instead, use :::+ or ::::+.",
     after_help = MAP_EXAMPLES,
     after_long_help = format!("{MAP_EXAMPLES}\n\n{MAP_DETAILS}")
 )]
@@ -52,7 +55,8 @@ Examples:
   titan map -S host1,host2 --base sim.sh -i {1} -o out/{1/.}-{2}.txt \\
     -s './sim.sh {1} {2} > out/{1/.}-{2}.txt' ::: data/*.csv ::: 0.1 0.5
 
-Use 'titan status' for progress, 'titan logs BATCH' for failures, 'titan resume' if interrupted.";
+Use 'titan status' to see progress and 'titan logs BATCH' to see failures.
+Use 'titan resume' to continue an interrupted batch.";
 
 /// Follows the examples in `--help` only.
 const MAP_DETAILS: &str = "\
@@ -60,8 +64,14 @@ More examples:
   titan map -i {} -o {.}.count -s 'sort {} | uniq -c > {.}.count' ::: *.txt
   titan map --base run --csv --header : ./run {model} {seed} :::: table.csv ::: seed 1 2
 
-Exit codes: 0 all tasks completed, 1 some tasks failed, 2 usage error, 3 no usable worker,
-4 local write error, 129, 130 or 143 stopped by a signal, 141 stdout was closed (broken pipe).";
+Exit codes:
+  0              All tasks completed
+  1              Some tasks failed
+  2              Usage error
+  3              No usable worker
+  4              Local write error
+  129, 130, 143  Stopped by a signal
+  141            Broken pipe (stdout was closed)";
 
 /// Where values come from and how they become arguments.
 #[derive(Debug, Args)]
@@ -82,7 +92,7 @@ pub(crate) struct ValueOptions {
     /// Skip empty values
     #[arg(short = 'r', long)]
     pub(crate) no_run_if_empty: bool,
-    /// Number of values per task; 0 runs one task per value without appending the value
+    /// Number of values per task; with 0, Titan runs one task per value but does not append the value to the command
     #[arg(
         short = 'n',
         short_alias = 'N',
@@ -119,7 +129,8 @@ pub(crate) struct ValueOptions {
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Files")]
 pub(crate) struct FileOptions {
-    /// File, directory or glob to upload for each task; keeps its relative path (DIR/./PATH is uploaded as PATH)
+    /// File, directory or glob to upload for each task. Each file keeps its relative path, but DIR/./PATH is uploaded
+    /// as PATH
     #[arg(short = 'i', long = "input", aliases = ["transferfile", "tf"], value_name = "PATTERN")]
     pub(crate) inputs: Vec<OsString>,
     /// File, directory or glob to download from each completed task; a missing output fails the task
@@ -131,7 +142,7 @@ pub(crate) struct FileOptions {
     /// File or directory that all tasks need; uploaded once per host
     #[arg(long, aliases = ["basefile", "bf"], value_name = "FILE")]
     pub(crate) base: Vec<OsString>,
-    /// Skip the check for a value or program that is a local file but is not declared as an input
+    /// Allow a value or program to be a local file that is not declared as an input
     #[arg(long)]
     pub(crate) no_stage_check: bool,
 }
@@ -161,8 +172,8 @@ pub(crate) struct ProcessOptions {
     /// Grace period between SIGTERM and SIGKILL when a task is stopped
     #[arg(long, value_name = "TIME", value_parser = parse_duration, default_value = "5s", allow_hyphen_values = true)]
     pub(crate) kill_after: Duration,
-    /// Stop early, such as now,fail=1. WHEN: now (kill running tasks) or soon (let them finish). IF: fail=N, fail=N%,
-    /// success=N or done=N
+    /// Stop the batch early, as in --halt now,fail=1. WHEN is now (kill running tasks) or soon (let them finish). IF is
+    /// the condition for stopping: fail=N, fail=N%, success=N or done=N
     #[arg(long, alias = "halt-on-error", value_name = "WHEN,IF", value_parser = parse_halt)]
     pub(crate) halt: Option<Halt>,
     /// Minimum interval between task starts
@@ -201,7 +212,7 @@ pub(crate) struct PrintingOptions {
     /// Prefix each output line with the task's values and a tab
     #[arg(long)]
     pub(crate) tag: bool,
-    /// Stream output line by line, from every attempt, instead of printing it when a task finishes
+    /// Print each line of output immediately, instead of when the task finishes. The output of every attempt is printed
     #[arg(long, aliases = ["lb", "linebuffer"], conflicts_with_all = ["keep_order", "no_output", "json"])]
     pub(crate) line_buffer: bool,
     /// Do not print the output of tasks
@@ -213,7 +224,7 @@ pub(crate) struct PrintingOptions {
     /// Write a job log in GNU parallel's format
     #[arg(long, value_name = "FILE")]
     pub(crate) joblog: Option<PathBuf>,
-    /// Skip tasks whose numbers are already in the --joblog file, and append the remaining tasks to it
+    /// Skip tasks whose numbers are already in the --joblog file; run the other tasks and append them to that file
     #[arg(long, requires = "joblog", conflicts_with = "shuf")]
     pub(crate) resume: bool,
     /// Like --resume, but also rerun failed tasks

@@ -43,8 +43,8 @@ fn refused() -> [(Arg, &'static str); 17] {
         (text("--trim"), "trim the values before passing them to Titan: sed 's/^ *//; s/ *$//'"),
         (
             flag("--retry-failed"),
-            "repeat the command and its values: titan map --resume-failed --joblog FILE COMMAND …; or resume the \
-             batch: titan resume --retry-failed",
+            "run 'titan resume --retry-failed', or repeat the command and its values with: titan map --resume-failed \
+             --joblog FILE COMMAND …",
         ),
         (flag("--files"), "use --results DIR to save each task's output in files"),
         (

@@ -80,7 +80,7 @@ fn check(sources: &[Source], args: &MapArgs) -> Result<(), Failure> {
         let hint = "pipe the data to Titan, which passes it to every task: … | titan map --stdin - …";
         return Err(Failure::hinted(
             exit::USAGE,
-            "--stdin: tasks cannot read a pipe that is open only in the local process",
+            "--stdin: tasks cannot read this pipe, because only the local titan process can access it",
             hint,
         ));
     }

@@ -41,8 +41,8 @@ pub(super) fn check(cluster: &Cluster, job: &Job, command: &[Vec<u8>], first: Op
         let problem = match away.is_empty() {
             true => format!("'{word}' is a local file, but tasks run in scratch directories: add {option}"),
             false => format!(
-                "'{word}' is a local file, but tasks run on {}: add {option} (or --workdir DIR for a shared \
-                 file system, or --no-stage-check)",
+                "'{word}' is a local file, but tasks run on {}: add {option} to upload the file (on a shared file \
+                 system, use --workdir DIR instead; to skip this check, use --no-stage-check)",
                 away.join(", ")
             ),
         };

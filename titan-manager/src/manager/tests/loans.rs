@@ -24,8 +24,8 @@ fn a_task_begins_only_where_it_has_the_time_that_it_may_take() {
         .on(Event::Submit(vec![limited(2, 300), limited(1, 20)]));
     assert_eq!(cluster.tasks_started(), [(1, 0)]);
     cluster.ends(1, 1, completed());
-    let no_time = "no host has enough allocation time left for another task (based on --timeout or the duration of \
-         similar tasks)";
+    let no_time = "no host has enough time left in its allocation for another task (Titan estimates the time needed \
+         from --timeout or the duration of similar tasks)";
     assert_eq!(cluster.manager.waits(), [no_time]);
     cluster.join_with(2, lent(3_600));
     assert_eq!(cluster.tasks_started(), [(0, 0)]);
