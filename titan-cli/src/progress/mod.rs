@@ -346,7 +346,7 @@ fn whereabouts(tally: &Tally, counts: &Counts) -> String {
         Some(left) => text.push_str(&format!(", about {} left", human_duration(left))),
         None if waiting == 0 && counts.running == 1 => text.push_str(", last task running"),
         None if waiting == 0 && counts.running > 0 => {
-            text.push_str(&format!(", last {} tasks running", counts.running))
+            text.push_str(&format!(", last {} tasks running", counts.running));
         }
         None if ended == counts.total => text.push_str(", writing output"),
         None => {}
