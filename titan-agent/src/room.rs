@@ -87,10 +87,10 @@ fn fitting(limits: Limits, files_each: u64, at_work: u32) -> (u32, String) {
         (files.saturating_sub(FILES_BESIDE) / files_each, reason)
     });
     let processes = [
-        (limits.own_processes, "the user's process limit is almost reached (raise ulimit -u)"),
+        (limits.own_processes, "the user has almost reached the process limit (raise ulimit -u)"),
         (
             limits.shared_processes,
-            "the cgroup's process limit is almost reached (raise pids.max, or TasksMax in systemd)",
+            "the cgroup has almost reached its process limit (raise pids.max, or TasksMax in systemd)",
         ),
     ];
     let by_processes = processes.into_iter().filter_map(|(left, reason)| {

@@ -228,7 +228,7 @@ impl Front {
             }
             if works && since.elapsed() > PATIENCE && !std::mem::replace(&mut is_told, true) {
                 tell::to_stderr(
-                    "titan: the batch is running, and will move to the background once all values have been read",
+                    "titan: the batch is running and will move to the background once Titan has read all values",
                 );
             }
             tokio::select! {

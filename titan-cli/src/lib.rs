@@ -48,7 +48,7 @@ pub fn main() -> ExitCode {
         Err(_) => exit::BUG,
     };
     if bug::is_noticed() {
-        tell::to_stderr("error: this is a bug in Titan; see the lines above for its location");
+        tell::to_stderr("error: this is a bug in Titan; the lines above show where it occurred");
         return ExitCode::from(exit::BUG);
     }
     exit::end_by_signal(code);

@@ -192,7 +192,8 @@ const WAYS: [(&str, ProgressMode, &str); 5] = [
     (
         "auto",
         ProgressMode::Auto,
-        "Progress bars on a terminal, and plain lines elsewhere. Color terminals also show a live image preview",
+        "Progress bars on a terminal, and plain lines elsewhere. On a color terminal, Titan also shows a live image \
+         preview",
     ),
     ("bar", ProgressMode::Bar, "Progress bars"),
     ("plain", ProgressMode::Plain, "Plain lines, at increasing intervals"),

@@ -11,8 +11,8 @@ pub(crate) struct Wanted(pub(crate) Vec<Condition>);
 
 /// Reads `now|soon,fail=N|fail=N%|success=N|done=N`.
 pub(crate) fn parse_halt(text: &str) -> Result<Halt, String> {
-    const REMEDY: &str = "expected WHEN,IF (such as now,fail=1), where WHEN is now or soon, and IF is fail=N, fail=N%, \
-         success=N or done=N";
+    const REMEDY: &str = "expected WHEN,IF (such as now,fail=1), where WHEN is 'now' or 'soon', and IF is one of \
+         fail=N, fail=N%, success=N or done=N";
     if text == "never" {
         return Ok(Halt { now: false, why: HaltWhy::Ended(u64::MAX) });
     }

@@ -133,7 +133,7 @@ fn older(manager: u16, agent: u16) -> &'static str {
     if manager < agent {
         "titan on the local machine"
     } else {
-        "the agent (the binary set by the host's `agent` key, or the one that Titan found automatically)"
+        "the agent binary (either the file named by the host's 'agent' key or the default one)"
     }
 }
 
@@ -313,7 +313,7 @@ mod tests {
         let error = newer_titan.check("0.1.0").unwrap_err().to_string();
         assert!(
             error.ends_with(
-                "update the agent (the binary set by the host's `agent` key, or the one that Titan found automatically)"
+                "update the agent binary (either the file named by the host's 'agent' key or the default one)"
             ),
             "{error}"
         );

@@ -93,7 +93,7 @@ pub enum SessionError {
     #[error("the peer acknowledged frame {got}, but only {sent} frames were sent")]
     NeverSent { got: u64, sent: u64 },
     /// The other side has forgotten what it acknowledged before.
-    #[error("the peer reports {seen} received frames, fewer than it already acknowledged")]
+    #[error("the peer reports that it received {seen} frames, but it has already acknowledged more")]
     Forgotten { seen: u64 },
     /// A bulk frame without a stream's name.
     #[error("a bulk frame of {bytes} bytes has no stream ID")]

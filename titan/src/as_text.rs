@@ -120,7 +120,7 @@ impl<'de> Visitor<'de> for TextVisitor {
     type Value = Text;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a string, or an object with base64")
+        f.write_str("a string, or an object with a 'base64' key")
     }
 
     fn visit_str<E: Error>(self, text: &str) -> Result<Text, E> {

@@ -88,7 +88,7 @@ impl Location {
         }
         for (name, neutral) in program.neutral {
             if let Some((_, value)) = settings.iter().find(|(known, value)| known == name && !is_same(value, neutral)) {
-                let hint = "remove the setting from the file to render the location without it";
+                let hint = "to render this location, remove the setting from the file";
                 return Err(refused("location", format!("unsupported setting: {name} {value}"), hint));
             }
         }

@@ -29,7 +29,7 @@ pub(super) static OPTIONS: &[OptionSpec] = &[
         name: "view",
         value: "NAME",
         default: Some("full"),
-        help: "Preset location; --center, --width and --iterations override its settings",
+        help: "Preset location. Use --center, --width or --iterations to override the preset's settings",
         choices: views::NAMES,
     },
     OptionSpec {
@@ -50,7 +50,7 @@ pub(super) static OPTIONS: &[OptionSpec] = &[
         name: "width",
         value: "W",
         default: None,
-        help: "Width of the image along the real axis, down to 1e-5000",
+        help: "Width of the image along the real axis (minimum: 1e-5000)",
         choices: &[],
     },
     OptionSpec { name: "size", value: "WxH", default: Some("4096x4096"), help: "Image size in pixels", choices: &[] },
@@ -60,7 +60,7 @@ pub(super) static OPTIONS: &[OptionSpec] = &[
         default: None,
         help: "Maximum number of iterations per point, or `auto` to let Titan choose. Points that reach the limit \
             count as inside the set. The default comes from the --location file or the --view preset (1000 for \
-            `full`). If a custom location is narrower than 1e-13 and sets no limit, the default is `auto`",
+            `full`). If a custom location has a width below 1e-13 and sets no limit, the default is `auto`",
         choices: &[],
     },
     OptionSpec {
@@ -83,8 +83,8 @@ pub(super) static OPTIONS: &[OptionSpec] = &[
         name: "from-count",
         value: "N",
         default: None,
-        help: "Iteration count at which the palette starts; use the same value to match colors across images \
-               [default: the lowest count in the image for deep zooms, otherwise 0]",
+        help: "Iteration count at which the palette starts. To match colors across images, use the same value for each \
+            image [default: the lowest count in the image for deep zooms, otherwise 0]",
         choices: &[],
     },
     OptionSpec {
@@ -92,8 +92,8 @@ pub(super) static OPTIONS: &[OptionSpec] = &[
         value: "NAME|FILE",
         default: Some("ultra"),
         help: "Built-in palette, or a gradient file: Fractint .map, Ultra Fractal .ugr (first gradient), GIMP .gpl or \
-               Kalles Fraktaler .kfp. `titan` maps iteration count n to RGB (5n, 13n, 23n) mod 256; the other \
-               palettes are smooth. `ink` and `relief` darken points near the set and look best with --samples 9",
+            Kalles Fraktaler .kfp. The `titan` palette maps iteration count n to RGB (5n, 13n, 23n) mod 256; the other \
+            palettes are smooth. `ink` and `relief` darken points near the set and look best with --samples 9",
         choices: palettes::NAMES,
     },
 ];
@@ -136,8 +136,9 @@ pub(super) fn params(request: &Request) -> Result<Params, OptionError> {
     let (center, width) = texts(request, view, location.as_ref());
     let mut params = Params {
         center: point(center).ok_or_else(|| unreadable("center", center, "expected RE,IM, such as -0.746,0.102"))?,
-        width: number(width)
-            .ok_or_else(|| unreadable("width", width, "expected a positive number; 3 shows the whole set"))?,
+        width: number(width).ok_or_else(|| {
+            unreadable("width", width, "expected a positive number; a width of 3 shows the whole set")
+        })?,
         tiling: Tiling::new(size, (1, 1)),
         iterations: view.iterations,
         colours: colours(request)?,
@@ -200,7 +201,7 @@ pub(super) fn place(center: &str, text: &str, columns: u32) -> Result<Option<Pla
     let least = Decimal::parse(NARROWEST).expect("it is a number");
     let is_wide = width.octaves_above(&least).is_some_and(|octaves| octaves > -1e-9);
     let place = Place::of([re, im], &width, columns).filter(|_| is_wide);
-    let reason = || format!("{text} is narrower than {NARROWEST}");
+    let reason = || format!("{text} is below the minimum of {NARROWEST}");
     place.map(Some).ok_or_else(|| refused("width", reason(), "use a width of at least 1e-5000"))
 }
 
@@ -311,7 +312,7 @@ mod tests {
         assert!(refused("width", "nan").0.starts_with("--width: NaN"));
         assert!(refused("width", "0").0.starts_with("--width: 0 is out of range: the width must be positive"));
         for width in ["1e-9000", "1e-5001", "0.99e-5000"] {
-            assert_eq!(refused("width", width).0, format!("--width: {width} is narrower than 1e-5000"));
+            assert_eq!(refused("width", width).0, format!("--width: {width} is below the minimum of 1e-5000"));
         }
         assert!(parsed(&[("width", "10e-5001"), ("iterations", "9")]).deep.is_some());
         assert_eq!(refused("samples", "5").0, "--samples: invalid value '5'");

@@ -147,8 +147,10 @@ impl Params {
         if !self.is_too_narrow() {
             return Ok(());
         }
-        let reason =
-            format!("{:e} is too narrow: 64-bit floats cannot resolve {columns} columns at this location", self.width);
+        let reason = format!(
+            "{:e} is too narrow: 64-bit floats cannot distinguish {columns} pixel columns at this location",
+            self.width
+        );
         Err(refused("width", reason, "specify --center and --width as decimal numbers"))
     }
 
@@ -172,7 +174,7 @@ impl Params {
     fn check_tiles(&self) -> Result<(), OptionError> {
         let ((columns, rows), (width, height)) = (self.tiling.tiles, self.tiling.size);
         let problem = if columns == 0 || rows == 0 {
-            format!("{columns}x{rows} must have at least one column and one row")
+            format!("the tile grid {columns}x{rows} must have at least one column and one row")
         } else if columns > width || rows > height {
             format!("{columns}x{rows} tiles do not fit in {width}x{height} pixels")
         } else if self.tiling.has_bands && (columns > 1 || rows > self.tiling.units()) {
@@ -249,7 +251,8 @@ impl Params {
             }
             _ => {
                 return Err(
-                    "the mandelbrot kernel does not recognize their format (they may be from another version of Titan)"
+                    "the mandelbrot kernel does not recognize the parameter format (possibly from another version of \
+                     Titan)"
                         .to_owned(),
                 );
             }
@@ -345,7 +348,7 @@ pub(super) mod tests {
         assert!(problem(|p| p.tiling.size = (1 << 20, 1 << 20)).contains("pixels, but the maximum is"));
         assert!(problem(|p| p.iterations = 0).starts_with("--iterations: 0"));
         assert!(problem(|p| p.iterations = u32::MAX).starts_with("--iterations: 4294967295"));
-        assert!(problem(|p| p.tiling.tiles.0 = 0).starts_with("--tiles: 0x2"));
+        assert!(problem(|p| p.tiling.tiles.0 = 0).starts_with("--tiles: the tile grid 0x2"));
         assert!(problem(|p| p.tiling.tiles.1 = 31).starts_with("--tiles: 3x31 tiles do not fit"));
     }
 

@@ -130,7 +130,7 @@ impl Surface {
     pub(super) fn load(bytes: &[u8]) -> Option<Result<Self, ComputeError>> {
         let params = Params::decode(bytes.strip_prefix(&MAGIC)?).and_then(|params| {
             let is_sheet = params.tiling == Tiling::new((SIDE, SIDE), (1, 1)) && params.samples == FINEST;
-            if is_sheet { Ok(params) } else { Err("they do not describe a view for 'titan explore'".to_owned()) }
+            if is_sheet { Ok(params) } else { Err("the data does not describe a view for 'titan explore'".to_owned()) }
         });
         let surface = |params| Self { params, deep: Prepared::default(), simd: Simd::chosen() };
         Some(params.map(surface).map_err(|reason| ComputeError::BadParams { reason }))

@@ -13,7 +13,7 @@ pub(super) static OPTIONS: &[OptionSpec] = &[
         name: "members",
         value: "N",
         default: Some("20"),
-        help: "Number of ensemble members, from 1 to 10000, with one task per member",
+        help: "Number of ensemble members, from 1 to 10000. Each member runs as one task",
         choices: &[],
     },
     OptionSpec {
@@ -41,7 +41,7 @@ pub(super) static OPTIONS: &[OptionSpec] = &[
         name: "perturb",
         value: "P",
         default: Some("0.01"),
-        help: "Maximum perturbation of each member's initial state, as a fraction of the mean depth, from 0 to 1",
+        help: "Maximum perturbation of each member's initial state, as a fraction (0 to 1) of the mean water depth",
         choices: &[],
     },
 ];

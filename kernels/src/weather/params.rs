@@ -99,7 +99,7 @@ impl Params {
             bytes.try_into().map_err(|_| format!("expected {ENCODED_BYTES} bytes, got {}", bytes.len()))?;
         if bytes[..4] != MAGIC {
             return Err(
-                "the weather kernel does not recognize their format (they may be from another version of Titan)"
+                "the weather kernel does not recognize the parameter format (possibly from another version of Titan)"
                     .to_owned(),
             );
         }

@@ -176,7 +176,7 @@ impl OfSession<'_> {
             return Err(format!("a result of {attempt}, which isn't its own or has ended"));
         }
         match open > self.most {
-            true => Err("received more concurrent results than the agent has tasks".to_owned()),
+            true => Err("the agent sent too many results at once".to_owned()),
             false => Ok(part),
         }
     }

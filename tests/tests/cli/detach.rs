@@ -52,7 +52,7 @@ fn a_batch_that_no_other_host_can_take_over_goes_on_when_that_is_refused() {
     let desk = Desk::new();
     let runs = start(&desk, &waiting(&desk, "", 1, "::: 1 2"));
     wait_until(PATIENCE, "it has begun", || !begun(&desk).is_empty());
-    desk.run("detach").expect(2).says("none of its hosts can run without the local machine");
+    desk.run("detach").expect(2).says("all of its hosts depend on the local machine");
     desk.write("go", "");
     runs.wait().expect(0);
 }
@@ -210,7 +210,7 @@ fn hosts_tell_whom_they_reach() {
     let (_permit, desk) = (Permit::acquire(3), Desk::new());
     desk.write("c.toml", HOSTS);
     let shown = desk.run("hosts --detach --cluster c.toml").expect(0).text();
-    assert!(shown.ends_with("\nwith --detach: managed by a, b, c\n"), "{shown}");
+    assert!(shown.ends_with("\na detached batch would be managed by a, b, c\n"), "{shown}");
     let told = &desk.run("hosts --detach --json --cluster c.toml").expect(0).json()[0];
     Contract::read().check(told);
     assert_eq!(told["detached"]["hosts"][1], serde_json::json!({"host": "b", "unreachable": [], "lacks": []}));

@@ -76,7 +76,7 @@ fn an_anchor_says_what_the_place_there_is() {
     assert_eq!(outcome.expect(0).text(), "one.txt\nx\n");
     assert_eq!(desk.text("back/x/y"), "one");
     let refused = desk.sh("$titan map -i {} cat ::: /etc/hosts").expect(1);
-    refused.says("'/etc/hosts' is outside the current directory: insert /./");
+    refused.says("'/etc/hosts' is outside the current directory: insert '/./'");
 }
 
 #[test]
@@ -153,7 +153,7 @@ fn a_task_may_be_its_own_reader_from_a_given_file() {
 fn a_folder_of_ones_own_and_files_dont_go_together() {
     let desk = desk();
     let outcome = desk.sh("$titan map --workdir . -i {} cat ::: in/one.txt").expect(2);
-    outcome.says("cannot be used with -i, -o or --base, which run tasks in scratch directories");
+    outcome.says("cannot be used with -i, -o or --base, because those options run tasks in scratch directories");
     assert_eq!(desk.sh("$titan map -n0 --wd ... -s 'ls -A | wc -l' ::: 1").expect(0).text(), "0\n");
 }
 

@@ -51,8 +51,8 @@ fn a_list_that_was_changed_within_is_told_of() {
     desk.sh("$titan map --joblog log echo ::: a 'b  b' c").expect(0);
     let outcome = desk.sh("$titan map --resume --joblog log echo ::: new a 'b  b' c").expect(0);
     assert_eq!(outcome.text(), "c\n");
-    let told = "warning: skipped 3 tasks whose command differs from the job log \
-                (task 1 was 'echo a' and is now 'echo new')";
+    let told = "warning: skipped 3 tasks that the job log lists with a different command (task 1 was 'echo a' and is \
+         now 'echo new')";
     outcome.says(told);
     let refused = desk.sh("$titan map --resume --joblog c.txt echo ::: a; echo x > c.txt; $titan map --resume --joblog c.txt echo ::: a",
     )

@@ -175,7 +175,7 @@ fn many_slots_need_more_open_files_than_the_user_has() {
     // If the limit can't be raised either, fewer tasks run at once. titan says so, and what helps.
     let outcome = desk.sh(&format!("ulimit -n 200; {many}")).expect(0);
     assert_eq!(outcome.text(), "done\n".repeat(60));
-    outcome.says("concurrently instead of 60: the open file limit is 200 (raise ulimit -n)");
+    outcome.says("of 60 tasks at a time: the open file limit is 200 (raise ulimit -n)");
     desk.wait_until_tidy();
 }
 

@@ -28,7 +28,7 @@ fn an_environment_that_is_too_long_to_be_told_is_refused_at_once() {
     let outcome = desk
         .sh("A=$(head -c 120000 /dev/zero | tr '\\0' a); export A; set -- ; for n in 1 2 3 4 5 6 7 8 9; do \
          set -- \"$@\" --env A$n=$A; done; exec $titan map \"$@\" true ::: 1");
-    outcome.expect(2).says("the environment and setup command exceed the 1 MiB");
+    outcome.expect(2).says("the environment variables and the setup command together exceed the 1 MiB");
     desk.wait_until_tidy();
 }
 
@@ -83,8 +83,8 @@ fn values_come_in_any_order_after_any_separator_and_with_what_their_lines_end_in
     assert_eq!(desk.sh("$titan map -k --arg-sep ,, echo ,, a :::").expect(0).text(), "a\n:::\n");
     let outcome = desk.sh("printf 'a\\r\\nb\\r\\n' | $titan map -k echo").expect(0);
     assert_eq!(outcome.text(), "a\r\nb\r\n");
-    let warned = "titan: stdin, line 1: the line ends in CRLF, so the CR is part of the value: \
-                  use -d '\\r\\n' to remove it\n";
+    let warned = "titan: stdin, line 1: the line ends in CRLF, so the value ends in a carriage return; to remove it, \
+         use -d '\\r\\n'\n";
     assert_eq!(outcome.stderr, warned);
 }
 

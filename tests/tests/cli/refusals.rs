@@ -26,7 +26,7 @@ fn assert_refusal(desk: &Desk, outcome: &Outcome, said: &[&str]) {
 
 #[test]
 fn a_width_that_is_none_is_refused() {
-    assert_refused("--width 1e-6000", &["--width", "narrower than 1e-5000", "hint:"]);
+    assert_refused("--width 1e-6000", &["--width", "below the minimum of 1e-5000", "hint:"]);
     for width in ["0", "-3", "nan", "inf", "1e7"] {
         assert_refused(&format!("--width {width}"), &["--width", "positive", "hint:"]);
     }
@@ -162,7 +162,7 @@ fn hosts_that_cannot_be_are_refused() {
 
 #[test]
 fn slots_and_agents_that_are_no_number_are_refused_with_what_to_write() {
-    assert_refused("-j0", &["--jobs", "expected at least 1 concurrent task"]);
+    assert_refused("-j0", &["--jobs", "concurrent tasks must be at least 1"]);
     assert_refused("-j 0%", &["--jobs"]);
     assert_refused("--slots many", &["--jobs", "50%"]);
     assert_refused("-j 999999", &["--jobs"]);

@@ -106,7 +106,7 @@ fn other_batches_of_a_file_that_write_the_same_are_told() {
     let other = start(&desk, "$titan batch --fresh b.toml");
     wait_until(PATIENCE, "those of the other run too", || begun(&desk).values().all(|times| *times == 2));
     desk.write("go", "");
-    other.wait().says(&format!("b.toml is already being run as batch {old} by "));
+    other.wait().says(&format!(" is already running b.toml as batch {old};"));
     running.wait().expect(0);
     fs::remove_file(desk.path("go")).unwrap();
     let running = start(&desk, "$titan batch --fresh b.toml");

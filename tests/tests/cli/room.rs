@@ -47,7 +47,7 @@ fn with_few_processes_tasks_and_what_they_start_wait_for_each_other() {
     let Some(user) = OtherUser::become_one(uid) else { return };
     let script = "exec prlimit --nproc=40 $titan map -j 50 -s 'sleep 0.05; echo {} | cat' ::: $(seq 50)";
     let outcome = sh(&mut user.command("/bin/sh"), script);
-    assert_all_ran(outcome, 50, "instead of 50: the user's process limit is almost reached (raise ulimit -u)");
+    assert_all_ran(outcome, 50, "instead of 50: the user has almost reached the process limit (raise ulimit -u)");
     user.desk.wait_until_tidy();
 }
 

@@ -184,7 +184,7 @@ fn where_no_folder_is_safe_the_agent_says_so() {
     running.wait_for(" started on ");
     let agents = user.desk.agents();
     agents.iter().for_each(|pid| send_signal(*pid, Signal::KILL));
-    running.wait_for("check whether another user owns titan-meet-UID");
+    running.wait_for("check whether another user owns the titan-meet-UID directory");
 }
 
 /// Pids of the bridges, in which connections end.

@@ -242,7 +242,7 @@ command = ["x", "{port.sql}"]
         "unknown key 'image' in [[service]]",
         "unknown service 'bd'",
         "'db' is a service, so 'each' and 'when' do not apply",
-        "its outputs are not downloaded until the service stops, which is after this job finishes",
+        "its outputs are downloaded when it stops, and it stops only after this job finishes",
         "'d-b' and 'd_b' would use the same environment variable names",
         "'{service.' is not available in setup",
         "only services have ports",

@@ -239,7 +239,7 @@ fn nothing_but_declared_outputs_is_taken_from_a_host() {
         (
             "out/x",
             EntryKind::File { bytes: 3, content: Content::Follows },
-            "the host sent more data than the declared file size",
+            "the host sent a file that is larger than its declared size",
         ),
         ("out/x", EntryKind::File { bytes: 5, content: Content::Follows }, "the host sent an incomplete file"),
         (

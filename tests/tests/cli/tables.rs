@@ -74,7 +74,8 @@ fn cells_in_quotes_hold_separators_and_lines() {
 fn columns_and_further_sources_have_their_names_and_numbers() {
     let table = "model,lr\nsmall,0.1\nlarge\n";
     let map = "$titan map -k --colsep , --header : echo '{model} {lr} {run} {3} {-1}' :::: t.csv ::: run 7 8 2>&1";
-    let told = "titan: t.csv, line 3: the row has 1 column, but the header has 2: missing columns are left empty\n";
+    let told = "titan: t.csv, line 3: the row has 1 column, but the header has 2, so Titan leaves the missing columns \
+         empty\n";
     prints(table, map, &format!("{told}small 0.1 7 7 7\nsmall 0.1 8 8 8\nlarge  7 7 7\nlarge  8 8 8\n"));
     refuses("a,b\n", "$titan map --colsep , echo {4} :::: t.csv ::: x", &["{4}", "each task has 3 values"]);
     refuses("a,b\n", "$titan map --colsep , echo {3} :::: t.csv", &["{3}", "each task has 2 values"]);
@@ -165,7 +166,7 @@ fn a_list_keeps_its_bytes_and_what_cant_be_one_is_called_by_its_name() {
     desk.write("t.csv", "a\r\nb\r\n");
     let outcome = desk.sh("$titan map -k echo {}. :::: t.csv").expect(0);
     assert_eq!(outcome.text(), "a\r.\nb\r.\n");
-    outcome.says(r"-d '\r\n' to remove it");
+    outcome.says(r"to remove it, use -d '\r\n'");
     prints("a\r\nb\r\n", r"$titan map -k -d '\r\n' echo {}. :::: t.csv", "a.\nb.\n");
     desk.write("t.csv", "a;b\n");
     desk.sh("$titan map --csv echo :::: t.csv")

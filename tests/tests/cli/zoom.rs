@@ -82,7 +82,7 @@ fn films_that_cannot_be_are_refused_with_a_way_out() {
         ("--from x", "3 shows the whole set"),
         ("--seconds 0", "specify the duration in seconds, such as 60"),
         ("--fps 0", "expected an integer from 1 to 240"),
-        ("--to 1e-6000", "narrower than 1e-5000"),
+        ("--to 1e-6000", "below the minimum of 1e-5000"),
         ("-o film.avi", ".mp4, .m4v, .mkv, .webm, .mov or .y4m"),
     ] {
         desk.run(&format!("run zoom {options}")).expect(2).says(said);

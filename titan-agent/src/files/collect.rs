@@ -138,7 +138,7 @@ fn send(folder: &Path, place: &[u8], take: &mut dyn FnMut(Piece<'_>) -> bool) ->
         file = Some(opened);
         EntryKind::File { bytes: data.len(), content: Content::Follows }
     } else {
-        return Err(failed(place, "not a regular file, directory or symlink"));
+        return Err(failed(place, "the path is not a regular file, a directory or a symlink"));
     };
     let entry = Entry {
         place: place.to_vec(),

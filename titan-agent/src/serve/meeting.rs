@@ -15,7 +15,7 @@ use crate::own_folder;
 const PARENTS: [&str; 3] = ["/tmp", "/var/tmp", "/dev/shm"];
 /// Message for the case that no folder can be made.
 pub(super) const NOWHERE: &str = "cannot create a private directory in /tmp, /var/tmp or /dev/shm (check whether \
-     another user owns titan-meet-UID); the agent will exit when its connection closes";
+     another user owns the titan-meet-UID directory); the agent will exit when its connection closes";
 /// Age at which a log without an agent is left over. A younger one may belong to an agent that is just being started.
 const STALE_SPAN: Duration = Duration::from_secs(60);
 /// File extensions of the parts of a place.

@@ -88,9 +88,8 @@ pub(super) fn leave(running: &Running<'_>, away: &Away, ended: &Ended) -> Result
         away.forget(running.directory.path(), &[]);
         let problem = "the batch no longer exists on its hosts";
         let hint = match away.adopted {
-            Some(_) => {
-                "check the machine that started the batch; it may have downloaded the results already".to_owned()
-            }
+            Some(_) => "the machine that started the batch may already have downloaded the results; check that machine"
+                .to_owned(),
             None => format!("resume from the local state: {}", to_batch(running, "resume")),
         };
         return Err(Failure::hinted(exit::NO_WORKERS, problem, hint));
@@ -117,7 +116,8 @@ pub(crate) async fn send_home(away: &Away, batch: &Path) {
     if !left.is_empty() {
         let hosts: Vec<String> = left.iter().map(|host| printable(host)).collect();
         tell::to_stderr(&format!(
-            "titan: cannot reach {}, which may still have a copy of the batch; run 'titan clean' later to remove it",
+            "titan: cannot reach {}, which may still have a copy of the batch; run 'titan clean' later to remove the \
+             copy",
             hosts.join(", ")
         ));
     }

@@ -101,7 +101,8 @@ impl Judged {
                     Some(_) => "pass the remaining values to a new 'titan map'".to_owned(),
                     None => format!("fix the problem, then run: {}", to_batch(running, "resume")),
                 };
-                let remedy = format!("{mend}; to discard the remaining tasks: {}", to_batch(running, "cancel"));
+                let remedy =
+                    format!("{mend}; to discard the remaining tasks instead, run: {}", to_batch(running, "cancel"));
                 Missing { problem: printable(reason), remedy }
             });
             progress.tell(&format!("error: some tasks were not run: {problem}\n  hint: {remedy}"));
@@ -225,7 +226,8 @@ fn explain_no_workers(running: &Running<'_>, smaller_tasks: Option<&str>, progre
     }
     if progress.tally.present().any(HostTally::was_lost) {
         lines.push(
-            "  tasks on lost hosts keep running until the lease expires; 'titan resume' reconnects to them".to_owned(),
+            "  tasks on lost hosts keep running until the lease expires; 'titan resume' reconnects to those hosts"
+                .to_owned(),
         );
     }
     if let Some(hint) = smaller_tasks

@@ -132,7 +132,11 @@ fn read_made(
         ["range", "linear", "geometric", "lines", "glob"].into_iter().filter(|key| section.has(key)).collect();
     let [kind] = kinds[..] else {
         let span = section.span();
-        section.problems().add(span, "an axis must have exactly one of range, linear, geometric, lines or glob", "");
+        section.problems().add(
+            span,
+            "an axis must have exactly one of these keys: range, linear, geometric, lines or glob",
+            "",
+        );
         return None;
     };
     let allowed: &[&str] = match kind {
@@ -163,7 +167,7 @@ fn ends(section: &mut Section<'_, '_>, key: &str) -> Option<[f64; 2]> {
     match numbers.as_deref() {
         Some(&[first, last]) if first.is_finite() && last.is_finite() => Some([first, last]),
         _ => {
-            section.refuse(key, format!("{key} must be two numbers"), format!("use {key} = [FIRST, LAST]"));
+            section.refuse(key, format!("{key} must be an array of two numbers"), format!("use {key} = [FIRST, LAST]"));
             None
         }
     }
@@ -175,7 +179,7 @@ fn range(section: &mut Section<'_, '_>) -> Option<Set> {
         section.refuse(
             "range",
             "range must be two integers, each between -10^15 and 10^15",
-            "use linear for other numbers",
+            "for other numbers, use 'linear' instead of 'range'",
         );
         return None;
     }
@@ -207,7 +211,7 @@ fn span(section: &mut Section<'_, '_>, kind: &str, is_tidy: bool) -> Option<Set>
         section.problems().add(
             span,
             format!("{kind} requires a count"),
-            "add count = N, the number of values including both endpoints",
+            "add count = N, where N is the number of values, including both endpoints",
         );
         return None;
     }
@@ -215,7 +219,7 @@ fn span(section: &mut Section<'_, '_>, kind: &str, is_tidy: bool) -> Option<Set>
     let [first, last] = ends?;
     let is_geometric = kind == "geometric";
     if is_geometric && (first == 0.0 || last == 0.0 || (first < 0.0) != (last < 0.0)) {
-        section.refuse("geometric", "the endpoints of geometric must be nonzero and have the same sign", "");
+        section.refuse("geometric", "the endpoints of a geometric axis must be nonzero and have the same sign", "");
         return None;
     }
     Some(Set::Span(Span { first, last, count, is_geometric, is_tidy }))

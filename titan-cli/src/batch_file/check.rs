@@ -82,7 +82,7 @@ fn check_workdir(entry: &Entry, problems: &mut Problems) {
             "'{name}' cannot have both declared files and a workdir: tasks with inputs or outputs run in \
              scratch directories"
         );
-        let remedy = "remove workdir, or remove inputs and outputs if all hosts share a file system";
+        let remedy = "remove workdir; alternatively, if all hosts share a file system, remove both inputs and outputs";
         problems.add(entry.places.of("workdir"), message, remedy);
     }
 }
@@ -159,10 +159,11 @@ fn check_counts(entries: &[Entry], number: usize, yes: bool, problems: &mut Prob
     if let Run::Kernels { kernel, .. } = &entry.job.run {
         let place = places.of("kernel");
         if kernels::find(kernel).is_some_and(|kernel| kernel.outputs().is_empty()) {
-            let message = format!("{kernel} writes no file, but a kernel job in a batch file must have an output");
+            let message = format!("cannot use the {kernel} kernel in a batch file: the kernel has no output file");
             problems.add(place, message, format!("run the kernel directly: titan run {kernel}"));
         } else if entry.job.outputs.len() != 1 {
-            let message = format!("a {kernel} job must have exactly one output, found {}", entry.job.outputs.len());
+            let message =
+                format!("a {kernel} job must have exactly one output, but this job has {}", entry.job.outputs.len());
             problems.add(place, message, "use outputs = [\"FILE\"]");
         }
     }
@@ -384,7 +385,7 @@ impl Made {
         match unawaited {
             Some(maker) if entries[*maker].job.service.is_some() => Err((
                 format!(
-                    "'{shown}' is an output of service '{}', so it is not downloaded until the service stops",
+                    "'{shown}' is an output of service '{}', so Titan does not download it until the service stops",
                     entries[*maker].job.name
                 ),
                 "create the file on the host where it is needed, or request the data from the service".to_owned(),

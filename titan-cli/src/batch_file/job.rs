@@ -275,7 +275,7 @@ impl Reader<'_, '_, '_> {
             self.axes.iter().map(|axis| format!("{} has {}", axis.name, axis.set.count())).collect();
         if self.axes.windows(2).any(|pair| pair[0].set.count() != pair[1].set.count()) {
             let message = format!("linked axes must have the same length: {}", counts.join(", "));
-            self.section.refuse("array", message, "remove link to run every combination of values");
+            self.section.refuse("array", message, "to run every combination of values, remove the 'link' key");
         }
     }
 
@@ -333,7 +333,9 @@ impl Reader<'_, '_, '_> {
             let place = if self.section.has("setup") { self.section.key_span("setup") } else { self.section.span() };
             self.note(
                 place,
-                &format!("'{text}' is not available in setup: use this placeholder in the command or in env"),
+                &format!(
+                    "'{text}' is not available in setup: use this placeholder in the command or in the 'env' table"
+                ),
             );
         }
         Some(setup.into_bytes())
@@ -381,8 +383,8 @@ impl Reader<'_, '_, '_> {
                 match (from, to, job) {
                     (None, None, Some(job)) if self.others.services.contains_key(&job) => {
                         let problem = format!(
-                            "service '{job}' cannot be an input: its outputs are not downloaded until the service \
-                             stops, which is after this job finishes"
+                            "service '{job}' cannot be an input: its outputs are downloaded when it stops, and it \
+                             stops only after this job finishes"
                         );
                         self.note(item.span(), &problem);
                         None
@@ -450,7 +452,10 @@ impl Reader<'_, '_, '_> {
             }
         };
         if (each || any_end) && self.others.services.contains_key(&job) {
-            self.note(place, &format!("'{job}' is a service, so 'each' and 'when' do not apply: use \"{job}\""));
+            self.note(
+                place,
+                &format!("'{job}' is a service, so 'each' and 'when' do not apply: replace this entry with \"{job}\""),
+            );
             return None;
         }
         let job = self.job_index(&job, place)?;

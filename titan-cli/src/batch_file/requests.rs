@@ -101,7 +101,7 @@ pub(super) fn check(Entry { job, places, .. }: &Entry, hosts: &[KnownHost], prob
     }
     if problems.count() == before {
         let message = format!("no single host meets all requirements of job '{}'", job.name);
-        problems.add(places.of("name"), message, "each requirement is met by some host, but no host meets all of them");
+        problems.add(places.of("name"), message, "each requirement can be met, but not all on the same host");
     }
 }
 

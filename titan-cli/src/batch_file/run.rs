@@ -26,7 +26,7 @@ impl Reader<'_, '_, '_> {
         let kinds = ["command", "shell", "kernel"];
         let given: Vec<&str> = kinds.into_iter().filter(|key| self.section.has(key)).collect();
         if self.section.has("params") && !given.contains(&"kernel") {
-            self.section.refuse("params", "params requires a kernel", "remove params, or add kernel = \"…\"");
+            self.section.refuse("params", "'params' requires a kernel", "remove params, or add kernel = \"…\"");
         }
         match given[..] {
             ["command"] => self.command(),
@@ -34,7 +34,7 @@ impl Reader<'_, '_, '_> {
             ["kernel"] => self.kernel(),
             [] => {
                 let place = self.section.span();
-                self.note(place, "job has nothing to run: add command, shell or kernel");
+                self.note(place, "job has nothing to run: add a 'command', 'shell' or 'kernel' key");
                 None
             }
             _ => {
@@ -147,7 +147,7 @@ pub(super) fn read_named_files(run: &mut Run, array: &mut Array, anchor: Anchor<
             bytes += texts.last().map_or(0, Vec::len);
             if bytes > MOST_NAMED_BYTES {
                 return Err(format!(
-                    "{name}: across all runs of the job, the files that this option reads total more than {}",
+                    "{name}: across all runs of the job, this option reads more than {} from files",
                     human_size(MOST_NAMED_BYTES as u64)
                 ));
             }

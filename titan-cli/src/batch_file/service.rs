@@ -66,7 +66,11 @@ const SERVICE: Rules = Rules {
             "container images are not supported: use a command that starts the container, \
              such as [\"podman\", \"run\", …]",
         ),
-        ("timeout", "a service runs as long as jobs need it; for a startup timeout, use ready = { timeout = \"1m\" }"),
+        (
+            "timeout",
+            "a service has no time limit and runs as long as jobs need it; to limit its startup time, use ready = { \
+             timeout = \"1m\" }",
+        ),
     ],
 };
 
@@ -308,7 +312,8 @@ impl Reader<'_, '_, '_> {
         if check.is_none() {
             self.note(
                 value.span(),
-                "the liveness check has no port to connect to: add command or shell, or declare ports",
+                "the liveness check has no port to connect to: add a 'command' or 'shell' key to the check, or add \
+                 'ports' to the service",
             );
         }
         Some(Alive { check: check?, every, tries })
@@ -320,7 +325,11 @@ impl Reader<'_, '_, '_> {
         let place = value.span();
         let kinds = [http.is_some() || port.is_some(), command.is_some(), shell.is_some()];
         if kinds.iter().filter(|is_given| **is_given).count() > 1 {
-            self.note(place, "a check must use only one of port, http, command or shell: remove the others");
+            self.note(
+                place,
+                "a check cannot combine 'command', 'shell' and a network probe ('port' or 'http'): keep only one of \
+                 the three",
+            );
             return None;
         }
         if let Some(words) = command {

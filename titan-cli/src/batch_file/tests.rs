@@ -114,7 +114,7 @@ fn a_batch_of_titan_0_1_0_has_the_numbers_that_it_began_with() {
 #[test]
 fn a_batch_that_was_accepted_once_is_gone_on_with() {
     let text = "[[job]]\nname = 'a'\nshell = 'x {N} { n }'\narray = { n = [1] }\ntimeout = 0\nmemory = 16";
-    for said in ["did you mean {n}?", "would expire immediately", "too little to run a program"] {
+    for said in ["did you mean {n}?", "would expire immediately", "too little memory to run a program"] {
         assert_refused(text, said);
     }
     let recorded = Some(RecordedFile { text: text.to_owned(), ..RecordedFile::default() });
@@ -193,7 +193,7 @@ fn a_job_has_one_thing_to_run() {
     assert_refused("[[job]]\nname = 'a'", "job has nothing to run");
     assert_refused("[[job]]\nname = 'a'\nshell = 'x'\ncommand = ['x']", "command and shell cannot be used together");
     assert_refused("[[job]]\nname = 'a'\ncommand = []", "command must start with a program");
-    assert_refused("[[job]]\nname = 'a'\nshell = 'x'\nparams = {}", "params requires a kernel");
+    assert_refused("[[job]]\nname = 'a'\nshell = 'x'\nparams = {}", "'params' requires a kernel");
 }
 
 #[test]
@@ -201,8 +201,11 @@ fn a_kernels_job_is_checked_against_the_kernel() {
     assert_refused("[[job]]\nname = 'a'\nkernel = 'mandelbort'", "did you mean 'mandelbrot'?");
     let text = "[[job]]\nname = 'a'\nkernel = 'mandelbrot'\nparams = { widht = 1 }\noutputs = ['x']";
     assert_refused(text, "did you mean 'width'?");
-    assert_refused("[[job]]\nname = 'a'\nkernel = 'mandelbrot'", "must have exactly one output, found 0");
-    assert_refused("[[job]]\nname = 'a'\nkernel = 'noop'\noutputs = ['x']", "noop writes no file");
+    assert_refused("[[job]]\nname = 'a'\nkernel = 'mandelbrot'", "must have exactly one output, but this job has 0");
+    assert_refused(
+        "[[job]]\nname = 'a'\nkernel = 'noop'\noutputs = ['x']",
+        "cannot use the noop kernel in a batch file",
+    );
 }
 
 #[test]
@@ -218,8 +221,8 @@ fn sets_that_make_no_sense_are_refused() {
     for (set, said) in [
         ("5", "an axis must be an array or a table"),
         ("[[1]]", "an axis value must be a string or a number"),
-        ("{}", "exactly one of range"),
-        ("{ range = [1, 2], glob = '*' }", "exactly one of range"),
+        ("{}", "exactly one of these keys: range"),
+        ("{ range = [1, 2], glob = '*' }", "exactly one of these keys: range"),
         ("{ range = [1.5, 2] }", "two integers"),
         ("{ range = [1, 9], step = -1 }", "invalid step for a range from 1 to 9"),
         ("{ linear = [1, 2] }", "linear requires a count"),

@@ -91,8 +91,8 @@ pub(super) fn run(args: &AttachArgs) -> Result<u8, Failure> {
     }
     if batch.path.join(ELSEWHERE).exists() {
         tell::to_stderr(&format!(
-            "titan: part of batch {0} ran without --detach, so the output of that part is not shown; view it with: \
-             titan logs {0} TASK",
+            "titan: part of batch {0} ran without --detach, so the output of that part is not shown; view that output \
+             with: titan logs {0} TASK",
             batch.id
         ));
     }

@@ -19,8 +19,8 @@ Examples:
   titan bench tasks start --peers  compare with other installed tools
   titan bench hosts -S render1     compare startup and transfers with plain ssh
 
-In the table, '!' marks a ratio that misses its limit, and '!!' marks a ratio that misses it by
-more than a factor of two.
+In the table, '!' marks a ratio that misses its limit.
+'!!' marks a ratio that misses its limit by more than a factor of two.
 The exit code is 1 if a benchmark cannot run, or if --check finds a ratio marked '!!'.";
 
 /// Benchmark Titan against baselines measured in the same run

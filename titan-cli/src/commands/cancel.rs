@@ -100,7 +100,7 @@ fn wait_for(batch: &Stored, holder: &lock::Holder) -> Result<(), Failure> {
         if begun.elapsed() > MAX_WAIT {
             let problem =
                 format!("timed out waiting for batch {} to be cancelled: {holder} is still running it", batch.id);
-            let hint = format!("check the batch on that machine: titan status {}", batch.id);
+            let hint = format!("check the batch on the machine that is running it: titan status {}", batch.id);
             return Err(Failure::hinted(exit::CANNOT_WRITE, problem, hint));
         }
         if begun.elapsed() > PATIENCE && !std::mem::replace(&mut is_told, true) {

@@ -95,8 +95,9 @@ fn refuse_if_over(batch: &Stored) -> Result<(), Failure> {
 fn check(batch: &Stored, managers: Option<&Managers>) -> Result<(), Failure> {
     let cluster = batch.specification(&released::convert)?.batch.cluster;
     if !cluster.hosts.iter().any(stays) {
-        let problem = format!("cannot detach batch {}: none of its hosts can run without the local machine", batch.id);
-        let hint = format!("to run it in the background on the local machine, use: {}", batch.way_on(" --detach"));
+        let problem = format!("cannot detach batch {}: all of its hosts depend on the local machine", batch.id);
+        let hint =
+            format!("to run the batch in the background on the local machine, use: {}", batch.way_on(" --detach"));
         return Err(Failure::hinted(exit::USAGE, problem, hint));
     }
     if let Some(Managers::Hosts(Members::Named(names))) = managers

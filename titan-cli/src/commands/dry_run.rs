@@ -78,6 +78,8 @@ pub(super) fn when_again(rerun: Rerun) -> &'static str {
         Rerun::Anytime => {
             "if a task is slow or its host stops responding, Titan may also run the task on a second host"
         }
-        Rerun::Lost => "after a host failure, Titan does not rerun a task until the task is known to have stopped",
+        Rerun::Lost => {
+            "after a host failure, Titan reruns a task only when the earlier attempt is known to have stopped"
+        }
     }
 }

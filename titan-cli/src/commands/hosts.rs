@@ -116,7 +116,7 @@ pub(super) fn look_and_print(cluster: &Cluster, json: bool, survey: Option<&Surv
 /// Tells who would run a batch that is left to the hosts.
 fn reach(Survey { apart, members }: &Survey) -> String {
     let names = |hosts: &[String]| hosts.iter().map(|host| printable(host)).collect::<Vec<_>>().join(", ");
-    let mut text = format!("\nwith --detach: managed by {}\n", names(members));
+    let mut text = format!("\na detached batch would be managed by {}\n", names(members));
     for (host, lacks) in apart.iter().filter(|(_, lacks)| !lacks.is_empty()) {
         let _ = writeln!(text, "  {} cannot reach {}", printable(host), names(lacks));
     }

@@ -24,7 +24,7 @@ pub(crate) struct InitArgs {
 const INIT_EXAMPLES: &str = "\
 Examples:
   titan init render1 render2   Create a cluster file with two hosts
-  titan init                   Create a cluster file with the hosts from ~/.ssh/config, commented out";
+  titan init                   Create a cluster file that lists the hosts from ~/.ssh/config as comments";
 
 const FILE: &str = "cluster.toml";
 /// Every key with its default. The written file ends with this text, as comments.
@@ -48,8 +48,8 @@ pub(super) fn run(args: &InitArgs) -> Result<u8, Failure> {
             "uncomment the hosts that you want to use"
         };
         crate::tell::to_stderr(&format!(
-            "titan: {remedy}, then run 'titan hosts'; to run a batch in this directory before then, pass --local or \
-             remove {FILE}"
+            "titan: {remedy}, then run 'titan hosts'; until {FILE} lists a host, pass --local (or remove the file) to \
+             run a batch in this directory"
         ));
         return Ok(exit::SUCCESS);
     }
@@ -78,7 +78,7 @@ fn document(hosts: &[String], comment: &str) -> String {
         };
         text.push_str(&format!("{comment}[[host]]\n{comment}{reach}\n\n"));
     }
-    text.push_str("# All other settings, with their defaults. Host keys apply to the preceding [[host]];\n");
+    text.push_str("# All other settings, with their defaults. A host setting applies to the preceding [[host]];\n");
     text.push_str("# settings for all hosts go in [defaults].\n#\n");
     for line in EXAMPLE.lines() {
         // Lines that aren't comments in the example become comments here.
@@ -93,7 +93,9 @@ fn document(hosts: &[String], comment: &str) -> String {
 fn write_new(text: &str) -> Result<(), Failure> {
     let mut file = OpenOptions::new().write(true).create_new(true).open(FILE).map_err(|error| match error.kind() {
         std::io::ErrorKind::AlreadyExists => {
-            let hint = format!("check its hosts with 'titan hosts', edit it, or rename it: mv {FILE} {FILE}.old");
+            let hint = format!(
+                "run 'titan hosts' to check its hosts, edit the file, or rename the file: mv {FILE} {FILE}.old"
+            );
             Failure::hinted(exit::USAGE, format!("./{FILE} already exists"), hint)
         }
         _ => Failure::plain(exit::CANNOT_WRITE, format!("cannot write ./{FILE}: {error}")),

@@ -99,7 +99,10 @@ pub(super) fn run(args: &ResumeArgs) -> Result<u8, Failure> {
         return over(&stored, &end);
     }
     if more.is_some() && !Intake::is_part(directory.path()) {
-        let problem = format!("cannot add values to batch {}: it was not interrupted while reading a pipe", stored.id);
+        let problem = format!(
+            "cannot add values to batch {}: -a only applies to a batch that was interrupted while reading a pipe",
+            stored.id
+        );
         let hint = "omit -a, or run the values as a new batch with 'titan map'";
         return Err(Failure::hinted(exit::USAGE, problem, hint));
     }

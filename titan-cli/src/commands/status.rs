@@ -51,7 +51,7 @@ Examples:
   titan status --exit-code k3f9   Exit with the exit code of the batch
 
 To investigate a failure:
-  titan status                       Show the batch ID, the failed tasks and the reasons
+  titan status                       Show the batch ID, which tasks failed and why
   titan logs k3f9 17                 Show the stdout and stderr of task 17
   titan resume k3f9 --retry-failed   Retry the failed tasks";
 

@@ -14,7 +14,7 @@ use crate::exit::Failure;
 /// Name of a cluster file in the places where titan looks for one by itself.
 const FILE_NAME: &str = "cluster.toml";
 /// Advice about a file that nobody named.
-const LOOKED_FOR: &str = "this is a default location for the cluster file; use --cluster to select another file";
+const LOOKED_FOR: &str = "Titan looks for this cluster file by default; use --cluster to select another file";
 
 /// A cluster file that was found and read.
 #[derive(Debug)]

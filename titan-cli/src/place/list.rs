@@ -129,7 +129,7 @@ fn meant(text: &str, file: Option<&ClusterFile>) -> Result<Host, Failure> {
 fn with_login(mut entry: Host, destination: &Destination, file: &ClusterFile) -> Result<Host, Failure> {
     let Reach::Ssh { user, port, .. } = &mut entry.reach else {
         let name = shorten(&destination.host);
-        let problem = format!("'{name}' in {} is not an ssh host (hint: remove the user and port)", file.shown);
+        let problem = format!("'{name}' in {} is not an SSH host (hint: remove the user and port)", file.shown);
         return Err(Failure::plain(exit::USAGE, problem));
     };
     *user = destination.user.clone().or(user.take());

@@ -89,7 +89,8 @@ impl PlaceOptions {
 fn parse_local(text: &str) -> Result<u32, String> {
     if text.is_empty() || !text.bytes().all(|digit| digit.is_ascii_digit()) {
         return Err(
-            "expected a number of agents: use --local=N, 'titan run KERNEL --local' or 'titan map --local -- COMMAND'"
+            "expected a number of agents: use --local=N; to omit the number, write 'titan run KERNEL --local' or \
+             'titan map --local -- COMMAND'"
                 .to_owned(),
         );
     }
@@ -164,7 +165,7 @@ impl Place {
         let file = if only_local { None } else { ClusterFile::find(options.cluster.as_deref(), surroundings)? };
         let mut hosts = match &file {
             Some(file) if list.is_empty() && file.cluster.hosts.is_empty() && needs_host => {
-                let hint = "(hint: add a [[host]] with ssh = \"alias\", or run locally with --hosts :)";
+                let hint = "(hint: add a [[host]] with ssh = \"alias\", or pass --hosts ':' to run locally)";
                 return Err(Failure::plain(exit::USAGE, format!("{} defines no hosts {hint}", file.shown)));
             }
             Some(file) if list.is_empty() => {
@@ -180,7 +181,8 @@ impl Place {
         };
         if let Some(twice) = agents.iter().find(|agent| hosts.iter().any(|host| host.name == agent.name)) {
             let problem = format!(
-                "'{}' is already a host, and --local adds it again (hint: remove the host, or omit --local)",
+                "'{}' is already a host, so --local would add it a second time (hint: remove the host, or omit \
+                 --local)",
                 twice.name
             );
             return Err(Failure::plain(exit::USAGE, problem));
@@ -280,7 +282,7 @@ fn source(options: &PlaceOptions, hosts: &[Host], file: Option<&ClusterFile>) ->
         Some(file) => match hosts.iter().filter(|host| file.cluster.find_host(&host.name).is_some()).count() {
             0 => format!("--hosts ({count}; settings from {})", file.words()),
             named if named == hosts.len() => format!("--hosts ({count} from {})", file.words()),
-            named => format!("--hosts ({count}, {named} from {})", file.words()),
+            named => format!("--hosts ({count}, including {named} from {})", file.words()),
         },
     };
     let agents = agents.map(|agents| format!(" and {agents}")).unwrap_or_default();

@@ -166,7 +166,7 @@ fn a_file_that_is_merely_found_is_not_trusted_and_a_named_one_is() {
 fn hosts_are_names_of_the_file_that_would_be_found_or_destinations() {
     let machine = Machine::new().with("config/titan/cluster.toml", LAB);
     insta::assert_snapshot!(machine.told(&["--hosts=2/render1,ann@other:22,[::1]:22", "--hosts=:", "--local=2"]), @"
-    hosts: --hosts (4 hosts, 1 from /config/titan/cluster.toml) and 2 local agents
+    hosts: --hosts (4 hosts, including 1 from /config/titan/cluster.toml) and 2 local agents
     render1 Exactly(2)
     ann@other:22 Cores
     [::1]:22 Cores
@@ -207,7 +207,7 @@ fn hosts_beside_a_named_file_select_from_it() {
     ");
     insta::assert_snapshot!(machine.refusal(&["--cluster=lab.toml", "--hosts=rendr1"]), @"error: no host 'rendr1' in lab.toml (hint: did you mean 'render1'?)");
     insta::assert_snapshot!(machine.refusal(&["--cluster=lab.toml", "--hosts=ann@elsewhere"]), @"error: no host 'elsewhere' in lab.toml (hint: available hosts are render1, render2, box)");
-    insta::assert_snapshot!(machine.refusal(&["--cluster=lab.toml", "--hosts=ann@box"]), @"error: 'box' in lab.toml is not an ssh host (hint: remove the user and port)");
+    insta::assert_snapshot!(machine.refusal(&["--cluster=lab.toml", "--hosts=ann@box"]), @"error: 'box' in lab.toml is not an SSH host (hint: remove the user and port)");
 }
 
 #[test]
@@ -225,17 +225,17 @@ fn slots_before_a_host_win_over_jobs_and_jobs_over_the_file() {
 fn what_can_not_be_is_refused_with_what_to_do() {
     let machine = Machine::new().with("here/empty.toml", "").with("here/cluster.toml", FOUND);
     insta::assert_snapshot!(machine.refusal(&["--cluster=missing.toml"]), @"error: cannot read missing.toml: No such file or directory (hint: check the --cluster path, or run 'titan init' to create a cluster file)");
-    insta::assert_snapshot!(machine.refusal(&["--cluster=empty.toml"]), @r#"error: empty.toml defines no hosts (hint: add a [[host]] with ssh = "alias", or run locally with --hosts :)"#);
+    insta::assert_snapshot!(machine.refusal(&["--cluster=empty.toml"]), @r#"error: empty.toml defines no hosts (hint: add a [[host]] with ssh = "alias", or pass --hosts ':' to run locally)"#);
     insta::assert_snapshot!(machine.refusal(&["--hosts=a,2/a"]), @"error: --hosts lists 'a' twice (hint: to run N concurrent tasks on this host, use N/a)");
     insta::assert_snapshot!(machine.refusal(&["--hosts=::1,[::1]"]), @"error: --hosts lists '::1' twice (hint: to run N concurrent tasks on this host, use N/::1)");
-    insta::assert_snapshot!(machine.refusal(&["--hosts=:", "--local"]), @"error: 'localhost' is already a host, and --local adds it again (hint: remove the host, or omit --local)");
+    insta::assert_snapshot!(machine.refusal(&["--hosts=:", "--local"]), @"error: 'localhost' is already a host, so --local would add it a second time (hint: remove the host, or omit --local)");
     insta::assert_snapshot!(machine.refusal(&["--hosts=a b"]), @"error: --hosts: 'a b' contains whitespace (hint: use USER@HOST:PORT or an alias from your ssh config)");
 }
 
 #[test]
 fn a_word_after_local_that_is_no_number_is_told_what_to_write() {
     assert_eq!(parse_local("4"), Ok(4));
-    insta::assert_snapshot!(parse_local("mandelbrot").expect_err("refused"), @"expected a number of agents: use --local=N, 'titan run KERNEL --local' or 'titan map --local -- COMMAND'");
+    insta::assert_snapshot!(parse_local("mandelbrot").expect_err("refused"), @"expected a number of agents: use --local=N; to omit the number, write 'titan run KERNEL --local' or 'titan map --local -- COMMAND'");
     for text in ["0", "1025", "99999999999"] {
         assert_eq!(parse_local(text), Err("expected 1 to 1024 agents".to_owned()));
     }

@@ -220,9 +220,9 @@ impl Progress {
             }
             Note::NoMoreTasks { reason } => Some(format!("cannot create more tasks: {}", printable(reason))),
             Note::Left { host, task, names } if self.told.insert(Once::Left) => Some(format!(
-                "task {} on {} left background processes running, which were killed: {} (make the task wait for them; \
-                 if they must outlive the task, start them outside Titan, or in --setup, which keeps them until the \
-                 batch finishes)",
+                "task {} on {} left background processes running, which were killed: {} (make the task wait for them, \
+                 or start them outside Titan; you can also start them in --setup to keep them until the batch \
+                 finishes)",
                 self.names.label(*task),
                 name(host),
                 cut(&printable(names), MAX_COMMAND_CHARS)

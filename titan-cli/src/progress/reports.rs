@@ -16,15 +16,11 @@ impl Progress {
         match report {
             Report::Crowded { host, room, slots, reason } if self.told.insert(Once::Crowded(*host)) => {
                 let room = counted((*room).into(), "task");
-                Some(format!(
-                    "{}: can run only {room} concurrently instead of {slots}: {}",
-                    name(host),
-                    printable(reason)
-                ))
+                Some(format!("{}: can run only {room} of {slots} tasks at a time: {}", name(host), printable(reason)))
             }
             Report::Held { host, tasks, span } => Some(format!(
-                "{}: {} may still be running and must not run twice; waiting up to {} more (the rest of the lease, \
-                 plus 10 s)",
+                "{}: {} may still be running and must not run twice; waiting up to {} more (until 10 s after the lease \
+                 expires)",
                 name(host),
                 counted(u64::from(*tasks), "task"),
                 human_duration(*span)
@@ -98,7 +94,7 @@ impl Progress {
                 let is_new = self.told.insert(Once::Setup(task.job, *host)) && self.tally.hosts.len() > 1;
                 let (host, number) = (name(host), self.names.label(*task));
                 is_new.then(|| {
-                    format!("{host}: not used for task {number} or other tasks of its job: {}", printable(reason))
+                    format!("{host}: cannot run task {number} or other tasks of the same job: {}", printable(reason))
                 })
             }
             Report::Adopted { task, host, .. } if self.verbose > 0 => {

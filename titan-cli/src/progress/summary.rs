@@ -89,7 +89,7 @@ impl Summary<'_> {
         let how = if self.came_home { ", downloaded in" } else { " in" };
         let mut text = format!("{made}: {tasks}{how} {seconds:.2} s");
         if let Some(Verdict { end: titan_manager::End::Halted(_), cancelled, .. }) = self.verdict {
-            text.push_str(&format!(", halted: {cancelled} cancelled"));
+            text.push_str(&format!(", halted with {cancelled} cancelled"));
         }
         if self.progress.tally.kept > 0 {
             text.push_str(&format!(", {} reused", self.progress.tally.kept));

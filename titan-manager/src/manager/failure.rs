@@ -145,9 +145,10 @@ impl Manager {
         if (losses < self.config.crash_limit && !is_retired) || state != TaskState::Pending {
             return Some(held.task);
         }
+        let attempts = if losses == 1 { "attempt" } else { "attempts" };
         let reason = match is_retired {
             true => LOST_BEFORE_KEPT.to_owned(),
-            false => format!("the agent running the task was lost during {losses} of its attempts"),
+            false => format!("the task lost its agent on {losses} {attempts}"),
         };
         self.note_service_failed(held.task, &reason);
         self.fail_task(held.task, reason, None);

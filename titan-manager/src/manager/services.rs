@@ -21,7 +21,7 @@ const STEADY_SPAN: Duration = Duration::from_secs(60);
 pub(super) const LOST_BEFORE_KEPT: &str = "the host was lost before the service's outputs were downloaded";
 /// Reason for a failed replica of a stateful service that tasks have used.
 pub(super) const EMPTIED: &str =
-    "the data that tasks stored in the service was lost; rerun those tasks with titan resume --retry-failed";
+    "the service lost the data that tasks had stored in it; rerun those tasks with 'titan resume --retry-failed'";
 
 /// All services of a batch, and what else there is.
 #[derive(Debug, Default)]

@@ -209,7 +209,7 @@ impl Manager {
             self.replicas().iter().filter(|view| is_delayed(view)).map(|view| view.task.job).collect();
         for service in replicas.iter().collect::<BTreeSet<_>>().into_iter().take(MOST_NAMED) {
             let name = &self.job(*service).spec.name;
-            waits.push(format!("{name} failed and is waiting to be restarted (see 'restart')"));
+            waits.push(format!("{name} failed and is waiting to be restarted (see the service's 'restart' setting)"));
         }
         let delayed = self.delayed.len() - replicas.len();
         if delayed > 0 {

@@ -20,7 +20,7 @@ pub struct Change {
 pub fn changes(running: &[Job], wanted: &[Job]) -> Result<Vec<Change>, String> {
     let named = |jobs: &[Job], name: &str| jobs.iter().position(|job| job.name == name);
     if let Some(job) = running.iter().chain(wanted).find(|job| job.service.is_none()) {
-        return Err(format!("'{}' is not a service; only services can be updated while running", job.name));
+        return Err(format!("'{}' is not a service; only services can be updated in a running batch", job.name));
     }
     if let Some(new) = wanted.iter().find(|job| named(running, &job.name).is_none()) {
         return Err(format!("cannot add service '{}' to a running batch", new.name));

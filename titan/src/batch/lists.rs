@@ -131,7 +131,7 @@ pub fn unread(name: &str, error: &io::Error) -> Error {
     let problem = Error::asked(format!("cannot read values from {name}: {error}"));
     match error.kind() {
         io::ErrorKind::NotFound => {
-            problem.with_remedy("use ::: for literal values, and :::: for files that contain values")
+            problem.with_remedy("use ':::' before literal values and '::::' before files that contain values")
         }
         _ => problem,
     }

@@ -65,8 +65,8 @@ pub(super) const RULES: Rules = Rules {
         ("jump_hosts", "set ProxyJump in ~/.ssh/config"),
         (
             "password",
-            "passwords are not supported: use an ssh key, or open the connection yourself and \
-             set control = \"user\" in [ssh]",
+            "passwords are not supported: use an SSH key, or open the connection yourself and set control = \"user\" \
+             in [ssh]",
         ),
     ],
 };
@@ -142,7 +142,7 @@ pub(super) fn read(section: &mut Section<'_, '_>, defaults: &Defaults, trust: Tr
         for (key, _) in affecting.into_iter().filter(|(_, is_set)| *is_set) {
             // The defaults may have set it.
             let span = section.key_span(if section.has(key) { key } else { "local" });
-            Trust::refuse(section.problems(), span, &format!("'{key}' for the local machine"));
+            Trust::refuse(section.problems(), span, &format!("setting '{key}' for the local machine"));
         }
     }
     let host = Host {
@@ -311,9 +311,9 @@ fn check_name(name: &str) -> Result<(), String> {
         _ if name.len() > MOST_NAME_BYTES => "the name is too long",
         _ if name.starts_with('-') => "the name starts with '-': it would be parsed as an option",
         _ if name.chars().any(char::is_control) => "the name contains a control character",
-        _ if name.contains(',') => "the name contains ',': --hosts uses commas to separate hosts",
+        _ if name.contains(',') => "the name contains a comma: --hosts uses commas to separate hosts",
         _ if name == ":" => "the name is reserved for the local machine: choose another name",
-        _ if looks_like_slots => "the name starts with a number and '/': --hosts would parse it as SLOTS/HOST",
+        _ if looks_like_slots => "the name has the form NUMBER/TEXT: --hosts would read the number as a slot count",
         _ if name.trim() != name => "the name starts or ends with whitespace",
         _ => return Ok(()),
     };
@@ -352,7 +352,10 @@ fn check_label(label: &str) -> Result<(), (&'static str, &'static str)> {
         ));
     }
     if label.contains('=') && OWN_LABELS.contains(&key) {
-        return Err(("is reserved: Titan sets name, os and arch on every host", "choose another name"));
+        return Err((
+            "is reserved: Titan sets the labels 'name', 'os' and 'arch' on every host",
+            "choose another name",
+        ));
     }
     Ok(())
 }

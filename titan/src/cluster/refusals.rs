@@ -67,7 +67,7 @@ fn a_wrong_type_is_told_with_the_right_one() {
     2 | host = true
       |        ^^^^ add a [[host]] table for each host
 
-    error: invalid value '1.5' for memory: 1 byte is too little to run a program
+    error: invalid value '1.5' for memory: 1 byte is too little memory to run a program
      --> cluster.toml:4:10
       |
     4 | memory = 1.5
@@ -208,7 +208,7 @@ fn what_ssh_or_a_terminal_would_misread_is_refused() {
       |        ^^^^^^
     "#);
     insta::assert_snapshot!(refusal("[ssh]\nuser = \"-l\"\njump_hosts = [\"-J\", \"a,b\"]\n"), @r#"
-    error: invalid value '-l' for user: not a valid ssh user name
+    error: invalid value '-l' for user: not a valid SSH user name
      --> cluster.toml:2:8
       |
     2 | user = "-l"
@@ -235,7 +235,7 @@ fn durations_that_do_not_fit_together_are_told_where_they_were_written() {
      --> cluster.toml:3:9
       |
     3 | lease = 50
-      |         ^^ set lease = "75s" (--lease 75s), or set it to 0 to stop agents as soon as they disconnect
+      |         ^^ set lease = "75s" (--lease 75s), or set lease = 0 to stop agents as soon as they disconnect
     "#);
     insta::assert_snapshot!(refusal("[scheduler]\nheartbeat = 40\n"), @r#"
     error: unhealthy_after = 30s must be longer than heartbeat = 40s
@@ -275,7 +275,7 @@ fn a_found_file_may_not_run_or_send_anything() {
 #[test]
 fn a_found_file_may_not_set_what_programs_of_this_machine_are_started_with() {
     insta::assert_snapshot!(refusal_of_found("[[host]]\nlocal = true\nenv = { LD_PRELOAD = \"x\" }\n"), @r#"
-    error: 'env' for the local machine is not allowed in a cluster file that was auto-discovered in the current directory
+    error: setting 'env' for the local machine is not allowed in a cluster file that was auto-discovered in the current directory
      --> ./cluster.toml:3:1
       |
     3 | env = { LD_PRELOAD = "x" }
@@ -332,7 +332,7 @@ fn labels_that_could_not_be_asked_for_are_refused() {
     3 | labels = ["audio", "!x", "os=linux", ""]
       |                    ^^^^ --where cannot match this label
 
-    error: label 'os=linux' is reserved: Titan sets name, os and arch on every host
+    error: label 'os=linux' is reserved: Titan sets the labels 'name', 'os' and 'arch' on every host
      --> cluster.toml:3:26
       |
     3 | labels = ["audio", "!x", "os=linux", ""]

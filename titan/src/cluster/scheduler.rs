@@ -122,7 +122,8 @@ impl Scheduler {
             let problem = format!("lease = {lease} must be longer than unhealthy_after + heartbeat = {sum}");
             let enough = shown(least.saturating_add(least / 2));
             let remedy = format!(
-                "set lease = \"{enough}\" (--lease {enough}), or set it to 0 to stop agents as soon as they disconnect"
+                "set lease = \"{enough}\" (--lease {enough}), or set lease = 0 to stop agents as soon as they \
+                 disconnect"
             );
             return refuse(&["lease", "unhealthy_after", "heartbeat"], problem, remedy);
         }

@@ -49,7 +49,7 @@ pub fn parse_jobs(text: &str) -> Result<Jobs, String> {
     let number = number(digits)?;
     match jobs_of(number) {
         Jobs::Count(0) | Jobs::Percent(0) => {
-            Err("expected at least 1 concurrent task, such as 4 (-j0 does not mean unlimited in Titan)".to_owned())
+            Err("the number of concurrent tasks must be at least 1 (-j0 does not mean unlimited in Titan)".to_owned())
         }
         Jobs::Count(count) if count > MOST_SLOTS => Err(format!("the maximum is {MOST_SLOTS} concurrent tasks")),
         jobs => Ok(jobs),
@@ -59,7 +59,9 @@ pub fn parse_jobs(text: &str) -> Result<Jobs, String> {
 /// Digits only: `str::parse` would take a second sign.
 fn number(digits: &str) -> Result<u32, String> {
     if digits.is_empty() || !digits.bytes().all(|digit| digit.is_ascii_digit()) {
-        return Err("expected N, N%, +N or -N, such as 4, or 50% for half of the cores".to_owned());
+        return Err(
+            "expected N, N%, +N or -N (for example, 4 means four tasks and 50% means half of the cores)".to_owned()
+        );
     }
     digits.parse().map_err(|_| "the number is too large".to_owned())
 }
@@ -116,8 +118,8 @@ mod tests {
 
     #[test]
     fn zero_is_refused_with_what_to_write() {
-        insta::assert_snapshot!(parse_jobs("0").expect_err("refused"), @"expected at least 1 concurrent task, such as 4 (-j0 does not mean unlimited in Titan)");
-        insta::assert_snapshot!(parse_jobs("many").expect_err("refused"), @"expected N, N%, +N or -N, such as 4, or 50% for half of the cores");
+        insta::assert_snapshot!(parse_jobs("0").expect_err("refused"), @"the number of concurrent tasks must be at least 1 (-j0 does not mean unlimited in Titan)");
+        insta::assert_snapshot!(parse_jobs("many").expect_err("refused"), @"expected N, N%, +N or -N (for example, 4 means four tasks and 50% means half of the cores)");
         for text in ["", "0%", "%", "+", "-", "--1", "+-1", "1.5", "4 ", "99999999999", "65537", "-50%"] {
             assert!(parse_jobs(text).is_err(), "{text:?}");
         }

@@ -21,10 +21,10 @@ const OWN: [(&str, &str, &str); 8] = [
     ("-n", "--ntasks", "Titan starts one agent per node; use -N for the number of nodes and -c for the cores per node"),
     ("", "--ntasks-per-node", "Titan starts one agent per node; use -c for the cores per node"),
     ("-J", "--job-name", "Titan names each Slurm job after its batch"),
-    ("-i", "--input", "Titan uses the job's stdin and stdout to communicate with its agent"),
-    ("-o", "--output", "Titan uses the job's stdin and stdout to communicate with its agent"),
-    ("", "--pty", "Titan uses the job's stdin and stdout to communicate with its agent"),
-    ("-l", "--label", "Titan uses the job's stdin and stdout to communicate with its agent"),
+    ("-i", "--input", "Titan uses the Slurm job's stdin and stdout to communicate with the agent"),
+    ("-o", "--output", "Titan uses the Slurm job's stdin and stdout to communicate with the agent"),
+    ("", "--pty", "Titan uses the Slurm job's stdin and stdout to communicate with the agent"),
+    ("-l", "--label", "Titan uses the Slurm job's stdin and stdout to communicate with the agent"),
     ("-D", "--chdir", "use --workdir to set the working directory of tasks"),
 ];
 

@@ -149,7 +149,7 @@ fn parse_control(text: &str) -> Result<Control, String> {
 fn parse_user(user: &str) -> Result<String, String> {
     match Destination::parse(&format!("{user}@host")) {
         Ok(_) => Ok(user.to_owned()),
-        Err(_) => Err("not a valid ssh user name".to_owned()),
+        Err(_) => Err("not a valid SSH user name".to_owned()),
     }
 }
 

@@ -294,7 +294,8 @@ fn choose(reached: &[BTreeSet<u16>], wanted: &Members, names: &[&str]) -> Result
             match group.len() == *count {
                 true => Ok(group),
                 false => Err(Error::asked(format!(
-                    "cannot start {count} manager replicas: found only {} with mutual connectivity",
+                    "cannot start {count} manager replicas: the largest group of hosts that can all reach each other \
+                     has only {}",
                     counted(group.len() as u64, "host")
                 ))
                 .with_remedy(
@@ -368,7 +369,7 @@ async fn bring(opening: &mut Opening, directory: &BatchDir, handed: Handed, tell
         own.collect::<io::Result<Vec<_>>>()?.into_iter().chain(given.into_iter().flatten()).collect();
     let bytes: u64 = sources.iter().map(Source::bytes).sum();
     if bytes > TOLD_BYTES {
-        tell(&format!("uploading {} of files to {}", human_size(bytes), printable(&opening.host.name)));
+        tell(&format!("uploading files ({}) to {}", human_size(bytes), printable(&opening.host.name)));
     }
     let link = &mut opening.link;
     send(&mut *link.writer, &Call::Give).await?;
@@ -432,7 +433,7 @@ mod tests {
     #[test]
     fn those_who_cannot_reach_each_other_are_refused_with_the_reason() {
         let one_way = [&[1, 2][..], &[2]];
-        assert!(chosen(&one_way, &Members::Count(2)).unwrap_err().contains("found only 1 host with"));
+        assert!(chosen(&one_way, &Members::Count(2)).unwrap_err().contains("each other has only 1 host"));
         let named = |names: &[&str]| Members::Named(names.iter().map(|name| (*name).to_owned()).collect());
         assert_eq!(chosen(&one_way, &named(&["a", "b"])).unwrap_err(), "a and b cannot connect to each other");
         assert!(chosen(&one_way, &named(&["x"])).unwrap_err().contains("cannot run a manager replica on 'x'"));

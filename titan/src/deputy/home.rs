@@ -182,7 +182,8 @@ pub(super) async fn ask<T: serde::de::DeserializeOwned>(link: &mut Link, call: &
     match timeout(ANSWER_SPAN, answered).await {
         Ok(Ok(answer)) => answer,
         Ok(Err(error)) if error.kind() == io::ErrorKind::InvalidData => {
-            Err("cannot run the host daemon: set the host's 'agent' key to a titan binary for its architecture"
+            Err("cannot run the host daemon: set the host's 'agent' key to a titan binary built for the host's \
+                 architecture"
                 .to_owned())
         }
         Ok(Err(error)) => {

@@ -152,7 +152,7 @@ impl Chronicle {
             waits.push("hosts are waiting for more input values".to_owned());
         }
         if running == 0 && scheduled > 0 {
-            waits.push("tasks are queued on their hosts, usually waiting for input files".to_owned());
+            waits.push("tasks are queued on their hosts, probably waiting for input files".to_owned());
         }
         if self.changes_left == 0 {
             waits.clear();

@@ -64,8 +64,8 @@ pub async fn hear_hello(link: &mut Link) -> Result<(Hello, Decoder), LaunchError
 pub fn remarks(surroundings: &Surroundings, lease: Duration, is_local: bool) -> Vec<String> {
     let locale = surroundings.locale.as_ref().and_then(|locale| locale.split_once(' ')).map(|(has, lacks)| {
         format!(
-            "locale {lacks} is not installed, so tasks use {has} (for the same locale on all hosts, pass \
-             --env LC_ALL=C.UTF-8)"
+            "locale {lacks} is not installed, so tasks use {has} (to use the same locale on all hosts, pass --env \
+             LC_ALL=C.UTF-8)"
         )
     });
     // On this machine titan itself ends with the same logout, so there is nothing to warn of.

@@ -126,8 +126,9 @@ impl OutputCheck {
             Channel::Stdout | Channel::Stderr => Ok(()),
             Channel::Content => {
                 let left = self.left.checked_sub(bytes.len() as u64);
-                self.left = left
-                    .ok_or_else(|| Refused::OfHost("the host sent more data than the declared file size".to_owned()))?;
+                self.left = left.ok_or_else(|| {
+                    Refused::OfHost("the host sent a file that is larger than its declared size".to_owned())
+                })?;
                 Ok(())
             }
             Channel::Entry => {
@@ -149,7 +150,8 @@ impl OutputCheck {
         if self.targets.len() > MAX_FILES || self.paths_bytes > MAX_PATHS_BYTES {
             let most = human_size(MAX_PATHS_BYTES as u64);
             return Err(Refused::OfTask(format!(
-                "the task's outputs exceed a limit: at most {MAX_FILES} files, whose names total at most {most}"
+                "the task's outputs exceed a limit: there are more than {MAX_FILES} files, or the combined length of \
+                 their paths is over {most}"
             )));
         }
         Ok(())
@@ -239,7 +241,7 @@ mod tests {
             (vec![entry("out/a", here)], "the host sent out/a without its contents"),
             (
                 vec![file("out/a", 2), record(Channel::Content, b"abc")],
-                "the host sent more data than the declared file size",
+                "the host sent a file that is larger than its declared size",
             ),
             (vec![file("out/a", 2), record(Channel::Content, b"a")], "the host sent an incomplete file"),
             (vec![record(Channel::Entry, &[255; 9])], "the list of the task's outputs is malformed"),

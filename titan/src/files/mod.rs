@@ -205,15 +205,17 @@ fn check_place(text: &[u8], place: &[u8]) -> Result<(), String> {
     Err(match text {
         b"" => "the path is empty".to_owned(),
         _ if climbs => format!("'{shown}': the path must not contain '..'"),
-        _ if has_anchor(text) => format!("'{shown}': the part after /./ must be a relative path inside that directory"),
+        _ if has_anchor(text) => {
+            format!("'{shown}': the part after '/./' must be a relative path that stays inside the directory before it")
+        }
         _ => {
             let (folder, name) = match shown.rsplit_once('/') {
                 Some((folder, name)) => (folder, name),
                 None => (".", shown.as_str()),
             };
             format!(
-                "'{shown}' is outside the current directory: insert /./ to mark where the path inside the task \
-                 directory starts, as in {folder}/./{name}"
+                "'{shown}' is outside the current directory: insert '/./' before the part of the path to recreate in \
+                 the task directory, as in {folder}/./{name}"
             )
         }
     })
@@ -244,11 +246,11 @@ mod tests {
     fn paths_without_a_place_are_refused_with_the_way_out() {
         assert_eq!(
             Input::new(b"/data/a.mov", false).unwrap_err(),
-            "'/data/a.mov' is outside the current directory: insert /./ to mark where the path inside the task \
-             directory starts, as in /data/./a.mov"
+            "'/data/a.mov' is outside the current directory: insert '/./' before the part of the path to recreate in \
+             the task directory, as in /data/./a.mov"
         );
         assert!(Input::new(b"../a", false).unwrap_err().contains(".././a"));
-        assert!(Input::new(b"/data/./../a", false).unwrap_err().contains("the part after /./"));
+        assert!(Input::new(b"/data/./../a", false).unwrap_err().contains("the part after '/./'"));
         assert_eq!(Input::new(b"", false).unwrap_err(), "the path is empty");
     }
 }

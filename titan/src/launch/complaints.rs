@@ -26,7 +26,7 @@ const COMPLAINTS: &[Complaint] = &[
     complaint(
         "IDENTIFICATION HAS CHANGED",
         "the host key has changed",
-        "if the change is expected, remove the old key: {forget}, then ssh {} true",
+        "if the change is expected, remove the old key: {forget}, then run: ssh {} true",
         Lasting::Stranger,
     ),
     complaint(
@@ -60,13 +60,13 @@ const COMPLAINTS: &[Complaint] = &[
     complaint(
         "Could not resolve hostname",
         "unknown hostname",
-        "check the hostname and whether a VPN is required: ssh {} true",
+        "check the hostname and any required VPN, then run: ssh {} true",
         Lasting::Stranger,
     ),
     complaint(
         "Bad configuration option",
         "invalid ssh configuration",
-        "find the invalid option: ssh {} true",
+        "to find the invalid option, run: ssh {} true",
         Lasting::Permanent,
     ),
     complaint(
@@ -90,7 +90,7 @@ const COMPLAINTS: &[Complaint] = &[
     complaint(
         "Network is unreachable",
         "the host is unreachable",
-        "check the local network connection and any required VPN: ssh {} true",
+        "check the local network connection and any required VPN, then run: ssh {} true",
         Lasting::Passing,
     ),
     // Messages of pam_nologin, before the host is up and when it goes down.
@@ -109,7 +109,7 @@ const COMPLAINTS: &[Complaint] = &[
 ];
 
 const NAMELESS: &str = "temporary DNS failure";
-const NAMELESS_HINT: &str = "check the local network connection and any required VPN: ssh {} true";
+const NAMELESS_HINT: &str = "check the local network connection and any required VPN, then run: ssh {} true";
 const ENDED: &str = "sshd closed the connection";
 const ENDED_HINT: &str = "for details, run: ssh {} true";
 
@@ -252,9 +252,8 @@ mod tests {
         assert_eq!(
             error.hint.as_deref(),
             Some(
-                "if the change is expected, remove the old key: \
-                 ssh-keygen -f \"/home/me/my keys/known_hosts2\" -R \"[10.0.0.1]:2222\", \
-                 then ssh -p 2222 me@a true"
+                "if the change is expected, remove the old key: ssh-keygen -f \"/home/me/my keys/known_hosts2\" -R \
+                 \"[10.0.0.1]:2222\", then run: ssh -p 2222 me@a true"
             )
         );
         let hint = said(&[begin, end].concat()).hint.unwrap();

@@ -77,7 +77,8 @@ impl LaunchError {
 
     /// A program on this machine can't be started.
     pub fn no_program(program: &str, error: &io::Error) -> Self {
-        let hint = (error.kind() == io::ErrorKind::NotFound).then(|| format!("install {program}, or check its name"));
+        let hint = (error.kind() == io::ErrorKind::NotFound)
+            .then(|| format!("install {program}, or check that the name is spelled correctly"));
         Self::new(format!("cannot run {program}: {error}"), hint, Lasting::Permanent)
     }
 
@@ -138,7 +139,11 @@ impl LaunchError {
         let triple = target.replace("-linux", "-unknown-linux-gnu");
         let build = "RUSTFLAGS='-C target-feature=+crt-static' cargo build --release -p titan-agent --target";
         let hint = format!("build the agent: {build} {triple}, then copy it to {place}");
-        Self::new(format!("no agent binary for {target} found on the local machine"), Some(hint), Lasting::Permanent)
+        Self::new(
+            format!("no agent binary for {target} was found on the local machine"),
+            Some(hint),
+            Lasting::Permanent,
+        )
     }
 
     /// No directory on the host takes an agent.

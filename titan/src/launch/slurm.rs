@@ -249,7 +249,7 @@ fn advice(reason: &str) -> &'static str {
     match reason {
         "PartitionTimeLimit" => ": -t exceeds the partition's time limit, so the job may never start",
         "PartitionNodeLimit" | "PartitionConfig" | "BadConstraints" | "ReqNodeNotAvail" => {
-            ": the partition may have no matching node, so the job may never start"
+            ": the job will not start unless the partition has a node that matches the request"
         }
         _ => "",
     }

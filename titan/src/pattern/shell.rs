@@ -102,26 +102,27 @@ impl Scanner<'_> {
             }
         }
         if self.stack.contains(&Within::Braces) {
-            return Err("the placeholder is inside ${…}; assign it to a variable first: v={}");
+            return Err("the placeholder is inside ${…}; assign the placeholder to a variable first: v={}");
         }
         if self.stack.iter().any(|within| matches!(within, Within::Arithmetic(_))) {
-            return Err("the placeholder is inside $((…)); assign it to a variable first: v={}");
+            return Err("the placeholder is inside $((…)); assign the placeholder to a variable first: v={}");
         }
         match self.within() {
             Within::Comment => Err("the placeholder is inside a comment"),
             Within::Backquotes => Err("the placeholder is inside backticks; use $(…) instead"),
             Within::Single => Ok(ShellPlace::SingleQuoted),
             _ if self.follows(b'$') => {
-                Err("the placeholder follows a $, so its value would be read as a variable name")
+                Err("the placeholder follows a '$', so its value would be read as a variable name")
             }
             _ if self.follows(b'\\') => {
-                Err("the placeholder follows a backslash, which would escape its first character; remove the backslash")
+                Err("the placeholder follows a backslash, which would escape the first character of the value; remove \
+                     the backslash")
             }
             Within::Double => Ok(ShellPlace::DoubleQuoted),
-            _ if self.is_in_subscript() => {
-                Err("the placeholder is inside an array subscript, where the shell would evaluate its value as an \
-                 expression; assign the placeholder to a variable first: v={}")
-            }
+            _ if self.is_in_subscript() => Err(
+                "the placeholder is inside an array index, so the shell would evaluate the value as an expression; \
+                 assign the placeholder to a variable first: v={}",
+            ),
             _ if self.is_word(hole) => Ok(ShellPlace::Word),
             _ if self.before().is_some_and(|byte| MARKS.contains(&byte)) => Ok(ShellPlace::AfterMark),
             _ => Ok(ShellPlace::Plain),
@@ -205,7 +206,10 @@ impl Scanner<'_> {
             }
             b'}' => return self.close(1),
             b'\'' | b'"' if is_quoted => {
-                self.doubt("the placeholder follows a quote inside a quoted ${…}, which shells parse inconsistently");
+                self.doubt(
+                    "the placeholder follows a quote character inside \"${…}\", and shells parse such quotes \
+                     inconsistently",
+                );
             }
             b'\'' => return self.open(Within::Single, 1),
             b'"' => return self.open(Within::Double, 1),
@@ -223,7 +227,10 @@ impl Scanner<'_> {
             (b')', 1..) => self.replace(Within::Arithmetic(open - 1)),
             (b')', 0) if rest.starts_with(b"))") => return self.close(2),
             (b')' | b'\'' | b'"' | b'#' | b'\\', _) => {
-                self.doubt("the placeholder follows a $(( that may not be arithmetic; use $( ( for a subshell");
+                self.doubt(
+                    "the placeholder follows a '$((' that could start either arithmetic or a subshell; for a subshell, \
+                     add a space: '$( ('",
+                );
             }
             _ => {}
         }
@@ -248,13 +255,13 @@ impl Scanner<'_> {
             }
             b'(' if rest.starts_with(b"((") => {
                 self.doubt(
-                    "the placeholder follows a ((, which the shell may evaluate as arithmetic; use ( ( or \
-                     $((…)) instead",
+                    "the placeholder follows '((', which is ambiguous; use '( (' for nested subshells or '$((…))' for \
+                     arithmetic",
                 );
             }
             b'c' if word_began && self.is_case(rest) => {
                 self.doubt(
-                    "the placeholder is in or after a $(…) that contains a case statement; assign it to a \
+                    "the placeholder is in or after a $(…) that contains a case statement; assign the placeholder to a \
                      variable first: v={}",
                 );
             }
@@ -318,7 +325,7 @@ impl Scanner<'_> {
     /// Finds the construct that begins here with `$` or a backquote, and the length of its beginning.
     fn expansion(&mut self, rest: &[u8]) -> Option<(Within, usize)> {
         if rest.starts_with(b"$[") {
-            self.doubt("the placeholder follows a $[; use $((…)) instead");
+            self.doubt("the placeholder follows '$['; use '$((…))' for arithmetic instead");
         }
         let kinds: [(&[u8], Within); 4] = [
             (b"$((", Within::Arithmetic(0)),
@@ -328,7 +335,7 @@ impl Scanner<'_> {
         ];
         let (begin, within) = kinds.into_iter().find(|(begin, _)| rest.starts_with(begin))?;
         if within == Within::Braces && rest.get(2).is_some_and(|byte| b" \t\n|(".contains(byte)) {
-            self.doubt("the placeholder follows a ${ that some shells treat as command substitution; use $(…) instead");
+            self.doubt("the placeholder follows '${ …; }', which some shells run as a command; write $(…) instead");
         }
         Some((within, begin.len()))
     }

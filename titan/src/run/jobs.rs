@@ -24,8 +24,11 @@ pub(super) fn check_jobs(batch: &Batch, jobs: &[ReadyJob]) -> Result<(), Error> 
         check_time(batch, spec)?;
     }
     let Some(spec) = jobs.iter().map(|job| &job.spec).find(is_too_long) else { return Ok(()) };
-    let problem = format!("job '{}': the environment and setup command exceed the 1 MiB message size limit", spec.name);
-    Err(Error::asked(problem).with_remedy("pass large data in a file, with --base or 'inputs'"))
+    let problem = format!(
+        "job '{}': the environment variables and the setup command together exceed the 1 MiB message size limit",
+        spec.name
+    );
+    Err(Error::asked(problem).with_remedy("put large data in a file, and upload the file with --base or 'inputs'"))
 }
 
 /// Refuses tasks that may take longer than any host is lent.

@@ -147,7 +147,8 @@ impl kernels::Outputs for Outputs {
         match (target, file) {
             (Target::Stdout, None) => {
                 let stdout = lock(&self.stdout).take();
-                let stdout = stdout.ok_or_else(|| io::Error::other(format!("--{output} has already been written")))?;
+                let stdout = stdout
+                    .ok_or_else(|| io::Error::other(format!("the output for --{output} has already been written")))?;
                 Ok(Box::new(BufWriter::with_capacity(BUFFER_BYTES, stdout)))
             }
             (Target::File(path), None) if is_special(&self.folder.join(path)) => {
@@ -192,7 +193,7 @@ fn write_patiently(path: &Path, bytes: &[u8], patience: Duration) -> io::Result<
             _ => return Err(error),
         }
         if since.elapsed() >= patience {
-            return Err(io::Error::other("timed out waiting for a reader on the pipe"));
+            return Err(io::Error::other("timed out waiting for a process to read from the pipe"));
         }
         thread::sleep(READER_SPAN);
         Ok(())
@@ -303,7 +304,7 @@ mod tests {
         let pipe = folder.path().join("pipe");
         rustix::fs::mknodat(rustix::fs::CWD, &pipe, rustix::fs::FileType::Fifo, 0o600.into(), 0).unwrap();
         let problem = write_whole(&pipe, "k3f9", b"x", Duration::ZERO).unwrap_err();
-        assert!(problem.to_string().ends_with("timed out waiting for a reader on the pipe"), "{problem}");
+        assert!(problem.to_string().ends_with("timed out waiting for a process to read from the pipe"), "{problem}");
         // More than a pipe holds.
         let bytes = vec![7; 1 << 20];
         let reader = {

@@ -75,9 +75,7 @@ impl Writer {
     pub fn append(&mut self, attempt: AttemptId, data: &[u8]) -> Result<(), SpoolError> {
         let max_bytes = self.max_result_bytes;
         if !self.parts.contains_key(&attempt) && self.parts.len() >= self.max_parts {
-            return Err(SpoolError::Sender {
-                reason: "received more concurrent results than the agent has tasks".to_owned(),
-            });
+            return Err(SpoolError::Sender { reason: "the agent sent too many results at once".to_owned() });
         }
         let part = self.parts.entry(attempt).or_default();
         if part.bytes + data.len() as u64 > max_bytes {

@@ -185,8 +185,8 @@ impl Store {
                     [Some(batch.id.as_str()), name].into_iter().flatten()
                 });
                 let hint = match nearest(word, names) {
-                    Some(near) => format!("did you mean '{near}'? list all batches with: titan batches"),
-                    None => "list all batches with: titan batches".to_owned(),
+                    Some(near) => format!("did you mean '{near}'? to list all batches, run: titan batches"),
+                    None => "to list all batches, run: titan batches".to_owned(),
                 };
                 Err(Error::asked(format!("batch '{}' not found", printable(word))).with_remedy(hint))
             }

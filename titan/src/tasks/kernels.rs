@@ -73,7 +73,7 @@ impl KernelRuns {
         if count.saturating_mul(group) < u64::from(u32::MAX) {
             return Ok(());
         }
-        let problem = format!("job '{name}' has too many tasks: {count} runs of {group} tasks each");
+        let problem = format!("job '{name}' has too many tasks: {count} array values with {group} tasks each");
         Err(Error::asked(problem).with_remedy("use fewer tiles, or split the job into several batches"))
     }
 

@@ -366,7 +366,8 @@ pub fn no_nul(text: &str) -> Result<(), String> {
 
 fn variable_name(name: &str) -> Result<(), &'static str> {
     if name.is_empty() || name.contains('=') || name.chars().any(char::is_control) {
-        return Err("is not a valid environment variable name: it is empty or contains '=' or a control character");
+        return Err("is not a valid environment variable name: a name must not be empty and must not contain '=' or \
+             control characters");
     }
     Ok(())
 }

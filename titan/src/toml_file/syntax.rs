@@ -64,7 +64,7 @@ fn plain_words<'s>(said: &'s str, text: &str, at: usize) -> (&'s str, &'static s
         _ if line.starts_with("```") => ("unexpected Markdown code fence", "remove this line"),
         _ if line.starts_with("//") || line.starts_with("--") => ("invalid comment syntax", "comments start with #"),
         _ if said.contains("escape") || said.contains("unicode value") => {
-            ("invalid escape sequence in a double-quoted string", "double the backslash, or use single quotes")
+            ("invalid escape sequence in a double-quoted string", "write the backslash twice, or use single quotes")
         }
         _ if said.starts_with("unexpected leading zero") => {
             ("a number cannot have a leading zero", "put the value in quotes")
@@ -88,7 +88,7 @@ fn other_word(found: &str) -> Option<String> {
         "null" | "none" | "nil" => return Some("TOML has no null value: omit the key instead".to_owned()),
         _ => return None,
     };
-    Some(format!("use {truth}, or \"{found}\" for a string"))
+    Some(format!("use {truth} for a boolean or \"{found}\" for a string"))
 }
 
 fn unquoted(found: &str, text: &str, span: &Range<usize>) -> (String, String) {

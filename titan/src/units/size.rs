@@ -42,7 +42,7 @@ pub fn parse_size(text: &str) -> Result<u64, String> {
 pub fn parse_memory(text: &str) -> Result<u64, String> {
     match parse_size(text)? {
         bytes @ 1..LEAST_MEMORY => {
-            Err(format!("{} is too little to run a program: {}", counted(bytes, "byte"), meant(text.trim())))
+            Err(format!("{} is too little memory to run a program: {}", counted(bytes, "byte"), meant(text.trim())))
         }
         bytes => Ok(bytes),
     }
@@ -121,10 +121,10 @@ mod tests {
     #[test]
     fn a_forgotten_unit_of_memory_is_named() {
         let say = |text| parse_memory(text).expect_err("refused");
-        insta::assert_snapshot!(say("16"), @r#"16 bytes is too little to run a program: did you mean "16G" or "16M"?"#);
-        insta::assert_snapshot!(say("1.5"), @r#"1 byte is too little to run a program: did you mean "1.5G" or "1.5M"?"#);
-        insta::assert_snapshot!(say("16000"), @r#"16000 bytes is too little to run a program: did you mean "16000M"?"#);
-        insta::assert_snapshot!(say("16 KB"), @r#"16000 bytes is too little to run a program: expected a size such as "512MiB" or "4G""#);
+        insta::assert_snapshot!(say("16"), @r#"16 bytes is too little memory to run a program: did you mean "16G" or "16M"?"#);
+        insta::assert_snapshot!(say("1.5"), @r#"1 byte is too little memory to run a program: did you mean "1.5G" or "1.5M"?"#);
+        insta::assert_snapshot!(say("16000"), @r#"16000 bytes is too little memory to run a program: did you mean "16000M"?"#);
+        insta::assert_snapshot!(say("16 KB"), @r#"16000 bytes is too little memory to run a program: expected a size such as "512MiB" or "4G""#);
         for (text, bytes) in [("0", 0), ("1M", 1 << 20), ("1048576", 1 << 20), ("16G", 16 << 30)] {
             assert_eq!(parse_memory(text), Ok(bytes));
         }

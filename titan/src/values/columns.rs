@@ -118,7 +118,7 @@ impl Columns {
 
 fn no_csv() -> NoSeparator {
     let problem = "--csv requires a single-character column separator".to_owned();
-    NoSeparator { problem, hint: "use a separator such as --csv --colsep ';', or omit --csv".to_owned() }
+    NoSeparator { problem, hint: "use one character, as in --csv --colsep ';', or omit --csv".to_owned() }
 }
 
 /// Takes blanks off both ends.

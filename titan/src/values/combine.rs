@@ -211,7 +211,8 @@ fn read_whole(rows: Rows) -> Result<Vec<Values>, String> {
         values.push(row?);
         if values.len() > MAX_HELD_VALUES {
             return Err(format!(
-                "an input source has more than {MAX_HELD_VALUES} values, too many to combine with other sources"
+                "an input source has more than {MAX_HELD_VALUES} values, which is too many to combine with other \
+                 sources"
             ));
         }
     }
@@ -222,9 +223,10 @@ fn linked_length(group: &[Vec<Values>]) -> Result<usize, String> {
     let first = group[0].len();
     match group.iter().find(|values| values.len() != first) {
         None => Ok(first),
-        Some(other) => {
-            Err(format!("linked input sources must have the same length, but have {first} and {} values", other.len()))
-        }
+        Some(other) => Err(format!(
+            "linked input sources must have the same number of values, but one has {first} and another has {}",
+            other.len()
+        )),
     }
 }
 

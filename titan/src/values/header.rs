@@ -47,7 +47,7 @@ impl Header {
         cells.resize(width, Vec::new());
         let problem = || {
             format!(
-                "the row has {}, but the header has {width}: missing columns are left empty",
+                "the row has {}, but the header has {width}, so Titan leaves the missing columns empty",
                 counted(given as u64, "column")
             )
         };

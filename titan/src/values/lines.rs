@@ -153,7 +153,7 @@ impl Lines {
         }
         if is_list && value.last() == Some(&b'\r') && !self.has_warned {
             self.has_warned = true;
-            let what = "the line ends in CRLF, so the CR is part of the value: use -d '\\r\\n' to remove it";
+            let what = "the line ends in CRLF, so the value ends in a carriage return; to remove it, use -d '\\r\\n'";
             (self.warn)(&self.problem(self.number, what));
         }
         Ok(())
@@ -165,7 +165,8 @@ impl Lines {
         let zeros = value.iter().filter(|byte| **byte == 0).count();
         // Values of one letter that end with NUL look the same, but have no line that ends.
         if !has_ended || value.len() < 2 || zeros * 2 + 1 < value.len() {
-            let what = "the value contains a NUL byte; for NUL-terminated input, such as from find -print0, use -0";
+            let what = "the value contains a NUL byte; use -0 if the input is NUL-terminated (such as the output of \
+                 find -print0)";
             return self.problem(self.number, what);
         }
         let order = if value[0] == 0 { "UTF-16BE" } else { "UTF-16LE" };

@@ -254,8 +254,9 @@ impl Film {
                 &bytes[end + 1..],
             ))
         };
-        let (course, fps, middle, has, last) = parts()
-            .ok_or("the zoom kernel does not recognize their format (they may be from another version of Titan)")?;
+        let (course, fps, middle, has, last) = parts().ok_or(
+            "the zoom kernel does not recognize the parameter format (possibly from another version of Titan)",
+        )?;
         Ok(Self::new(Params::decode(last)?, course, fps, middle, has))
     }
 }

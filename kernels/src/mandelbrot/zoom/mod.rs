@@ -55,7 +55,8 @@ static OPTIONS: &[OptionSpec] = &[
         name: "view",
         value: "NAME",
         default: Some("flake"),
-        help: "Preset location where the zoom ends; --center, --to and --iterations override its settings",
+        help: "Preset location where the zoom ends. Use --center, --to or --iterations to override the preset's \
+            settings",
         choices: views::NAMES,
     },
     OptionSpec {
@@ -76,14 +77,14 @@ static OPTIONS: &[OptionSpec] = &[
         name: "from",
         value: "W",
         default: Some("3"),
-        help: "Width of the first frame along the real axis; 3 shows the whole set",
+        help: "Width of the first frame along the real axis; a width of 3 shows the whole set",
         choices: &[],
     },
     OptionSpec {
         name: "to",
         value: "W",
         default: None,
-        help: "Width of the last frame along the real axis, down to 1e-5000",
+        help: "Width of the last frame along the real axis (minimum: 1e-5000)",
         choices: &[],
     },
     OptionSpec { name: "seconds", value: "T", default: Some("30"), help: "Video duration in seconds", choices: &[] },
@@ -122,8 +123,8 @@ static OPTIONS: &[OptionSpec] = &[
         name: "samples",
         value: "N",
         default: Some("1"),
-        help: "Multiplier for the number of samples per pixel, which is normally one or two. Use 4 or 9 to reduce \
-            flicker in fine detail",
+        help: "Multiplier for the number of samples per pixel. By default, each pixel gets one or two samples. Use 4 \
+            or 9 to reduce flicker in fine detail",
         choices: &[],
     },
     OptionSpec {
@@ -238,15 +239,15 @@ fn film(request: &Request) -> Result<Film, OptionError> {
     let (center, to) = of_picture::typed_place(&last)?;
     let from = request.options.get("from").map_or("3", |from| from.trim());
     let is_wide = |from: f64| (1e-300..=1000.0).contains(&from);
-    number(from)
-        .filter(|from| is_wide(*from))
-        .ok_or_else(|| unreadable("from", from, "expected a number from 1e-300 to 1000; 3 shows the whole set"))?;
+    number(from).filter(|from| is_wide(*from)).ok_or_else(|| {
+        unreadable("from", from, "expected a number from 1e-300 to 1000; a width of 3 shows the whole set")
+    })?;
     let octaves = |to: &str| Decimal::parse(from)?.octaves_above(&Decimal::parse(to)?);
     let octaves = octaves(&to).filter(|octaves| *octaves > 0.0).ok_or_else(|| {
         refused(
             "to",
-            format!("{to} is not narrower than the first frame ({from})"),
-            "make --to smaller than --from, such as --from 3 --to 1e-20",
+            format!("the last frame (width {to}) is not narrower than the first frame (width {from})"),
+            "--to must be smaller than --from, as in --from 3 --to 1e-20",
         )
     })?;
     let seconds: f64 = given(request, "seconds", number, "expected a number, such as 60")?.unwrap_or(30.0);

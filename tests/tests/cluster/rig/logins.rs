@@ -30,7 +30,7 @@ const REFUSALS: [(&str, &str, &str); 8] = [
     ("nologin", "the account has no login shell", "chsh"),
     ("password", "authentication failed", "ssh-copy-id password"),
     ("unknown", "unknown host key", "ssh unknown true"),
-    ("changed", "the host key has changed", ", then ssh changed true"),
+    ("changed", "the host key has changed", ", then run: ssh changed true"),
     ("silent", "connection refused", "ssh silent true"),
     ("hole", "connection timed out", "ssh hole true"),
     ("nobody", "unknown hostname", "check the hostname"),

@@ -164,7 +164,7 @@ fn the_remedy_for_a_changed_host_key_works_as_it_is() {
     let said = titan(&scene, &["hosts", "-S", "worker@lab"]).text();
     let (_, remedy) =
         said.split_once("if the change is expected, remove the old key: ").unwrap_or_else(|| panic!("{said}"));
-    let (command, _) = remedy.split_once(", then ssh worker@lab true").unwrap_or_else(|| panic!("{said}"));
+    let (command, _) = remedy.split_once(", then run: ssh worker@lab true").unwrap_or_else(|| panic!("{said}"));
     Outcome::from(scene.rig.command("sh").args(["-c", command]).output().unwrap()).expect(0);
     let said = titan(&scene, &["hosts", "-S", "worker@lab"]).text();
     assert!(said.contains("unknown host key"), "{said}");

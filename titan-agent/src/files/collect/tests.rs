@@ -86,7 +86,7 @@ fn what_is_no_file_is_refused() {
     let _socket = std::os::unix::net::UnixListener::bind(folder.path().join("socket")).unwrap();
     assert_eq!(
         collected(folder.path(), &[plain("socket")]).unwrap_err(),
-        "output socket: not a regular file, directory or symlink"
+        "output socket: the path is not a regular file, a directory or a symlink"
     );
 }
 

@@ -63,7 +63,9 @@ impl Replica {
             }
             let before = known.iter().find(|(name, _)| *name == port.name).map(|(_, number)| *number);
             let found = free_port(address, before);
-            let problem = |error| Outcome::failed_by_machine(format!("no free port at {address} on {host}: {error}"));
+            let problem = |error| {
+                Outcome::failed_by_machine(format!("cannot find a free port for address {address} on {host}: {error}"))
+            };
             Ok((port.name.clone(), found.map_err(problem)?))
         };
         let ports = service.ports.iter().map(port).collect::<Result<_, _>>()?;

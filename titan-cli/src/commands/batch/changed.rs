@@ -41,7 +41,7 @@ pub(crate) fn change_running(args: &BatchArgs) -> Result<Option<u8>, Failure> {
     print(format!("{}\n", running.id))?;
     if !batch.printing.is_quiet {
         to_stderr(&format!(
-            "titan: batch {} is already running these services; updating the changed ones, one replica at a time\n  \
+            "titan: batch {} is already running these services; updating the changed services one replica at a time\n  \
              follow the progress:  {}",
             running.id,
             running.command("status -f")
@@ -49,7 +49,8 @@ pub(crate) fn change_running(args: &BatchArgs) -> Result<Option<u8>, Failure> {
         if let Some(holder) = lock::holder(&running.path).filter(|_| !background::is_detached(&running)) {
             let cancel = running.command("cancel");
             to_stderr(&format!(
-                "  the services were started without --detach and stop when {holder} exits; to start over, run: {cancel}"
+                "  the services were started without --detach, so they will stop when {holder} exits; to start over, \
+                 run: {cancel}"
             ));
         }
     }

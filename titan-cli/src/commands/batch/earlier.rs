@@ -49,13 +49,13 @@ pub(crate) fn warn(batch: &Batch, batch_dir: Option<&Path>, resumed: Option<&Bat
             is_newer = false;
         } else if let Some(holder) = lock::holder(&other.path) {
             to_stderr(&format!(
-                "titan: {name} is already being run as batch {} by {holder}; both batches write the same outputs",
+                "titan: {holder} is already running {name} as batch {}; both batches write the same outputs",
                 other.id
             ));
         } else if is_newer {
             to_stderr(&format!(
-                "titan: batch {} is a newer run of {name}; the batch that you are resuming will overwrite the newer \
-                 outputs as its remaining tasks finish",
+                "titan: batch {} is a newer run of {name}; the remaining tasks of the resumed batch will overwrite the \
+                 newer outputs",
                 other.id
             ));
         }

@@ -109,7 +109,7 @@ pub(crate) fn run(args: &BatchArgs) -> Result<u8, Failure> {
         let hint = "add --managers local to manage the batch on the local machine, or remove --reuse";
         return Err(Failure::hinted(
             exit::USAGE,
-            "--reuse is not supported for a detached batch managed by remote hosts",
+            "--reuse is not supported when remote hosts manage a detached batch",
             hint,
         ));
     }

@@ -61,7 +61,7 @@ Examples:
   titan logs video stamp:7   Show the output of task 7 of job 'stamp' in batch 'video'
   titan logs -f k3f9 db      Follow the log of service 'db'
 
-'titan status' shows the ID of the most recent batch and its failed tasks; 'titan batches' lists
+'titan status' shows the most recent batch's ID and failed tasks; 'titan batches' lists
 all batches. Retry failed tasks with 'titan resume BATCH --retry-failed'.";
 
 /// Time between two looks at the batch with `-f`, and between two questions to hosts that run it.

@@ -17,8 +17,8 @@ use crate::rules::{Wanted, parse_halt, parse_load, parse_resource, parse_where};
 #[command(
     override_usage = "titan map [OPTION…] [--] COMMAND [ARG…] [SOURCE…]\n       titan map [OPTION…] -s SCRIPT \
          [SOURCE…]\n\nA SOURCE is `::: VALUE…` or `:::: FILE…` (- for stdin). Without one, values are read from \
-         stdin.\nWith several sources, Titan runs every combination of their values. To pair a source's values\nwith \
-         those of the previous source instead, use :::+ or ::::+.",
+         stdin.\nWith several sources, Titan runs every combination of their values. To pair the values of \
+         two\nsources one-to-one instead, start the second source with :::+ or ::::+.",
     after_help = MAP_EXAMPLES,
     after_long_help = format!("{MAP_EXAMPLES}\n\n{MAP_DETAILS}")
 )]
@@ -51,7 +51,7 @@ Examples:
   seq 100 | titan map --base sim.sh ./sim.sh --seed {}  # read values from stdin
   titan map -S host1,host2 --each-host uptime           # run once on each host
 
-  # Parameter sweep on two hosts: run a local script for each input file and rate
+  # Parameter sweep on two hosts: run a local script for each combination of file and rate
   titan map -S host1,host2 --base sim.sh -i {1} -o out/{1/.}-{2}.txt \\
     -s './sim.sh {1} {2} > out/{1/.}-{2}.txt' ::: data/*.csv ::: 0.1 0.5
 

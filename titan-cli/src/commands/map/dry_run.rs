@@ -29,7 +29,11 @@ pub(super) fn dry_run(batch: &Batch, values: Rows, done: &Done) -> Result<u8, Fa
         }
     }
     let rerun = ReadyJob::new(batch, job, Path::new(""))?.spec.rerun;
-    let since = if rerun == Rerun::Anytime { ", because it has no side effects other than its outputs" } else { "" };
+    let since = if rerun == Rerun::Anytime {
+        " (Titan assumes that the task has no side effects besides its outputs)"
+    } else {
+        ""
+    };
     to_stderr(&format!("  {}; {}{since}", counted(shown, "task"), when_again(rerun)));
     Ok(exit::SUCCESS)
 }

@@ -43,7 +43,7 @@ fn refused() -> [(Arg, &'static str); 17] {
         (text("--trim"), "trim the values before passing them to Titan: sed 's/^ *//; s/ *$//'"),
         (
             flag("--retry-failed"),
-            "run 'titan resume --retry-failed', or repeat the command and its values with: titan map --resume-failed \
+            "run 'titan resume --retry-failed', or repeat the original command and values: titan map --resume-failed \
              --joblog FILE COMMAND …",
         ),
         (flag("--files"), "use --results DIR to save each task's output in files"),

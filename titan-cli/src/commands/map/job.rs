@@ -108,7 +108,7 @@ fn path(option: &str, text: &OsStr, language: &Language<'_>) -> Result<Pattern, 
     let pattern = parse(text, language)?;
     if pattern.names_slot() {
         let problem = format!("{option} {}: the slot number is not known until the task starts", text.display());
-        return Err(Failure::hinted(exit::USAGE, problem, "use {#}, the task number"));
+        return Err(Failure::hinted(exit::USAGE, problem, "use {#} (the task number) instead"));
     }
     // A path without replacement strings is the same for all tasks, so it can be checked here.
     if !pattern.has_holes() && option != "--stdin" {
@@ -125,7 +125,7 @@ fn workdir(options: &ProcessOptions, batch: &Batch, job: &Job) -> Result<Workdir
     }
     if job.has_files() {
         let problem = format!(
-            "--workdir {} cannot be used with -i, -o or --base, which run tasks in scratch directories",
+            "--workdir {} cannot be used with -i, -o or --base, because those options run tasks in scratch directories",
             folder.display()
         );
         let hint = "remove --workdir; or, if all hosts share a file system, remove -i, -o and --base";
@@ -168,10 +168,11 @@ pub(super) fn check_command(command: &[OsString], options: &ValueOptions, batch:
         ([], Some(_)) => Ok(()),
         ([first, ..], Some(_)) => {
             let problem = format!("unexpected argument '{}': -s cannot be combined with a command", first.display());
-            Err(Failure::hinted(exit::USAGE, problem, "move the argument into the script, or after :::"))
+            Err(Failure::hinted(exit::USAGE, problem, "move the argument into the script, or put it after ':::'"))
         }
         ([], None) => {
-            let hint = "use titan map COMMAND ::: VALUE…; to run each value as a shell command: titan map sh -c {} ::: 'LINE'…";
+            let hint = "use titan map COMMAND ::: VALUE…; to run each value as a shell command, use: titan map sh -c \
+                 {} ::: 'LINE'…";
             Err(Failure::hinted(exit::USAGE, "no command specified", hint))
         }
         ([first, ..], None) if first.is_empty() => {

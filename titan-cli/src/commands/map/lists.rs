@@ -77,7 +77,7 @@ fn check(sources: &[Source], args: &MapArgs) -> Result<(), Failure> {
     }
     let of_tasks = args.process.stdin.as_deref().map(OsStrExt::as_bytes).unwrap_or_default();
     if of_tasks.starts_with(b"/dev/fd/") || of_tasks.starts_with(b"/proc/self/fd/") {
-        let hint = "pipe the data to Titan, which passes it to every task: … | titan map --stdin - …";
+        let hint = "pipe the data to Titan instead, and every task will receive a copy: … | titan map --stdin - …";
         return Err(Failure::hinted(
             exit::USAGE,
             "--stdin: tasks cannot read this pipe, because only the local titan process can access it",
@@ -85,7 +85,7 @@ fn check(sources: &[Source], args: &MapArgs) -> Result<(), Failure> {
         ));
     }
     if of_stdin == 1 && args.process.stdin.as_deref() == Some(OsStr::new("-")) {
-        let hint = "pass the values after :::, or in a file after ::::";
+        let hint = "pass the values as arguments (::: a b c) or in a file (:::: FILE)";
         return Err(Failure::hinted(exit::USAGE, "stdin cannot be used for both the values and --stdin", hint));
     }
     Ok(())

@@ -76,8 +76,8 @@ pub(super) fn leave_out(done: &Done, batch: &Batch, directory: &BatchDir, past: 
     if let Some((index, before, now)) = others.first() {
         let shown = |command: &[u8]| cut(&printable(&String::from_utf8_lossy(command)), MAX_SHOWN_CHARS);
         crate::tell::to_stderr(&format!(
-            "titan: warning: skipped {} whose command differs from the job log (task {} was '{}' and is now '{}'); \
-             --resume matches tasks by number only",
+            "titan: warning: skipped {} that the job log lists with a different command (task {} was '{}' and is now \
+             '{}'); --resume matches tasks by number only",
             counted(others.len() as u64, "task"),
             index + 1,
             shown(before),

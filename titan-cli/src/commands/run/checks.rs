@@ -127,6 +127,6 @@ pub(super) fn local_memory(plan: &dyn Plan, cluster: &Cluster) -> Result<(), Fai
     if cluster.hosts.iter().any(fits) {
         return Ok(());
     }
-    let problem = format!("a task needs {} of memory, more than any local slot has", human_size(needed));
+    let problem = format!("a task needs {} of memory, but no local slot has that much", human_size(needed));
     Err(Failure::hinted(exit::USAGE, problem, plan.smaller_tasks_hint()))
 }

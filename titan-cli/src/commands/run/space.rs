@@ -36,8 +36,8 @@ pub(super) fn check(plan: &dyn Plan, batch: &Path, run: &KernelRun, folder: &Pat
             let problem = format!("not enough disk space in {}: {free} free, up to {needed} needed", folder.display());
             let outputs: Vec<String> = run.outputs.keys().map(|name| format!("--{name}")).collect();
             let hint = format!(
-                "{}, or switch to another disk: set XDG_STATE_HOME for intermediate results, and set {} for the final \
-                 output",
+                "{}, or write to another disk: XDG_STATE_HOME sets the location of intermediate results, and you can \
+                 redirect the final output with {}",
                 plan.smaller_batch_hint(),
                 outputs.join(" and "),
             );

@@ -87,7 +87,7 @@ fn only_what_waits_for_a_service_is_told_to_wait_for_it() {
     let mut cluster = Cluster::new();
     cluster.join(1, 1).submit_all(vec![service("db", 1, 1, vec![]), needing(2, 0)]).ready(1, 1, 1).begins(1, 2);
     cluster.ends(1, 1, Outcome::failed("exit 1")).says(1, ToManager::Recalled { attempt: attempt(3) });
-    let restarts = "db failed and is waiting to be restarted (see 'restart')";
+    let restarts = "db failed and is waiting to be restarted (see the service's 'restart' setting)";
     assert_eq!(cluster.manager.waits(), ["job is waiting for db, which is down", restarts]);
     cluster.on(Event::CancelTask { task: TaskId { job: JobId(1), index: 1 } });
     assert_eq!(cluster.manager.waits(), [restarts], "the other task runs");
@@ -213,7 +213,7 @@ fn a_service_that_has_lost_what_tasks_had_put_into_it_is_not_started_again() {
         let is_over = cluster.verdict().is_some();
         assert_eq!(is_over, fills, "nothing was lost before it was used");
         let why = cluster.manager.service_failure(JobId(0)).unwrap();
-        assert_eq!(why.contains("the data that tasks stored in the service was lost"), fills, "{why}");
+        assert_eq!(why.contains("the service lost the data that tasks had stored in it"), fills, "{why}");
     }
 }
 
