@@ -28,7 +28,7 @@ fn with_few_open_files_tasks_wait_for_each_other() {
     let desk = Desk::new();
     let script = "ulimit -n 70; exec $titan map -j 30 -s 'sleep 0.05; echo {}; echo {} >&2' ::: $(seq 50)";
     let outcome = sh(&mut desk.command("/bin/sh"), script);
-    assert_all_ran(outcome, 50, "instead of 30: the open file limit is 70 (raise ulimit -n)");
+    assert_all_ran(outcome, 50, "of 30 tasks at a time: the open file limit is 70 (raise ulimit -n)");
     desk.wait_until_tidy();
 }
 
@@ -47,7 +47,11 @@ fn with_few_processes_tasks_and_what_they_start_wait_for_each_other() {
     let Some(user) = OtherUser::become_one(uid) else { return };
     let script = "exec prlimit --nproc=40 $titan map -j 50 -s 'sleep 0.05; echo {} | cat' ::: $(seq 50)";
     let outcome = sh(&mut user.command("/bin/sh"), script);
-    assert_all_ran(outcome, 50, "instead of 50: the user has almost reached the process limit (raise ulimit -u)");
+    assert_all_ran(
+        outcome,
+        50,
+        "of 50 tasks at a time: the user has almost reached the process limit (raise ulimit -u)",
+    );
     user.desk.wait_until_tidy();
 }
 
