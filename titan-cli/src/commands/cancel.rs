@@ -113,7 +113,7 @@ fn wait_for(batch: &Stored, holder: &lock::Holder) -> Result<(), Failure> {
         Some(_) => Ok(()),
         None => Err(Failure::hinted(
             exit::CANNOT_WRITE,
-            format!("{holder} exited before cancelling the batch"),
+            format!("the batch was not cancelled: {holder} exited first"),
             format!("try again: {}", batch.command("cancel")),
         )),
     }

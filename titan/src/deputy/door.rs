@@ -37,7 +37,7 @@ impl Post {
     pub(crate) fn new(appointment: Appointment) -> io::Result<Self> {
         let own = appointment
             .seat(appointment.seat)
-            .ok_or_else(|| io::Error::other("the host daemon is not in the batch's host list"))?;
+            .ok_or_else(|| io::Error::other("this host is not in the batch's host list"))?;
         let tls = Tls::new(&appointment.authority, &own.certificate, &appointment.key)?;
         Ok(Self { appointment, tls })
     }

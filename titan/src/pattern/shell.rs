@@ -182,7 +182,7 @@ impl Scanner<'_> {
 
     fn step_backquotes(&mut self, byte: u8) -> usize {
         if b"\\'\"#".contains(&byte) {
-            self.doubt("the placeholder follows backticks that contain quotes; use $(…) instead");
+            self.doubt("the placeholder follows a `…` command with quotes; replace the backticks with $(…)");
         }
         self.close_at(b'`')
     }
