@@ -14,9 +14,9 @@ use crate::figure::{Subject, Target};
 use crate::memory;
 use crate::runner::Runner;
 use crate::{Bench, Place};
-use titan::cluster::{Cluster, Host, Reach};
-use titan::launch::ssh_options::{Destination, SSH};
-use titan::launch::{binaries, script};
+use titan_config::cluster::{Cluster, Host, Reach};
+use titan_engine::launch::ssh_options::{Destination, SSH};
+use titan_engine::launch::{binaries, script};
 
 /// Bytes that are sent to measure the speed of the link.
 const PROBE_BYTES: u64 = 4 << 20;

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use crate::memory;
 use crate::runner::{Ran, Runner};
-use titan::launch::child::is_program;
+use titan_engine::launch::child::is_program;
 
 const HQ: &str = "hq";
 /// Longest time that HyperQueue may take to start, or to end when it is asked to.

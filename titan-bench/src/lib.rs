@@ -25,7 +25,7 @@ use std::{fs, io};
 
 use clap::ValueEnum;
 use serde_json::{Value, json};
-use titan::Cluster;
+use titan_config::cluster::Cluster;
 
 use figure::{Figure, Subject};
 use kernels::mandelbrot::escape::Simd;

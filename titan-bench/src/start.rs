@@ -10,7 +10,7 @@ use crate::Bench;
 use crate::figure::{Subject, Target};
 use crate::hyperqueue::{self, HyperQueue};
 use crate::runner::Runner;
-use titan::launch::child::is_program;
+use titan_engine::launch::child::is_program;
 
 /// Number of syncs and spawns that are measured for one sample. Their mean counts.
 const PARTS: u32 = 20;

@@ -12,7 +12,7 @@ use crate::Bench;
 use crate::figure::{Subject, Target};
 use crate::hyperqueue::{self, HyperQueue};
 use crate::runner::Runner;
-use titan::launch::child::is_program;
+use titan_engine::launch::child::is_program;
 
 /// Tasks of a run.
 const TASKS: u32 = 3000;

@@ -14,13 +14,13 @@ use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, getpid, kill_process};
-use titan::cluster::Reach;
-use titan::deputy::appoint::Members;
-use titan::deputy::home::Away;
-use titan::ending::Ending;
-use titan::state::intake::Intake;
-use titan::state::live::{Live, LiveWorker};
-use titan::state::{Store, Stored};
+use titan_config::cluster::Reach;
+use titan_engine::deputy::appoint::Members;
+use titan_engine::deputy::home::Away;
+use titan_engine::ending::Ending;
+use titan_engine::intake::Intake;
+use titan_engine::state::live::{Live, LiveWorker};
+use titan_engine::state::{Store, Stored};
 
 use crate::commands::attach::Shown;
 use crate::exit::{self, Failure};
@@ -28,7 +28,7 @@ use crate::options::{CommonOptions, Managers};
 use crate::place::{Place, Surroundings};
 use crate::signals::{self, Signals};
 use crate::tell;
-use titan::tally::HostState;
+use titan_engine::tally::HostState;
 
 /// First word of the command line of a titan that runs in the background.
 const WORD: &str = "in-background";
@@ -126,7 +126,7 @@ pub(crate) fn words() -> impl Iterator<Item = OsString> {
 
 /// Starts this command in the background, and waits until the batch can do without this terminal.
 pub(crate) fn start(is_quiet: bool) -> Result<u8, Failure> {
-    titan::runtime::block_on(async {
+    titan_engine::runtime::block_on(async {
         // Before anything is started: a signal that nobody hears would end this titan alone.
         let signals = Signals::listen()?;
         let (titan, stdout) = spawn().map_err(|error| cannot(&error))?;
@@ -146,7 +146,7 @@ pub(crate) fn start(is_quiet: bool) -> Result<u8, Failure> {
 /// Lists what can be done about a batch in the background.
 fn ways_to(batch: &Stored) -> String {
     let (attach, status, cancel) = (batch.command("attach"), batch.command("status"), batch.command("cancel"));
-    match titan::state::lock::holder(&batch.path) {
+    match titan_engine::state::lock::holder(&batch.path) {
         None => format!("titan: batch {} has already finished; get its output and exit code with: {attach}", batch.id),
         Some(_) => format!(
             "titan: batch {} is running in the background; the local machine must stay on\n  \

@@ -4,9 +4,9 @@ use std::fmt;
 use std::io::{self, Write as _};
 
 use signal_hook::low_level::emulate_default_handler;
-use titan::ending::signal_came;
-use titan::toml_file::ConfigError;
 use titan::{Error, ErrorKind};
+use titan_config::toml_file::ConfigError;
+use titan_engine::ending::signal_came;
 
 /// Everything COMPLETED, or nothing to do.
 pub(crate) const SUCCESS: u8 = 0;

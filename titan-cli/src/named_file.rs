@@ -5,10 +5,10 @@ use std::io::{self, Read};
 use std::path::Path;
 
 use kernels::OptionSpec;
-use titan::suggest::nearest;
-use titan::text::printable;
-use titan::toml_file::anchor::Anchor;
-use titan::units::human_size;
+use titan_config::suggest::nearest;
+use titan_config::text::printable;
+use titan_config::toml_file::anchor::Anchor;
+use titan_config::units::human_size;
 
 /// Longest file, in bytes.
 const MOST_BYTES: u64 = 1 << 20;
@@ -48,7 +48,7 @@ pub(crate) fn text_or_name(spec: &OptionSpec, word: &str, anchor: Anchor<'_>) ->
         ));
     }
     // Names and comments may be in any encoding. Nothing else has other letters than those of ASCII.
-    Ok(String::from_utf8_lossy(&titan::saved::text(bytes)).into_owned() + "\n")
+    Ok(String::from_utf8_lossy(&titan_config::saved::text(bytes)).into_owned() + "\n")
 }
 
 fn read(path: &Path) -> io::Result<Vec<u8>> {

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use clap::{ArgAction, Args};
-use titan::batch::{Batch, Kind, Printing, ProgressMode, Rules};
-use titan::cluster::{parse_policy, parse_speculate};
-use titan::deputy::appoint::Members;
-use titan::units::parse_duration;
+use titan_config::cluster::{parse_policy, parse_speculate};
+use titan_config::units::parse_duration;
+use titan_engine::batch::{Batch, Kind, Printing, ProgressMode, Rules};
+use titan_engine::deputy::appoint::Members;
 use titan_manager::policy::PolicyKind;
 
 use crate::exit::{self, Failure};

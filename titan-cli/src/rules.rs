@@ -2,8 +2,8 @@
 
 use titan_manager::{Condition, Halt, HaltWhy, LoadLimit};
 
-use titan::text::shorten;
-use titan::toml_file::is_resource_name;
+use titan_config::text::shorten;
+use titan_config::toml_file::is_resource_name;
 
 /// Conditions of `--where A,!B,k=v`.
 #[derive(Debug, Clone, PartialEq, Eq)]

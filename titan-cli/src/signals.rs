@@ -6,7 +6,7 @@ use std::io;
 use std::task::Poll;
 
 use rustix::process;
-use titan::ending::{self, Ending, Endings};
+use titan_engine::ending::{self, Ending, Endings};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::bug;

@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use std::os::fd::AsFd;
 use std::sync::Arc;
 
-use titan::values::Warn;
+use titan_config::values::Warn;
 
 use crate::exit::{self, Failure};
 

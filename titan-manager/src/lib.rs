@@ -4,7 +4,7 @@
 //! # Layout
 //! - [`event`]: what the manager is told; [`effect`]: what it wants done, in order.
 //! - [`journal`]: the durable record of a batch, and the state that is rebuilt from it when the batch is resumed.
-//! - [`desk`]: titan's side of one session, which checks what a worker sends against what it was given.
+//! - [`session_state`]: titan's side of one session, which checks what a worker sends against what it was given.
 //! - [`config`]: the manager's settings, with their defaults.
 //! - [`policy`]: choice among the workers that could take a task.
 //! - `manager`: the only entry, [`Manager::handle`], and what each event changes.
@@ -22,7 +22,6 @@
 #![forbid(unsafe_code)]
 
 pub mod config;
-pub mod desk;
 pub mod effect;
 pub mod event;
 pub mod journal;
@@ -32,6 +31,7 @@ pub mod policy;
 mod queue;
 mod room;
 mod roster;
+pub mod session_state;
 mod task;
 mod tasks;
 mod worker;

@@ -27,67 +27,21 @@
 //! Results arrive as tasks finish, so a program can use them to choose its next values: call [`Command::start`], then
 //! [`Tasks::add`]. Dropping [`Tasks`] cancels all unfinished tasks. See `examples/` for a threshold search and an
 //! optimizer.
-//!
-//! Modules that are not listed on this page are internal to the `titan` command and may change in any release.
 
 #![forbid(unsafe_code)]
-#![allow(rustdoc::private_intra_doc_links, reason = "lists of files name private ones too, and stay checked")]
 
-mod as_text;
-#[doc(hidden)]
-pub mod batch;
-pub mod cluster;
-#[doc(hidden)]
-pub mod deputy;
-#[doc(hidden)]
-pub mod driver;
-#[doc(hidden)]
-pub mod ending;
-mod error;
-#[doc(hidden)]
-pub mod faults;
-#[doc(hidden)]
-pub mod files;
-#[doc(hidden)]
-pub mod launch;
-#[doc(hidden)]
-pub mod paths;
-#[doc(hidden)]
-pub mod pattern;
 mod program;
-#[doc(hidden)]
-pub mod run;
-#[doc(hidden)]
-pub mod runtime;
-#[doc(hidden)]
-pub mod saved;
-#[doc(hidden)]
-pub mod sinks;
-#[doc(hidden)]
-pub mod state;
-#[doc(hidden)]
-pub mod suggest;
-#[doc(hidden)]
-pub mod tally;
-#[doc(hidden)]
-pub mod tasks;
-#[doc(hidden)]
-pub mod text;
-#[doc(hidden)]
-pub mod toml_file;
-#[doc(hidden)]
-pub mod units;
-#[doc(hidden)]
-pub mod values;
 
 /// Runs the example of the page about programs.
 #[cfg(doctest)]
 #[doc = include_str!("../../docs/guides/rust.md")]
 struct Page;
 
-pub use cluster::Cluster;
-pub use error::{Error, ErrorKind};
 /// Alias of [`TaskResult`].
 #[doc(hidden)]
 pub use program::TaskResult as Done;
 pub use program::{Command, HostState, Kernel, Part, Parts, TaskResult, Tasks, Value, init};
+#[doc(inline)]
+pub use titan_config::cluster::{self, Cluster};
+#[doc(inline)]
+pub use titan_config::{Error, ErrorKind};

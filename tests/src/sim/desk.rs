@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use titan_agent::admission::{Admission, Conversation, admit};
-use titan_manager::desk::{Desk, Heard};
+use titan_manager::session_state::{Heard, SessionState as Desk};
 use titan_manager::{Effect, Event, HostId, MAX_DEPTH, Report, WorkerId};
 use titan_proto::codec;
 use titan_proto::frame::{Decoder, Frame, FrameKind, Received};

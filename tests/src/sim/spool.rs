@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use titan_manager::WorkerId;
-use titan_manager::desk::{Results, Unkept};
+use titan_manager::session_state::{Results, Unkept};
 use titan_proto::id::{AttemptId, TaskId};
 use titan_proto::message::{Outcome, ResultSummary};
 

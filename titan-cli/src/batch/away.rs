@@ -2,14 +2,14 @@
 
 use std::path::Path;
 
-use titan::deputy::appoint::{Members, stays};
-use titan::deputy::glance::Glance;
-use titan::deputy::home::{self, Away};
-use titan::driver::Ended;
-use titan::ending::Endings;
-use titan::run::Ready;
-use titan::state::{Stored, lock};
-use titan::text::printable;
+use titan_config::text::printable;
+use titan_engine::deputy::appoint::{Members, stays};
+use titan_engine::deputy::glance::Glance;
+use titan_engine::deputy::home::{self, Away};
+use titan_engine::driver::Ended;
+use titan_engine::ending::Endings;
+use titan_engine::run::Ready;
+use titan_engine::state::{Stored, lock};
 
 use super::Running;
 use super::judge::to_batch;
@@ -125,7 +125,7 @@ pub(crate) async fn send_home(away: &Away, batch: &Path) {
 
 /// If hosts run the batch, asks them what has come of it so far.
 pub(crate) fn glance_at(batch: &Stored) -> Result<Option<Glance>, Failure> {
-    titan::runtime::block_on(glance_async(batch))
+    titan_engine::runtime::block_on(glance_async(batch))
 }
 
 /// Does what [`glance_at`] does, on the runtime that runs already.

@@ -11,15 +11,15 @@ use crate::background;
 use crate::exit::{self, Failure};
 use crate::progress::Progress;
 use crate::progress::summary::Summary;
-use titan::batch::Kind;
-use titan::driver::Ended;
-use titan::ending::Ending;
-use titan::pattern::shell;
-use titan::state::dir::Conclusion;
-use titan::state::ended::BatchState;
-use titan::state::intake::Missing;
-use titan::tally::HostTally;
-use titan::text::{counted, printable};
+use titan_config::pattern::shell;
+use titan_config::text::{counted, printable};
+use titan_engine::batch::Kind;
+use titan_engine::driver::Ended;
+use titan_engine::ending::Ending;
+use titan_engine::intake::Missing;
+use titan_engine::state::dir::Conclusion;
+use titan_engine::state::ended::BatchState;
+use titan_engine::tally::HostTally;
 
 /// Exit code, files that are in place, and the failure that `main` reports.
 pub(super) struct Judged {

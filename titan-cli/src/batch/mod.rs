@@ -12,15 +12,15 @@ mod judge;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use titan::Error;
-use titan::batch::{Batch, Kind};
-use titan::deputy::home::{self, Away};
-use titan::ending::{Ending, Endings};
-use titan::files::reuse::Reuse;
-use titan::run::{Options, Ready, Role};
-use titan::state::dir::BatchDir;
-use titan::tally::HostState;
-use titan::tasks::spec::ReadyTasks;
+use titan_config::Error;
+use titan_engine::batch::{Batch, Kind};
+use titan_engine::deputy::home::{self, Away};
+use titan_engine::ending::{Ending, Endings};
+use titan_engine::reuse::Reuse;
+use titan_engine::run::{Options, Ready, Role};
+use titan_engine::state::dir::BatchDir;
+use titan_engine::tally::HostState;
+use titan_engine::tasks::spec::ReadyTasks;
 use titan_manager::journal::Past;
 use titan_manager::journal::past::PastCounts;
 use titan_proto::id::{BatchId, JobId};
@@ -74,7 +74,7 @@ impl<'a> Running<'a> {
 
     /// Runs the batch on a runtime of its own, and returns its exit code.
     pub(crate) fn run(self) -> Result<u8, Failure> {
-        titan::runtime::block_on(self.run_async())
+        titan_engine::runtime::block_on(self.run_async())
     }
 
     async fn run_async(mut self) -> Result<u8, Failure> {

@@ -5,15 +5,15 @@ use std::fs::File;
 use std::io::Read;
 use std::os::unix::ffi::OsStrExt;
 
-use titan::batch::{Set, Span};
+use titan_engine::batch::{Set, Span};
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-use titan::files::listing::expand;
-use titan::text::is_odd_blank;
-use titan::toml_file::anchor::Anchor;
-use titan::toml_file::{Problems, Rules, Section, no_nul, rewritten, written};
-use titan::units::human_size;
+use titan_config::text::is_odd_blank;
+use titan_config::toml_file::anchor::Anchor;
+use titan_config::toml_file::{Problems, Rules, Section, no_nul, rewritten, written};
+use titan_config::units::human_size;
+use titan_engine::files::listing::expand;
 
 use super::RecordedFile;
 
@@ -241,7 +241,7 @@ fn lines(section: &mut Section<'_, '_>, anchor: Anchor<'_>) -> Option<Vec<Vec<u8
             return None;
         }
     };
-    let text = titan::saved::text(text);
+    let text = titan_config::saved::text(text);
     if text.contains(&0) {
         section.refuse(
             "lines",

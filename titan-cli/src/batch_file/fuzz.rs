@@ -78,8 +78,8 @@ fn batch_files() {
                     let count = u32::try_from(entry.array().count()).unwrap_or(u32::MAX);
                     let places = [0, count / 2, count.saturating_sub(1)].into_iter().filter(|index| *index < count);
                     for (values, number) in places.map(|index| entry.task(index)) {
-                        let _ = titan::tasks::command::files(&entry.job, &values, number, true);
-                        titan::tasks::command::command_line(&entry.job, &values, number);
+                        let _ = titan_engine::tasks::command::files(&entry.job, &values, number, true);
+                        titan_engine::tasks::command::command_line(&entry.job, &values, number);
                     }
                 }
             }

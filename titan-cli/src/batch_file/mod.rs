@@ -24,10 +24,10 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
-use titan::batch::{Array, FileMark, Job, Values};
-use titan::text::printable;
-use titan::toml_file::anchor::Anchor;
-use titan::toml_file::{ConfigError, Problems, Rules, Section, parse_long_document, read_long_text};
+use titan_config::text::printable;
+use titan_config::toml_file::anchor::Anchor;
+use titan_config::toml_file::{ConfigError, Problems, Rules, Section, parse_long_document, read_long_text};
+use titan_engine::batch::{Array, FileMark, Job, Values};
 use titan_proto::files::BlobId;
 use toml::Spanned;
 use toml::de::DeValue;

@@ -6,11 +6,11 @@ use std::ops::Range;
 use titan_manager::{Capacity, Request};
 
 use super::Entry;
-use titan::cluster::labels::labels;
-use titan::cluster::slots::Slots;
-use titan::cluster::{Cluster, Host, Reach};
-use titan::toml_file::Problems;
-use titan::units::human_size;
+use titan_config::cluster::labels::labels;
+use titan_config::cluster::slots::Slots;
+use titan_config::cluster::{Cluster, Host, Reach};
+use titan_config::toml_file::Problems;
+use titan_config::units::human_size;
 
 /// Known properties of a host. Unknown ones have no bound.
 #[derive(Debug, Clone)]

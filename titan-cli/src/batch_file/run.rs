@@ -3,13 +3,13 @@
 use std::ops::Range;
 
 use kernels::Kernel;
-use titan::batch::{Array, Run, Set};
-use titan::pattern::{Hole, Part, Pattern, ShellLine, Which};
-use titan::suggest::nearest;
-use titan::text::shorten;
-use titan::toml_file::anchor::Anchor;
-use titan::toml_file::{no_nul, quoted, written};
-use titan::units::human_size;
+use titan_config::pattern::{Hole, Part, Pattern, ShellLine, Which};
+use titan_config::suggest::nearest;
+use titan_config::text::shorten;
+use titan_config::toml_file::anchor::Anchor;
+use titan_config::toml_file::{no_nul, quoted, written};
+use titan_config::units::human_size;
+use titan_engine::batch::{Array, Run, Set};
 use toml::Spanned;
 use toml::de::{DeString, DeValue};
 

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use titan::batch::job::Variable;
-use titan::batch::service::{Alive, Check, Service};
-use titan::batch::{Array, Job, Run, Set, Values};
-use titan::suggest::nearest;
-use titan::text::shorten;
-use titan::toml_file::anchor::Anchor;
-use titan::toml_file::{Problems, Rules, Section, whole};
+use titan_config::suggest::nearest;
+use titan_config::text::shorten;
+use titan_config::toml_file::anchor::Anchor;
+use titan_config::toml_file::{Problems, Rules, Section, whole};
+use titan_engine::batch::job::Variable;
+use titan_engine::batch::service::{Alive, Check, Service};
+use titan_engine::batch::{Array, Job, Run, Set, Values};
 use titan_manager::Request;
 use titan_proto::service::Port;
 use toml::Spanned;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use titan::toml_file::{Problems, Rules, Section, no_nul, whole};
+use titan_config::toml_file::{Problems, Rules, Section, no_nul, whole};
 use titan_manager::Condition;
 use toml::Spanned;
 use toml::de::DeValue;

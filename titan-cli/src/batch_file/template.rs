@@ -3,9 +3,9 @@
 
 use std::collections::BTreeMap;
 
-use titan::pattern::{Hole, Part, Pattern, ShellLine, Which};
-use titan::suggest::nearest;
-use titan::text::shorten;
+use titan_config::pattern::{Hole, Part, Pattern, ShellLine, Which};
+use titan_config::suggest::nearest;
+use titan_config::text::shorten;
 
 /// Axes that can be named in braces.
 #[derive(Debug, Clone, Default)]

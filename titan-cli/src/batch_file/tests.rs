@@ -132,7 +132,7 @@ fn what_the_home_is_to_a_path_here_is_known() {
     let file = parse(Path::new("b.toml"), "b.toml", text, &surroundings).unwrap();
     assert_eq!(file.entries[0].array().count(), 6);
     assert_eq!(values(&file)[0], home.path().join("sound/a.wav").display().to_string());
-    let titan::batch::Stdin::File(stdin) = &file.entries[0].job.stdin else { panic!("it has a stdin") };
+    let titan_engine::batch::Stdin::File(stdin) = &file.entries[0].job.stdin else { panic!("it has a stdin") };
     let stdin = stdin.text(&[], 1);
     assert_eq!(String::from_utf8(stdin).unwrap(), home.path().join("langs.txt").display().to_string());
 }

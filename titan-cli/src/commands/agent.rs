@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use titan::launch::local::AGENT_WORD;
+use titan_engine::launch::local::AGENT_WORD;
 
 /// Checks whether the command line asks this process to run as an agent.
 pub(crate) fn is_asked_for() -> bool {
@@ -11,8 +11,8 @@ pub(crate) fn is_asked_for() -> bool {
 
 pub(crate) fn run() -> ExitCode {
     let words: Vec<String> = std::env::args_os().skip(2).map(|word| word.to_string_lossy().into_owned()).collect();
-    match titan::deputy::is_asked_for(&words) {
-        true => titan::deputy::main(&words),
+    match titan_engine::deputy::is_asked_for(&words) {
+        true => titan_engine::deputy::main(&words),
         false => titan_agent::main(),
     }
 }

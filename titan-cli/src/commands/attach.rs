@@ -10,12 +10,12 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use rustix::process::{Pid, test_kill_process};
-use titan::deputy::home::{self, Away, Found};
-use titan::state::dir::Opened;
-use titan::state::ended::BatchState;
-use titan::state::lock::{self, Holder};
-use titan::state::view::View;
-use titan::state::{Store, Stored};
+use titan_engine::deputy::home::{self, Away, Found};
+use titan_engine::state::dir::Opened;
+use titan_engine::state::ended::BatchState;
+use titan_engine::state::lock::{self, Holder};
+use titan_engine::state::view::View;
+use titan_engine::state::{Store, Stored};
 use tokio::sync::oneshot;
 
 use super::status::tell_that_it_runs;
@@ -101,7 +101,7 @@ pub(super) fn run(args: &AttachArgs) -> Result<u8, Failure> {
         Arc::new(Mutex::new(Watched::new(name)))
     });
     let watch = Watch { batch, batch_dir: batch_dir.map(Path::to_owned), is_quiet: args.quiet, progress };
-    titan::runtime::block_on(show(watch))
+    titan_engine::runtime::block_on(show(watch))
 }
 
 /// Makes a directory for a batch that another machine has begun.
@@ -110,7 +110,7 @@ fn adopt(store: &Store, args: &AttachArgs) -> Result<Stored, Failure> {
     let cluster = Place::of(&options)?.cluster;
     let word = args.batch.as_deref().unwrap_or_default();
     let Found { id, mut specification, journal, away } =
-        titan::runtime::block_on(async { Ok::<_, Failure>(home::find(&cluster, word).await?) })?;
+        titan_engine::runtime::block_on(async { Ok::<_, Failure>(home::find(&cluster, word).await?) })?;
     if let Ok(known) = store.named(id.as_str()) {
         return Ok(known);
     }

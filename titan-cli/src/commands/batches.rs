@@ -10,10 +10,10 @@ use super::status::{ask_all, time};
 use crate::exit::Failure;
 use crate::json;
 use crate::options::StateArgs;
-use titan::state::view::Brief;
-use titan::state::{Store, Stored, now_ms};
-use titan::text::{cut, printable};
-use titan::units::human_duration;
+use titan_config::text::{cut, printable};
+use titan_config::units::human_duration;
+use titan_engine::state::view::Brief;
+use titan_engine::state::{Store, Stored, now_ms};
 
 /// List running, interrupted and finished batches
 #[derive(Debug, Args)]

@@ -74,7 +74,7 @@ pub(super) fn run(args: &BenchArgs) -> Result<u8, Failure> {
 /// Clears up and ends titan when a signal ends the measurement early.
 fn clear_when_ended(clear: impl FnOnce() + Send + 'static) {
     thread::spawn(move || {
-        let ending = titan::runtime::block_on(async {
+        let ending = titan_engine::runtime::block_on(async {
             let mut signals = Signals::listen()?;
             Ok::<_, Failure>(signals.next().await)
         });
@@ -93,7 +93,7 @@ fn place(args: &BenchArgs) -> Result<Option<Place>, Failure> {
             place::Place::of(&PlaceOptions { cluster, hosts, ..PlaceOptions::default() })?;
         return Ok(Some(Place {
             cluster,
-            file: choice.file.map(std::path::absolute).transpose().map_err(titan::Error::from)?,
+            file: choice.file.map(std::path::absolute).transpose().map_err(titan_config::Error::from)?,
         }));
     }
     if args.sections.contains(&Section::Hosts) {

@@ -17,15 +17,15 @@ use crate::exit::{self, Failure};
 use crate::json;
 use crate::options::StateArgs;
 use crate::released;
-use titan::cluster::Host;
-use titan::deputy::home::{self, Away};
-use titan::driver::greeting::{farewell, hear_hello, meeting};
-use titan::launch::{Launching, launcher_for};
-use titan::state::dir::{self, Conclusion, Opened};
-use titan::state::ended::{BatchState, EndMark};
-use titan::state::lock;
-use titan::state::{Store, Stored};
-use titan::text::printable;
+use titan_config::cluster::Host;
+use titan_config::text::printable;
+use titan_engine::deputy::home::{self, Away};
+use titan_engine::driver::handshake::{farewell, hear_hello, meeting};
+use titan_engine::launch::{Launching, launcher_for};
+use titan_engine::state::dir::{self, Conclusion, Opened};
+use titan_engine::state::ended::{BatchState, EndMark};
+use titan_engine::state::lock;
+use titan_engine::state::{Store, Stored};
 
 /// Cancel a batch and stop its running tasks; a cancelled batch cannot be resumed
 #[derive(Debug, Args)]
@@ -58,7 +58,7 @@ pub(super) fn run(args: &CancelArgs) -> Result<u8, Failure> {
         match lock::holder(&batch.path) {
             Some(holder) => wait_for(&batch, &holder)?,
             None => match Away::of(&batch.path) {
-                Some(away) => left = titan::runtime::block_on(end_away(&store, &batch, &away))?,
+                Some(away) => left = titan_engine::runtime::block_on(end_away(&store, &batch, &away))?,
                 None => end_it(&store, &batch)?,
             },
         }
@@ -188,7 +188,8 @@ fn send_away(batch: &Stored, Opened { directory, specification, past }: &Opened)
         farewell(link, agent, epoch).await;
         Ok(())
     };
-    let told = titan::runtime::block_on(async { Ok::<_, Failure>(on_each_host(cluster, &launching, act).await) })?;
+    let told =
+        titan_engine::runtime::block_on(async { Ok::<_, Failure>(on_each_host(cluster, &launching, act).await) })?;
     let unreached = told.into_iter().filter(|(_, told)| told.is_err()).map(|(name, _)| printable(&name));
     let unreached = unreached.collect::<Vec<_>>().join(", ");
     if !unreached.is_empty() {

@@ -12,12 +12,12 @@ use crate::json;
 use crate::options::StateArgs;
 use crate::place::{Place, PlaceOptions, Surroundings};
 use crate::tell::{print, to_stderr};
-use titan::deputy::home::{self, Away};
-use titan::launch::{LaunchError, bootstrap, launcher_for};
-use titan::state::ended::EndMark;
-use titan::state::{Store, Stored, lock};
-use titan::text::printable;
-use titan::units::human_size;
+use titan_config::text::printable;
+use titan_config::units::human_size;
+use titan_engine::deputy::home::{self, Away};
+use titan_engine::launch::{LaunchError, bootstrap, launcher_for};
+use titan_engine::state::ended::EndMark;
+use titan_engine::state::{Store, Stored, lock};
 
 /// Remove finished batches, and clear Titan's caches on the hosts
 #[derive(Debug, Args)]
@@ -57,7 +57,7 @@ pub(super) fn run(args: &CleanArgs) -> Result<u8, Failure> {
     place.warn_of_twins();
     let removes = !args.dry_run;
     if removes {
-        titan::runtime::block_on(async {
+        titan_engine::runtime::block_on(async {
             remove_left(&store).await;
             Ok::<_, Failure>(())
         })?;

@@ -4,13 +4,13 @@ use std::io;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use titan::deputy::appoint::{Members, stays};
-use titan::deputy::home::Away;
-use titan::state::dir::{self, Opened};
-use titan::state::ended::EndMark;
-use titan::state::lock::Handover;
-use titan::state::{Store, Stored, lock};
-use titan::text::printable;
+use titan_config::text::printable;
+use titan_engine::deputy::appoint::{Members, stays};
+use titan_engine::deputy::home::Away;
+use titan_engine::state::dir::{self, Opened};
+use titan_engine::state::ended::EndMark;
+use titan_engine::state::lock::Handover;
+use titan_engine::state::{Store, Stored, lock};
 
 use super::status::over_line;
 use crate::batch::Running;

@@ -4,13 +4,13 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use titan::batch::Batch;
-use titan::cluster::Reach;
-use titan::cluster::slots::Slots;
-use titan::files::{Input, TaskFiles, listing};
-use titan::pattern::shell;
-use titan::text::{counted, printable};
-use titan::units::human_size;
+use titan_config::cluster::Reach;
+use titan_config::cluster::slots::Slots;
+use titan_config::pattern::shell;
+use titan_config::text::{counted, printable};
+use titan_config::units::human_size;
+use titan_engine::batch::Batch;
+use titan_engine::files::{Input, TaskFiles, listing};
 use titan_manager::Rerun;
 
 use crate::exit::Failure;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
-use titan::units::parse_duration;
+use titan_config::units::parse_duration;
 
 use crate::exit::Failure;
 use crate::explore::{self, Options};

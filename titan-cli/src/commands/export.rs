@@ -15,8 +15,8 @@ use crate::json::line;
 use crate::options::StateArgs;
 use crate::output::record::text;
 use crate::output::results::table_row;
-use titan::state::Store;
-use titan::state::view::{self, label};
+use titan_engine::state::Store;
+use titan_engine::state::view::{self, label};
 
 /// Export the tasks of a batch and their outcomes as CSV or JSON
 #[derive(Debug, Args)]

@@ -15,13 +15,13 @@ use crate::json;
 use crate::place::{DEFAULT, Place, PlaceOptions};
 use crate::signals::{Signals, exit_code};
 use crate::tell::print;
-use titan::cluster::{Cluster, Host, Reach};
-use titan::deputy::appoint::{Survey, survey};
-use titan::launch::bootstrap::{self, Requirements};
-use titan::launch::gate::jittered;
-use titan::launch::{Lasting, LaunchError, Launching, Shell, launcher_for};
-use titan::text::{columns, printable};
-use titan::units::{human_duration, human_size};
+use titan_config::cluster::{Cluster, Host, Reach};
+use titan_config::text::{columns, printable};
+use titan_config::units::{human_duration, human_size};
+use titan_engine::deputy::appoint::{Survey, survey};
+use titan_engine::launch::bootstrap::{self, Requirements};
+use titan_engine::launch::gate::jittered;
+use titan_engine::launch::{Lasting, LaunchError, Launching, Shell, launcher_for};
 
 /// Check each host's connectivity, latency and resources, without uploading anything
 #[derive(Debug, Args)]
@@ -75,7 +75,7 @@ pub(super) fn run(args: &HostsArgs) -> Result<u8, Failure> {
         crate::tell::to_stderr(&format!("titan: {}", source.as_deref().unwrap_or(DEFAULT)));
     }
     let survey = match args.detach && cluster.hosts.iter().any(|host| host.reach != Reach::Local) {
-        true => Some(titan::runtime::block_on(async {
+        true => Some(titan_engine::runtime::block_on(async {
             let mut signals = Signals::listen()?;
             let mut say = |line: &str| crate::tell::to_stderr(&format!("titan: {line}"));
             tokio::select! {
@@ -134,7 +134,7 @@ where
     F: Future<Output = Result<T, LaunchError>> + Send,
 {
     let launching = Arc::new(Launching::new(cluster, &format!("{purpose}-{}", std::process::id()), None)?);
-    titan::runtime::block_on(async {
+    titan_engine::runtime::block_on(async {
         let mut signals = Signals::listen()?;
         tokio::select! {
             told = on_each_host(cluster, &launching, act) => Ok(told),
@@ -248,7 +248,7 @@ fn row(name: &str, seen: &Seen) -> Vec<String> {
 }
 
 fn target(uname: &str) -> String {
-    titan::launch::binaries::target_name(uname).map_or_else(|| uname.to_owned(), str::to_owned)
+    titan_engine::launch::binaries::target_name(uname).map_or_else(|| uname.to_owned(), str::to_owned)
 }
 
 fn kib(facts: &BTreeMap<String, String>, name: &str) -> Option<u64> {

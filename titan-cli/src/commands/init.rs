@@ -9,8 +9,8 @@ use clap::Args;
 use super::hosts::look_and_print;
 use crate::exit::{self, Failure};
 use crate::place::THIS_MACHINE;
-use titan::cluster::destination::Destination;
-use titan::cluster::{Cluster, Trust};
+use titan_config::cluster::destination::Destination;
+use titan_config::cluster::{Cluster, Trust};
 
 /// Create a cluster.toml in the current directory and check its hosts
 #[derive(Debug, Args)]
@@ -108,7 +108,7 @@ fn write_new(text: &str) -> Result<(), Failure> {
 fn known_hosts() -> Vec<String> {
     let config: Option<PathBuf> = dirs::home_dir().map(|home| home.join(".ssh").join("config"));
     let bytes = config.and_then(|path| fs::read(path).ok()).unwrap_or_default();
-    ssh_config_hosts(&String::from_utf8_lossy(&titan::saved::text(bytes)))
+    ssh_config_hosts(&String::from_utf8_lossy(&titan_config::saved::text(bytes)))
 }
 
 fn ssh_config_hosts(text: &str) -> Vec<String> {

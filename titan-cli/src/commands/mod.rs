@@ -141,7 +141,7 @@ Run 'titan --help' to list the commands, or 'titan COMMAND -h' for options.
 /// Prints the version, the protocol, and the beginning of the hash that names this build's agent on hosts.
 pub(crate) fn version() -> Result<u8, Failure> {
     const SHOWN_CHARS: usize = 12;
-    let hash = titan::launch::binaries::own_hash();
+    let hash = titan_engine::launch::binaries::own_hash();
     let agent = hash.as_ref().map_or("unknown", |hash| &hash[..SHOWN_CHARS]);
     let (version, protocol) = (env!("CARGO_PKG_VERSION"), titan_proto::PROTOCOL_VERSION);
     print(format!("titan {version} (protocol {protocol}, agent {agent})\n"))

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use titan::state::Store;
+use titan_engine::state::Store;
 
 use crate::exit::{self, Failure};
 use crate::options::StateArgs;

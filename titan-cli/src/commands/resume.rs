@@ -6,18 +6,18 @@ use std::time::Duration;
 
 use clap::Args;
 
-use titan::batch::lists::unread;
-use titan::batch::{Batch, Kind, ProgressMode, Values};
-use titan::cluster::Host;
-use titan::cluster::slots::Slots;
-use titan::deputy::home::Away;
-use titan::state::dir::{BatchDir, Opened};
-use titan::state::ended::{BatchState, EndMark};
-use titan::state::intake::Intake;
-use titan::state::specification::Heading;
-use titan::state::{Store, Stored, lock};
-use titan::text::printable;
-use titan::units::parse_duration;
+use titan_config::cluster::Host;
+use titan_config::cluster::slots::Slots;
+use titan_config::text::printable;
+use titan_config::units::parse_duration;
+use titan_engine::batch::lists::unread;
+use titan_engine::batch::{Batch, Kind, ProgressMode, Values};
+use titan_engine::deputy::home::Away;
+use titan_engine::intake::Intake;
+use titan_engine::state::dir::{BatchDir, Opened};
+use titan_engine::state::ended::{BatchState, EndMark};
+use titan_engine::state::specification::Heading;
+use titan_engine::state::{Store, Stored, lock};
 use titan_manager::journal::Past;
 use titan_proto::id::JobId;
 

@@ -13,14 +13,14 @@ use crate::json::line;
 use crate::options::StateArgs;
 use crate::signals::Signals;
 use crate::tell::{print, to_stderr};
-use titan::deputy::home;
-use titan::state::ended::{BatchState, EndMark};
-use titan::state::live::{Live, LiveFailure, LiveReplica, LiveTask, LiveWorker};
-use titan::state::view::View;
-use titan::state::{Store, Stored, lock, now_ms};
-use titan::tally::display_word;
-use titan::text::{columns, counted, printable};
-use titan::units::human_duration;
+use titan_config::text::{columns, counted, printable};
+use titan_config::units::human_duration;
+use titan_engine::deputy::home;
+use titan_engine::state::ended::{BatchState, EndMark};
+use titan_engine::state::live::{Live, LiveFailure, LiveReplica, LiveTask, LiveWorker};
+use titan_engine::state::view::View;
+use titan_engine::state::{Store, Stored, lock, now_ms};
+use titan_engine::tally::display_word;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -74,9 +74,9 @@ pub(super) fn run(args: &StatusArgs) -> Result<u8, Failure> {
         }
     };
     if args.follow {
-        return titan::runtime::block_on(follow(args, &batch));
+        return titan_engine::runtime::block_on(follow(args, &batch));
     }
-    let told = titan::runtime::block_on(async { Ok::<_, Failure>(ask_deputies(&batch).await) })?;
+    let told = titan_engine::runtime::block_on(async { Ok::<_, Failure>(ask_deputies(&batch).await) })?;
     let view = view_of(&batch, told.as_ref())?;
     print(shown(args, &batch, &view))?;
     Ok(code(args, &view))
@@ -117,7 +117,7 @@ pub(super) fn ask_all(batches: &[Stored]) -> Result<(), Failure> {
     if away.is_empty() {
         return Ok(());
     }
-    titan::runtime::block_on(async {
+    titan_engine::runtime::block_on(async {
         let ask = |batch: Stored| async move { drop(ask_deputies(&batch).await) };
         let asked: JoinSet<()> = away.into_iter().map(ask).collect();
         asked.join_all().await;

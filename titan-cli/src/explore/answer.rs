@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use kernels::mandelbrot::views::VIEWS;
 use serde_json::json;
 use sha2::{Digest, Sha256};
-use titan::faults;
+use titan_engine::faults;
 
 use super::hosts::Hosts;
 use super::http::{self, Answer, Request};

@@ -4,7 +4,7 @@ use std::env;
 use std::process::Stdio;
 use std::thread;
 
-use titan::launch::child::{detached, is_program};
+use titan_engine::launch::child::{detached, is_program};
 
 use super::answer::Site;
 use crate::tell::to_stderr;

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 
-use titan::faults;
+use titan_engine::faults;
 
 use super::answer::Site;
 use super::http::{self, Answer};

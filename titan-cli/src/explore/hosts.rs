@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 use titan::HostState;
-use titan::faults;
+use titan_engine::faults;
 
 use super::http::{self, Answer};
 use super::studio::Studio;

@@ -59,7 +59,7 @@ pub(crate) fn run(options: Options) -> Result<u8, Failure> {
     let studio = Arc::new(Studio::start(&with_haste(options.cluster))?);
     let cannot =
         |error: std::io::Error| Failure::plain(exit::CANNOT_WRITE, format!("cannot start the web server: {error}"));
-    let tiles = studio.begin().map_err(titan::Error::from)?;
+    let tiles = studio.begin().map_err(titan_config::Error::from)?;
     let door = Door::open().map_err(cannot)?;
     let site = Arc::new(Site::new(Arc::clone(&studio), options.place).map_err(cannot)?);
     let address = door.address(&site);
@@ -67,7 +67,7 @@ pub(crate) fn run(options: Options) -> Result<u8, Failure> {
     let port = door.port();
     door.serve(Arc::clone(&site)).map_err(cannot)?;
     browser::show(port, &site, options.opens);
-    let end = titan::runtime::block_on(async {
+    let end = titan_engine::runtime::block_on(async {
         let mut signals = Signals::listen()?;
         loop {
             tokio::select! {

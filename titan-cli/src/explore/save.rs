@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 use serde::Deserialize;
-use titan::faults;
-use titan::pattern::shell::for_paste;
+use titan_config::pattern::shell::for_paste;
+use titan_engine::faults;
 
 use super::http::{self, Answer};
 use super::view::View;

@@ -6,8 +6,8 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use titan::faults;
 use titan::{Cluster, Error, HostState, Kernel, Parts};
+use titan_engine::faults;
 
 use super::atlas::{Atlas, Want};
 

@@ -5,8 +5,8 @@ use std::io::{self, Write};
 use std::os::unix::fs::{FileExt, FileTypeExt};
 use std::path::{Path, PathBuf};
 
-use titan::paths::named;
-use titan::sinks::record::TaskRecord;
+use titan_config::paths::named;
+use titan_engine::sinks::record::TaskRecord;
 
 /// Name of this machine if nobody has given it another one.
 const LOCALHOST: &str = "localhost";

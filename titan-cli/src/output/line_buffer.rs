@@ -9,7 +9,7 @@ use titan_proto::capture::{Channel, Splitter};
 use titan_proto::id::{AttemptId, TaskId};
 
 use super::tagged::Tagged;
-use titan::state::spool::{Spool, StoredResult};
+use titan_engine::state::spool::{Spool, StoredResult};
 
 const READ_BYTES: usize = 64 << 10;
 /// Longest incomplete line that is held, in bytes. A longer line is passed on in parts.

@@ -4,10 +4,11 @@
 use std::io::{self, Write};
 
 use kernels::Piece;
-use titan::batch::{Batch, Printing};
-use titan::sinks::Reporter;
-use titan::sinks::record::{TaskRecord, each_written};
-use titan::state::spool::{Spool, StoredResult};
+use titan_engine::batch::{Batch, Printing};
+use titan_engine::sinks::Reporter;
+use titan_engine::sinks::record::TaskRecord;
+use titan_engine::state::spool::each_written;
+use titan_engine::state::spool::{Spool, StoredResult};
 use titan_manager::Lifecycle;
 use titan_proto::capture::Channel;
 use titan_proto::id::{AttemptId, BatchId, TaskId};
@@ -42,7 +43,7 @@ impl Printer {
         id: &BatchId,
         (results, joblog): (Option<ResultsFolder>, Option<JobLog>),
         progress: &Progress,
-    ) -> Result<Self, titan::Error> {
+    ) -> Result<Self, titan_config::Error> {
         let (streams, examples) = (Streams::new(progress.stage.clone())?, progress.examples.clone());
         let (printing, batch) = (batch.printing.clone(), id.to_string());
         let canvas = progress.room.map(|room| (progress.stage.clone(), room));

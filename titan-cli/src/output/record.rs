@@ -7,8 +7,8 @@ use std::time::{Duration, UNIX_EPOCH};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
-use titan::sinks::record::TaskRecord;
-use titan::state::spool::Spool;
+use titan_engine::sinks::record::TaskRecord;
+use titan_engine::state::spool::Spool;
 use titan_manager::{Lifecycle, TaskEnd};
 use titan_proto::capture::Channel;
 

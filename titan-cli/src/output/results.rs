@@ -9,10 +9,10 @@ use std::path::{Path, PathBuf};
 use titan_proto::capture::Channel;
 
 use super::record::object;
-use titan::paths::named;
-use titan::sinks::record::TaskRecord;
-use titan::state::disk::{sync_files, sync_folders_of};
-use titan::state::spool::Spool;
+use titan_config::paths::named;
+use titan_engine::sinks::record::TaskRecord;
+use titan_engine::state::disk::{sync_files, sync_folders_of};
+use titan_engine::state::spool::Spool;
 
 const TABLE: &str = "results.csv";
 const NEW_TABLE: &str = ".results.csv.new";

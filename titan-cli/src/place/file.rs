@@ -2,11 +2,11 @@
 
 use std::path::{Path, PathBuf};
 
-use titan::batch::Origin;
-use titan::cluster::{Cluster, Trust};
-use titan::text::printable;
-use titan::toml_file::anchor::Anchor;
-use titan::toml_file::read_text;
+use titan_config::cluster::{Cluster, Trust};
+use titan_config::text::printable;
+use titan_config::toml_file::anchor::Anchor;
+use titan_config::toml_file::read_text;
+use titan_engine::batch::Origin;
 
 use super::Surroundings;
 use crate::exit::Failure;

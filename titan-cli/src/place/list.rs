@@ -3,12 +3,12 @@
 
 use std::collections::HashSet;
 
-use titan::batch::Origin;
-use titan::cluster::destination::{Destination, DestinationError};
-use titan::cluster::slots::{Jobs, MOST_SLOTS};
-use titan::cluster::{Host, LOCAL_NAME, Reach};
-use titan::suggest::nearest;
-use titan::text::shorten;
+use titan_config::cluster::destination::{Destination, DestinationError};
+use titan_config::cluster::slots::{Jobs, MOST_SLOTS};
+use titan_config::cluster::{Host, LOCAL_NAME, Reach};
+use titan_config::suggest::nearest;
+use titan_config::text::shorten;
+use titan_engine::batch::Origin;
 
 use super::file::ClusterFile;
 use crate::exit::{self, Failure};

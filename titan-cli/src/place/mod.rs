@@ -17,11 +17,11 @@ use std::path::PathBuf;
 use std::{env, thread};
 
 use clap::Args;
-use titan::batch::{Batch, Choice, Origin};
-use titan::cluster::slots::{Jobs, Slots, parse_jobs};
-use titan::cluster::slurm::Asked;
-use titan::cluster::{Cluster, Host, LOCAL_NAME, Reach};
-use titan::text::{counted, printable};
+use titan_config::cluster::slots::{Jobs, Slots, parse_jobs};
+use titan_config::cluster::slurm::Asked;
+use titan_config::cluster::{Cluster, Host, LOCAL_NAME, Reach};
+use titan_config::text::{counted, printable};
+use titan_engine::batch::{Batch, Choice, Origin};
 
 use crate::exit::{self, Failure};
 use file::ClusterFile;

@@ -4,10 +4,10 @@ use std::env;
 use std::ffi::OsString;
 use std::process::{Command, Stdio};
 
-use titan::cluster::slots::Jobs;
-use titan::cluster::slurm::{Asked, NAME};
-use titan::cluster::{Host, Reach};
-use titan::text::printable;
+use titan_config::cluster::slots::Jobs;
+use titan_config::cluster::slurm::{Asked, NAME};
+use titan_config::cluster::{Host, Reach};
+use titan_config::text::printable;
 
 use super::with_slots;
 use crate::exit::{self, Failure};

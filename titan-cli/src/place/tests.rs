@@ -9,8 +9,8 @@ use proptest::prelude::*;
 use tempfile::TempDir;
 
 use super::{DEFAULT, Place, PlaceOptions, Surroundings, parse_local};
-use titan::cluster::Reach;
-use titan::cluster::slots::{Jobs, Slots};
+use titan_config::cluster::Reach;
+use titan_config::cluster::slots::{Jobs, Slots};
 use titan_manager::policy::PolicyKind as Policy;
 
 const LAB: &str = "[[host]]\nssh = 'render1'\nslots = 8\n[[host]]\nssh = 'render2'\nagent = 'arm'\n\

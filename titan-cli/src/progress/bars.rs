@@ -10,8 +10,8 @@ use kernels::Piece;
 use super::canvas::{Canvas, Room};
 use super::screen::{Screen, View};
 use crate::tell::to_stderr;
-use titan::tally::HostTally;
-use titan::text::{columns, printable};
+use titan_config::text::{columns, printable};
+use titan_engine::tally::HostTally;
 
 /// Time before the first bar is drawn: short batches show no bars.
 const PATIENCE: Duration = Duration::from_millis(500);
@@ -194,7 +194,7 @@ mod tests {
 
     use super::*;
     use crate::progress::whereabouts;
-    use titan::tally::Tally;
+    use titan_engine::tally::Tally;
 
     fn shown(hosts: usize, lines: u16) -> String {
         let term = InMemoryTerm::new(lines, 70);

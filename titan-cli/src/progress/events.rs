@@ -1,12 +1,12 @@
 //! Progress as JSON: an object on stderr for each thing that happens, with the names that docs/reference/json.md gives.
 
 use serde_json::json;
-use titan::driver::note::Note;
+use titan_engine::driver::notification::Notification;
 use titan_manager::{HostId, Lifecycle, Report};
 use titan_proto::id::TaskId;
 
 use crate::json::line;
-use titan::tally::Tally;
+use titan_engine::tally::Tally;
 
 /// Makes an event of a line for people.
 pub(super) fn message(text: &str) -> String {
@@ -14,7 +14,7 @@ pub(super) fn message(text: &str) -> String {
 }
 
 /// Makes an event of a note. Returns `None` if there is none for it.
-pub(super) fn event(note: &Note, tally: &Tally) -> Option<String> {
+pub(super) fn event(note: &Notification, tally: &Tally) -> Option<String> {
     let of_host = |host: &HostId, reason: Option<&str>| {
         let state = tally.hosts[host.0 as usize].word();
         Some(line("host", json!({ "host": tally.name(*host), "state": state, "reason": reason })))
@@ -27,11 +27,15 @@ pub(super) fn event(note: &Note, tally: &Tally) -> Option<String> {
         Some(line("task", body))
     };
     match note {
-        Note::Joined { host, .. } | Note::Back { host } | Note::Unneeded { host } => of_host(host, None),
-        Note::Queued { host, reason } => of_host(host, Some(reason)),
-        Note::Trouble { host, error } | Note::Down { host, error } => of_host(host, Some(&error.reason)),
-        Note::Lost { host, reason } | Note::Away { host, reason } => of_host(host, Some(reason)),
-        Note::Manager(report) => match report {
+        Notification::Joined { host, .. } | Notification::Back { host } | Notification::Unneeded { host } => {
+            of_host(host, None)
+        }
+        Notification::Queued { host, reason } => of_host(host, Some(reason)),
+        Notification::Trouble { host, error } | Notification::Down { host, error } => {
+            of_host(host, Some(&error.reason))
+        }
+        Notification::Lost { host, reason } | Notification::Away { host, reason } => of_host(host, Some(reason)),
+        Notification::Manager(report) => match report {
             Report::Quarantined { host, reason, .. } => of_host(host, Some(reason)),
             Report::Released { host, .. }
             | Report::Unhealthy { host, .. }
@@ -53,20 +57,20 @@ pub(super) fn event(note: &Note, tally: &Tally) -> Option<String> {
             }
             _ => None,
         },
-        Note::Missed(end) if end.state == Lifecycle::Failed => {
+        Notification::Missed(end) if end.state == Lifecycle::Failed => {
             of_task(&end.task, "FAILED", None, None, end.reason.as_deref())
         }
         // No event has told of a task that was never tried, so none tells of its end.
-        Note::Missed(end) if end.attempts == 0 => None,
-        Note::Missed(end) => of_task(&end.task, "CANCELLED", None, None, end.reason.as_deref()),
-        Note::Moved { .. }
-        | Note::Stopping(_)
-        | Note::Cancelling
-        | Note::DeputiesAway { .. }
-        | Note::UpToDate
-        | Note::NoMoreTasks { .. }
-        | Note::Left { .. }
-        | Note::Remark { .. }
-        | Note::Said { .. } => None,
+        Notification::Missed(end) if end.attempts == 0 => None,
+        Notification::Missed(end) => of_task(&end.task, "CANCELLED", None, None, end.reason.as_deref()),
+        Notification::Moved { .. }
+        | Notification::Stopping(_)
+        | Notification::Cancelling
+        | Notification::DeputiesAway { .. }
+        | Notification::UpToDate
+        | Notification::NoMoreTasks { .. }
+        | Notification::Left { .. }
+        | Notification::Remark { .. }
+        | Notification::Said { .. } => None,
     }
 }

@@ -7,9 +7,9 @@ use std::sync::{Arc, Mutex};
 use titan_manager::Lifecycle;
 use titan_proto::capture::Channel;
 
-use titan::faults;
-use titan::sinks::record::TaskRecord;
-use titan::state::spool::Spool;
+use titan_engine::faults;
+use titan_engine::sinks::record::TaskRecord;
+use titan_engine::state::spool::Spool;
 
 /// Most kinds of failure that have an example.
 const MAX_KINDS: usize = 100;

@@ -28,15 +28,15 @@ use std::time::{Duration, Instant};
 use titan_manager::{Counts, HostId, Lifecycle, Manager, Report, TaskEnd};
 use titan_proto::id::{JobId, TaskId};
 
-use titan::batch::{Batch, Kind, ProgressMode};
-use titan::driver::Observer;
-use titan::driver::note::Note;
-use titan::ending::Ending;
-use titan::paths::folder_of;
-use titan::run::Ready;
-use titan::state::Store;
-use titan::text::{cut, printable};
-use titan::units::{human_duration, human_size};
+use titan_config::paths::folder_of;
+use titan_config::text::{cut, printable};
+use titan_config::units::{human_duration, human_size};
+use titan_engine::batch::{Batch, Kind, ProgressMode};
+use titan_engine::driver::Observer;
+use titan_engine::driver::notification::Notification;
+use titan_engine::ending::Ending;
+use titan_engine::run::Ready;
+use titan_engine::state::Store;
 
 use crate::background;
 use crate::report::metrics::Metrics;
@@ -44,8 +44,8 @@ pub(crate) use canvas::Room;
 use examples::Examples;
 pub(crate) use screen::Stage;
 use screen::{Screen, View};
-use titan::tally::names::Names;
-use titan::tally::{HostState, Tally};
+use titan_engine::tally::names::Names;
+use titan_engine::tally::{HostState, Tally};
 pub(crate) use watched::Watched;
 
 /// Most failing attempts that are told one by one; the summary has the others.
@@ -177,32 +177,36 @@ impl Progress {
     }
 
     /// Makes the line that is shown as soon as a note comes; `None` if there is none.
-    fn line(&mut self, note: &Note) -> Option<String> {
+    fn line(&mut self, note: &Notification) -> Option<String> {
         let name = |host: &titan_manager::HostId| printable(self.tally.name(*host));
         let with_hint = |hint: &Option<String>| hint.as_ref().map(|hint| format!(" ({hint})")).unwrap_or_default();
         match note {
-            Note::Down { host, error } => Some(format!("{}: {}{}", name(host), error.reason, with_hint(&error.hint))),
-            Note::Lost { host, reason } => {
+            Notification::Down { host, error } => {
+                Some(format!("{}: {}{}", name(host), error.reason, with_hint(&error.hint)))
+            }
+            Notification::Lost { host, reason } => {
                 Some(format!("{}: worker lost: {}; restarting the agent", name(host), printable(reason)))
             }
-            Note::Away { host, reason } => {
+            Notification::Away { host, reason } => {
                 self.told.insert(Once::Away(*host));
                 Some(format!("{}: {}; reconnecting while its tasks keep running", name(host), printable(reason)))
             }
-            Note::Queued { host, reason } => Some(format!("{}: {}", name(host), printable(reason))),
-            Note::Unneeded { host } if self.verbose > 0 => {
+            Notification::Queued { host, reason } => Some(format!("{}: {}", name(host), printable(reason))),
+            Notification::Unneeded { host } if self.verbose > 0 => {
                 Some(format!("{}: not needed by any task at the moment", name(host)))
             }
-            Note::Back { host } if self.verbose > 0 || self.told.remove(&Once::Away(*host)) => {
+            Notification::Back { host } if self.verbose > 0 || self.told.remove(&Once::Away(*host)) => {
                 Some(format!("{}: reconnected", name(host)))
             }
-            Note::Remark { host, remark } if self.told.insert(Once::Remark(remark.clone())) || self.verbose > 0 => {
+            Notification::Remark { host, remark }
+                if self.told.insert(Once::Remark(remark.clone())) || self.verbose > 0 =>
+            {
                 Some(format!("{}: {}", name(host), printable(remark)))
             }
-            Note::Trouble { host, error } if self.verbose > 0 || self.told.insert(Once::Trouble(*host)) => {
+            Notification::Trouble { host, error } if self.verbose > 0 || self.told.insert(Once::Trouble(*host)) => {
                 Some(format!("{}: {}; retrying", name(host), error.reason))
             }
-            Note::Joined { host, joined } if self.verbose > 0 => {
+            Notification::Joined { host, joined } if self.verbose > 0 => {
                 let sent = match joined.story.sent_bytes {
                     None => String::new(),
                     Some(0) => "; agent cached".to_owned(),
@@ -218,8 +222,8 @@ impl Progress {
                     joined.build
                 ))
             }
-            Note::NoMoreTasks { reason } => Some(format!("cannot create more tasks: {}", printable(reason))),
-            Note::Left { host, task, names } if self.told.insert(Once::Left) => Some(format!(
+            Notification::NoMoreTasks { reason } => Some(format!("cannot create more tasks: {}", printable(reason))),
+            Notification::Left { host, task, names } if self.told.insert(Once::Left) => Some(format!(
                 "task {} on {} left background processes running, which were killed: {} (make the task wait for them, \
                  or start them outside Titan; you can also start them in --setup to keep them until the batch \
                  finishes)",
@@ -227,14 +231,14 @@ impl Progress {
                 name(host),
                 cut(&printable(names), MAX_COMMAND_CHARS)
             )),
-            Note::DeputiesAway { problem } if self.told.insert(Once::Deputies) => {
+            Notification::DeputiesAway { problem } if self.told.insert(Once::Deputies) => {
                 Some(format!("cannot reach any host that manages the batch: {}; retrying", printable(problem)))
             }
-            Note::Stopping(_) => Some("stopping; press Ctrl-C again to stop immediately".to_owned()),
-            Note::Cancelling => Some("cancelled by 'titan cancel'; stopping".to_owned()),
-            Note::Manager(report) => self.report_line(report),
-            Note::Missed(end) => self.missed_line(end),
-            Note::Said { host, is_ours, message } => {
+            Notification::Stopping(_) => Some("stopping; press Ctrl-C again to stop immediately".to_owned()),
+            Notification::Cancelling => Some("cancelled by 'titan cancel'; stopping".to_owned()),
+            Notification::Manager(report) => self.report_line(report),
+            Notification::Missed(end) => self.missed_line(end),
+            Notification::Said { host, is_ours, message } => {
                 let arrow = if *is_ours { "<-" } else { "->" };
                 Some(format!("{} {arrow} {}", name(host), cut(&printable(message), MAX_SAID_CHARS)))
             }
@@ -256,15 +260,15 @@ impl Progress {
 }
 
 impl Observer for Progress {
-    fn note(&mut self, note: &Note) {
+    fn note(&mut self, note: &Notification) {
         self.tally.note(note);
-        if let Note::UpToDate = note {
+        if let Notification::UpToDate = note {
             self.told.remove(&Once::Deputies);
         }
-        if let Note::Lost { host, .. } | Note::Joined { host, .. } = note {
+        if let Notification::Lost { host, .. } | Notification::Joined { host, .. } = note {
             self.told.remove(&Once::Trouble(*host));
         }
-        if let Note::Stopping(Ending::Interrupt) = note {
+        if let Notification::Stopping(Ending::Interrupt) = note {
             self.stage.act(|screen| screen.interrupted());
         }
         if let Some(event) = self.is_events.then(|| events::event(note, &self.tally)).flatten() {
@@ -274,10 +278,10 @@ impl Observer for Progress {
             // Trouble is reported even to those who want quiet.
             let is_trouble = matches!(
                 note,
-                Note::Down { .. }
-                    | Note::NoMoreTasks { .. }
-                    | Note::Missed(_)
-                    | Note::Manager(Report::AttemptFailed { .. })
+                Notification::Down { .. }
+                    | Notification::NoMoreTasks { .. }
+                    | Notification::Missed(_)
+                    | Notification::Manager(Report::AttemptFailed { .. })
             );
             if !self.quiet || is_trouble {
                 self.tell(&format!("titan: {line}"));
@@ -300,7 +304,7 @@ impl Observer for Progress {
         });
         if Instant::now() >= self.next_live {
             self.next_live = Instant::now() + LIVE_SPAN;
-            let live = titan::tally::live::live(&self.tally, manager, |task| self.names.label(task));
+            let live = titan_engine::tally::live::live(&self.tally, manager, |task| self.names.label(task));
             // If this fails, others who ask read the state before.
             let _ = live.write(&self.directory);
             self.metrics.iter_mut().for_each(|metrics| metrics.tick(&live));

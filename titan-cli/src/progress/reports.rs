@@ -3,8 +3,8 @@
 use titan_manager::Report;
 
 use super::{MAX_REASON_CHARS, MAX_TOLD_FAILURES, MOST_COUNTED_TRIES, Once, Progress};
-use titan::text::{counted, cut, printable};
-use titan::units::human_duration;
+use titan_config::text::{counted, cut, printable};
+use titan_config::units::human_duration;
 
 impl Progress {
     pub(super) fn report_line(&mut self, report: &Report) -> Option<String> {

@@ -10,7 +10,7 @@ use kernels::Piece;
 use titan_manager::Counts;
 
 use crate::tell::to_stderr;
-use titan::tally::HostTally;
+use titan_engine::tally::HostTally;
 
 /// Longest time that the end waits for lines that are still to be written.
 const LAST_SPAN: Duration = Duration::from_secs(2);

@@ -10,9 +10,9 @@ use titan_manager::Verdict;
 use super::Progress;
 use super::examples::Example;
 use crate::json::line;
-use titan::tally::{FailureKind, HostTally};
-use titan::text::{counted, cut, printable};
-use titan::units::human_duration;
+use titan_config::text::{counted, cut, printable};
+use titan_config::units::human_duration;
+use titan_engine::tally::{FailureKind, HostTally};
 
 /// Most tasks that are listed for one kind of failure.
 const MAX_LISTED_TASKS: usize = 10;

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use titan::sinks::record::each_written;
-use titan::state::kept;
-use titan::text::counted;
-use titan::units::human_duration;
+use titan_config::text::counted;
+use titan_config::units::human_duration;
+use titan_engine::state::kept;
+use titan_engine::state::spool::each_written;
 use titan_proto::capture::Channel;
 use titan_proto::id::{JobId, TaskId};
 

@@ -5,11 +5,11 @@ use std::io;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use titan::sinks::outputs::write_whole;
-use titan::state::Stored;
-use titan::state::live::{Live, LiveWorker};
-use titan::state::view::View;
-use titan::tally::HostState;
+use titan_engine::sinks::outputs::write_whole;
+use titan_engine::state::Stored;
+use titan_engine::state::live::{Live, LiveWorker};
+use titan_engine::state::view::View;
+use titan_engine::tally::HostState;
 
 /// Time between two writes.
 const SPAN: Duration = Duration::from_secs(5);

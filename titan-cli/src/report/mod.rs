@@ -21,15 +21,15 @@ mod tables;
 use std::path::Path;
 use std::time::Duration;
 
-use titan::batch::job::Target;
-use titan::batch::{Batch, Printing};
-use titan::paths::folder_of;
-use titan::sinks::outputs::{self, is_stream, write_whole};
-use titan::state::dir::BatchDir;
-use titan::state::live::Live;
-use titan::state::specification::refuse;
-use titan::state::view::View;
-use titan::state::{Store, Stored, now_ms};
+use titan_config::paths::folder_of;
+use titan_engine::batch::job::Target;
+use titan_engine::batch::{Batch, Printing};
+use titan_engine::sinks::outputs::{self, is_stream, write_whole};
+use titan_engine::state::dir::BatchDir;
+use titan_engine::state::live::Live;
+use titan_engine::state::specification::refuse;
+use titan_engine::state::view::View;
+use titan_engine::state::{Store, Stored, now_ms};
 
 use crate::batch::away::{glance_at, seen_in};
 use crate::exit::{self, Failure};

@@ -2,11 +2,11 @@
 
 use std::fmt::Write as _;
 
-use titan::state::Stored;
-use titan::state::ended::BatchState;
-use titan::state::view::View;
-use titan::text::printable;
-use titan::units::human_duration;
+use titan_config::text::printable;
+use titan_config::units::human_duration;
+use titan_engine::state::Stored;
+use titan_engine::state::ended::BatchState;
+use titan_engine::state::view::View;
 
 use super::data::data;
 use super::findings::{Findings, ms};
@@ -59,7 +59,7 @@ fn state(view: &View, story: &Story) -> String {
     let span = human_duration(ms(story.last_ms.saturating_sub(story.first_ms())));
     let begun = time(story.first_ms());
     let at = match view.state {
-        BatchState::Running => format!("RUNNING, as of {}", time(titan::state::now_ms())),
+        BatchState::Running => format!("RUNNING, as of {}", time(titan_engine::state::now_ms())),
         state => state.word().to_owned(),
     };
     let lives = match story.began_ms.len() {

@@ -3,14 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::path::Path;
 
-use titan::batch::{Batch, Kind, Run, Values};
-use titan::state::ended::BatchState;
-use titan::state::live::{Live, LiveTask, LiveWorker};
-use titan::state::now_ms;
-use titan::state::traffic::Traffics;
-use titan::state::view::{self, View, label};
-use titan::tasks::command::words;
-use titan::{Error, pattern};
+use titan_config::{Error, pattern};
+use titan_engine::batch::{Batch, Kind, Run, Values};
+use titan_engine::state::ended::BatchState;
+use titan_engine::state::live::{Live, LiveTask, LiveWorker};
+use titan_engine::state::now_ms;
+use titan_engine::state::traffic::Traffics;
+use titan_engine::state::view::{self, View, label};
+use titan_engine::tasks::command::words;
 use titan_manager::journal::{Aside, Entry, JobName, Why};
 use titan_manager::{Lifecycle, Record, TaskEnd};
 use titan_proto::command::{ProcessEnd, Word};

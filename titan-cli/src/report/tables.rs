@@ -2,8 +2,8 @@
 
 use std::fmt::Write as _;
 
-use titan::text::{counted, printable};
-use titan::units::{human_duration, human_size};
+use titan_config::text::{counted, printable};
+use titan_config::units::{human_duration, human_size};
 use titan_proto::id::TaskId;
 
 use super::findings::{FailureKind, Findings, HostUse, Spread, ms};

@@ -8,13 +8,13 @@ use std::time::Duration;
 use titan_manager::Rerun;
 
 use super::{Tasks, Value, program_name};
-use crate::Error;
-use crate::batch::job::Variable;
-use crate::batch::{InputSpec, Job, Run, Values, Workdir};
-use crate::cluster::Cluster;
-use crate::files::Input;
-use crate::pattern::language::Language;
-use crate::pattern::{Pattern, ShellLine};
+use titan_config::Error;
+use titan_config::cluster::Cluster;
+use titan_config::pattern::language::Language;
+use titan_config::pattern::{Pattern, ShellLine};
+use titan_engine::batch::job::Variable;
+use titan_engine::batch::{InputSpec, Job, Run, Values, Workdir};
+use titan_engine::files::Input;
 
 /// The replacement strings of a program's commands, whose values aren't known yet.
 const LANGUAGE: Language<'static> = Language { whole: b"{}", names: &[], values: None, headers: &[] };

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use titan_manager::{Health, HostId, Manager, Report};
 
-use crate::driver::Observer;
-use crate::driver::note::Note;
-use crate::faults::lock;
+use titan_engine::driver::Observer;
+use titan_engine::driver::notification::Notification;
+use titan_engine::faults::lock;
 
 /// The state of a host in a running batch.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -57,14 +57,14 @@ impl Hosts {
 }
 
 impl Observer for Hosts {
-    fn note(&mut self, note: &Note) {
+    fn note(&mut self, note: &Notification) {
         match note {
-            Note::Down { host, error } | Note::Trouble { host, error } => {
+            Notification::Down { host, error } | Notification::Trouble { host, error } => {
                 self.change(*host, |host| host.trouble = Some(error.reason.clone()));
             }
-            Note::Lost { host, reason } => self.change(*host, |host| host.trouble = Some(reason.clone())),
-            Note::Joined { host, .. } => self.change(*host, |host| host.trouble = None),
-            Note::Manager(Report::Completed { host, compute, .. }) => self.change(*host, |host| {
+            Notification::Lost { host, reason } => self.change(*host, |host| host.trouble = Some(reason.clone())),
+            Notification::Joined { host, .. } => self.change(*host, |host| host.trouble = None),
+            Notification::Manager(Report::Completed { host, compute, .. }) => self.change(*host, |host| {
                 host.completed += 1;
                 host.computed += *compute;
             }),

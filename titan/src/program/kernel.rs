@@ -7,15 +7,15 @@ use kernels::OutputSpec;
 
 use super::Parts;
 use super::running::{Running, batch};
-use crate::Error;
-use crate::batch::job::{KernelRun, Target};
-use crate::batch::{Batch, Job, Kind, Run};
-use crate::cluster::{Cluster, Host};
-use crate::run::Options;
-use crate::sinks::Reporter;
-use crate::sinks::record::TaskRecord;
-use crate::state::spool::Spool;
-use crate::tasks::spec::plan;
+use titan_config::Error;
+use titan_config::cluster::{Cluster, Host};
+use titan_engine::batch::job::{KernelRun, Target};
+use titan_engine::batch::{Batch, Job, Kind, Run};
+use titan_engine::run::Options;
+use titan_engine::sinks::Reporter;
+use titan_engine::sinks::record::TaskRecord;
+use titan_engine::state::spool::Spool;
+use titan_engine::tasks::spec::plan;
 
 /// A computation that is built into Titan, such as `mandelbrot`.
 #[derive(Debug, Clone)]

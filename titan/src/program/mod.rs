@@ -28,9 +28,9 @@ pub use parts::{Part, Parts};
 pub use tasks::{TaskResult, Tasks};
 pub use value::Value;
 
-use crate::Error;
-use crate::cluster::Cluster;
-use crate::launch::local::AGENT_WORD;
+use titan_config::Error;
+use titan_config::cluster::Cluster;
+use titan_engine::launch::local::AGENT_WORD;
 
 /// Characters in the name under which an agent is met.
 const MEETING_CHARS: usize = 24;

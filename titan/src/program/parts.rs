@@ -9,14 +9,14 @@ use titan_manager::Lifecycle;
 
 use super::hosts::HostState;
 use super::running::{Files, Running, batch};
-use crate::Error;
-use crate::cluster::Cluster;
-use crate::faults::lock;
-use crate::run::Options;
-use crate::sinks::Reporter;
-use crate::sinks::record::TaskRecord;
-use crate::state::spool::Spool;
-use crate::tasks::parts::{Asker, asking};
+use titan_config::Error;
+use titan_config::cluster::Cluster;
+use titan_engine::faults::lock;
+use titan_engine::run::Options;
+use titan_engine::sinks::Reporter;
+use titan_engine::sinks::record::TaskRecord;
+use titan_engine::state::spool::Spool;
+use titan_engine::tasks::parts::{Asker, asking};
 
 /// Results that may wait for the program. Beyond them hosts wait.
 const MAX_WAITING: usize = 64;

@@ -9,17 +9,17 @@ use tokio::sync::mpsc::UnboundedSender;
 
 use super::hosts::{HostState, Hosts};
 use super::{check_ready, program_name};
-use crate::Error;
-use crate::batch::Batch;
-use crate::cluster::Cluster;
-use crate::driver;
-use crate::ending::{Ending, Endings};
-use crate::run::{Options, Ready};
-use crate::sinks::Reporter;
-use crate::state::dir::{BatchDir, Conclusion};
-use crate::state::ended::BatchState;
-use crate::state::specification::{Heading, Specification};
-use crate::state::{Store, now_ms};
+use titan_config::Error;
+use titan_config::cluster::Cluster;
+use titan_engine::batch::Batch;
+use titan_engine::driver;
+use titan_engine::ending::{Ending, Endings};
+use titan_engine::run::{Options, Ready};
+use titan_engine::sinks::Reporter;
+use titan_engine::state::dir::{BatchDir, Conclusion};
+use titan_engine::state::ended::BatchState;
+use titan_engine::state::specification::{Heading, Specification};
+use titan_engine::state::{Store, now_ms};
 
 /// Files that the batch has left as a whole, or why it couldn't go on.
 pub(super) type Files = Result<Vec<PathBuf>, Error>;
@@ -87,7 +87,7 @@ fn run(
     let ready = Ready::new(batch, &directory, Past::default(), options)?;
     hosts.name(ready.hosts());
     let run = ready.run(&mut hosts, reporter, &mut endings);
-    let ended = crate::runtime::block_on(run)?;
+    let ended = titan_engine::runtime::block_on(run)?;
     if leaves_trace {
         conclude(&directory, &ended)?;
     }

@@ -13,14 +13,14 @@ use titan_proto::capture::Channel;
 
 use super::Value;
 use super::running::{Files, Running, batch};
-use crate::Error;
-use crate::batch::{Batch, Job};
-use crate::cluster::Cluster;
-use crate::run::Options;
-use crate::sinks::Reporter;
-use crate::sinks::record::TaskRecord;
-use crate::state::spool::Spool;
-use crate::values::combine::{Rows, Values};
+use titan_config::Error;
+use titan_config::cluster::Cluster;
+use titan_config::values::combine::{Rows, Values};
+use titan_engine::batch::{Batch, Job};
+use titan_engine::run::Options;
+use titan_engine::sinks::Reporter;
+use titan_engine::sinks::record::TaskRecord;
+use titan_engine::state::spool::Spool;
 
 /// Results that may wait for the program. Beyond them tasks wait.
 const MAX_WAITING: usize = 64;

@@ -2,13 +2,13 @@
 
 use std::path::Path;
 
-use titan::batch::change::{Change, changes};
-use titan::batch::{Batch, Kind};
-use titan::deputy::change;
-use titan::deputy::home::Away;
-use titan::files::needed;
-use titan::state::{Store, Stored, dir, lock};
-use titan::text::printable;
+use titan_config::text::printable;
+use titan_engine::batch::change::{Change, changes};
+use titan_engine::batch::{Batch, Kind};
+use titan_engine::deputy::change;
+use titan_engine::deputy::home::Away;
+use titan_engine::state::{Store, Stored, dir, lock};
+use titan_engine::tasks::inputs;
 
 use super::BatchArgs;
 use super::earlier::{mark_of, of_name};
@@ -73,8 +73,8 @@ fn ask(running: &Stored, wanted: &[Change], batch: &Batch) -> Result<(), Failure
     };
     let text = serde_json::to_vec(wanted).map_err(|error| cannot(error.to_string()))?;
     match Away::of(&running.path).filter(|_| lock::holder(&running.path).is_none()) {
-        Some(away) => titan::runtime::block_on(async {
-            change::ask(&away, text, &needed::of_services(batch)).await.map_err(cannot)
+        Some(away) => titan_engine::runtime::block_on(async {
+            change::ask(&away, text, &inputs::of_services(batch)).await.map_err(cannot)
         }),
         None => dir::ask_to_change(&running.path, &text).map_err(|error| cannot(error.to_string())),
     }

@@ -3,12 +3,12 @@
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-use titan::batch::{Batch, Job, Values};
-use titan::pattern::shell;
-use titan::tasks::command::{command_line, files};
-use titan::tasks::kernels::KernelRuns;
-use titan::tasks::spec::{ReadyJob, ReadyTasks};
-use titan::text::counted;
+use titan_config::pattern::shell;
+use titan_config::text::counted;
+use titan_engine::batch::{Batch, Job, Values};
+use titan_engine::tasks::command::{command_line, files};
+use titan_engine::tasks::kernels::KernelRuns;
+use titan_engine::tasks::spec::{ReadyJob, ReadyTasks};
 
 use crate::commands::dry_run::{MAX_LOOKED_AT, print_task, show_inputs, show_place, when_again};
 use crate::exit::{self, Failure};

@@ -2,12 +2,12 @@
 
 use std::path::Path;
 
-use titan::batch::{Batch, FileMark, Kind};
-use titan::files::reuse::Reuse;
-use titan::state::ended::BatchState;
-use titan::state::view::Brief;
-use titan::state::{Store, Stored, lock};
-use titan::text::counted;
+use titan_config::text::counted;
+use titan_engine::batch::{Batch, FileMark, Kind};
+use titan_engine::reuse::Reuse;
+use titan_engine::state::ended::BatchState;
+use titan_engine::state::view::Brief;
+use titan_engine::state::{Store, Stored, lock};
 use titan_proto::id::BatchId;
 
 use crate::exit::Failure;

@@ -15,10 +15,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use titan::batch::{Batch, InputSpec, Job, Kind, Printing, Run, Values};
-use titan::tasks::kernels::KernelRuns;
-use titan::text::{counted, printable};
-use titan::toml_file::Problems;
+use titan_config::text::{counted, printable};
+use titan_config::toml_file::Problems;
+use titan_engine::batch::{Batch, InputSpec, Job, Kind, Printing, Run, Values};
+use titan_engine::tasks::kernels::KernelRuns;
 use titan_proto::id::JobId;
 
 use crate::background;
@@ -93,7 +93,7 @@ pub(crate) fn run(args: &BatchArgs) -> Result<u8, Failure> {
     let batch = batch_to_run(args)?;
     if args.check {
         let (services, jobs): (Vec<&Job>, Vec<&Job>) = batch.jobs.iter().partition(|job| job.service.is_some());
-        let tasks = jobs.iter().copied().map(tasks_of).sum::<Result<u64, titan::Error>>()?;
+        let tasks = jobs.iter().copied().map(tasks_of).sum::<Result<u64, titan_config::Error>>()?;
         let (there, tasks) = (counted(jobs.len() as u64, "job"), counted(tasks, "task"));
         let beside = match services.len() {
             0 => String::new(),
@@ -158,7 +158,7 @@ pub(crate) fn batch_of(
     Ok(Batch { name: file.name, kind: Kind::File(mark), root, jobs, rules, printing, ..batch })
 }
 
-fn tasks_of(job: &Job) -> Result<u64, titan::Error> {
+fn tasks_of(job: &Job) -> Result<u64, titan_config::Error> {
     match (&job.run, &job.values) {
         (Run::Kernels { .. }, _) => KernelRuns::new(job).map(|runs| runs.tasks().into()),
         (_, Values::Array(array)) => Ok(array.count()),
@@ -173,7 +173,7 @@ fn only(mut file: BatchFile, name: Option<&str>) -> Result<BatchFile, Failure> {
     let (name, number) = name.split_once(':').map_or((name, None), |(name, number)| (name, Some(number)));
     let Some(place) = file.entries.iter().position(|entry| entry.job.name == name) else {
         let names = file.entries.iter().map(|entry| entry.job.name.as_str());
-        let hint = match titan::suggest::nearest(name, names.clone()) {
+        let hint = match titan_config::suggest::nearest(name, names.clone()) {
             Some(near) => format!("did you mean '{near}'?"),
             None => format!("available jobs: {}", names.collect::<Vec<_>>().join(", ")),
         };

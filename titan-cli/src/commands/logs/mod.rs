@@ -23,15 +23,15 @@ use crate::exit::{self, Failure};
 use crate::json::{self, line};
 use crate::options::StateArgs;
 use crate::signals::Signals;
-use titan::deputy::glance::Glance;
-use titan::deputy::home::Away;
-use titan::state::kept;
-use titan::state::live::Live;
-use titan::state::spool::StoredResult;
-use titan::state::view::{self, label};
-use titan::state::{Store, Stored, lock};
-use titan::text::{counted, printable};
-use titan::units::human_duration;
+use titan_config::text::{counted, printable};
+use titan_config::units::human_duration;
+use titan_engine::deputy::glance::Glance;
+use titan_engine::deputy::home::Away;
+use titan_engine::state::kept;
+use titan_engine::state::live::Live;
+use titan_engine::state::spool::StoredResult;
+use titan_engine::state::view::{self, label};
+use titan_engine::state::{Store, Stored, lock};
 
 /// Show the event log of a batch, or the stdout and stderr of a task or service
 #[derive(Debug, Args)]
@@ -79,8 +79,8 @@ pub(super) fn run(args: &LogsArgs) -> Result<u8, Failure> {
     })?;
     let source = Source::of(batch)?;
     match &args.task {
-        Some(task) => titan::runtime::block_on(written(args, source, task)),
-        None => titan::runtime::block_on(events(args, source)),
+        Some(task) => titan_engine::runtime::block_on(written(args, source, task)),
+        None => titan_engine::runtime::block_on(events(args, source)),
     }
 }
 

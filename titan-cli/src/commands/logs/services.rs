@@ -6,9 +6,9 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use serde_json::json;
-use titan::state::live::{Live, LiveLog};
-use titan::state::logs::files;
-use titan::text::printable;
+use titan_config::text::printable;
+use titan_engine::state::live::{Live, LiveLog};
+use titan_engine::state::logs::files;
 use titan_proto::id::TaskId;
 
 use super::{READ_BYTES, cannot_read};

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use titan::units::{parse_duration, parse_memory, parse_size, parse_timeout};
+use titan_config::units::{parse_duration, parse_memory, parse_size, parse_timeout};
 use titan_manager::{Halt, LoadLimit};
 
 use super::gnu::GnuOptions;

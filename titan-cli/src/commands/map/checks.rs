@@ -7,11 +7,11 @@ use super::args::MapArgs;
 use super::gnu;
 use crate::exit::{self, Failure};
 use crate::output::results;
-use titan::batch::Batch;
-use titan::batch::job::Variable;
-use titan::cluster::{Cluster, Reach};
-use titan::launch::child::is_program;
-use titan::text::printable;
+use titan_config::cluster::{Cluster, Reach};
+use titan_config::text::printable;
+use titan_engine::batch::Batch;
+use titan_engine::batch::job::Variable;
+use titan_engine::launch::child::is_program;
 
 /// Checks whether the options go together.
 pub(super) fn check(args: &MapArgs) -> Result<(), Failure> {

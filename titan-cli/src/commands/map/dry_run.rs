@@ -2,12 +2,12 @@
 
 use std::path::Path;
 
-use titan::batch::{Batch, Job, Values};
-use titan::files::TaskFiles;
-use titan::tasks::command::{command_line, files};
-use titan::tasks::spec::ReadyJob;
-use titan::text::counted;
-use titan::values::combine::Rows;
+use titan_config::text::counted;
+use titan_config::values::combine::Rows;
+use titan_engine::batch::{Batch, Job, Values};
+use titan_engine::files::TaskFiles;
+use titan_engine::tasks::command::{command_line, files};
+use titan_engine::tasks::spec::ReadyJob;
 use titan_manager::Rerun;
 
 use super::logged::Done;

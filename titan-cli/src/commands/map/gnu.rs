@@ -5,7 +5,7 @@ use std::os::unix::ffi::OsStrExt;
 
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches, value_parser};
-use titan::text::printable;
+use titan_config::text::printable;
 
 use super::args::MapArgs;
 use crate::exit::{self, Failure};

@@ -5,12 +5,12 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-use titan::batch::job::Variable;
-use titan::batch::{Batch, InputSpec, Job, Run, Stdin, Values, Workdir};
-use titan::files::Input;
-use titan::pattern::language::{Language, NoSuchValue};
-use titan::pattern::{Pattern, ShellLine};
-use titan::text::printable;
+use titan_config::pattern::language::{Language, NoSuchValue};
+use titan_config::pattern::{Pattern, ShellLine};
+use titan_config::text::printable;
+use titan_engine::batch::job::Variable;
+use titan_engine::batch::{Batch, InputSpec, Job, Run, Stdin, Values, Workdir};
+use titan_engine::files::Input;
 use titan_manager::Request;
 
 use super::args::{FileOptions, MapArgs, ProcessOptions, ValueOptions};
@@ -214,6 +214,6 @@ fn with_caret(text: &str, at: usize, problem: &str) -> Failure {
     let at = (0..=at.min(text.len())).rev().find(|at| text.is_char_boundary(*at)).unwrap_or(0);
     let begin = text[..at].rfind('\n').map_or(0, |newline| newline + 1);
     let line = text[begin..].lines().next().unwrap_or_default();
-    let column = titan::text::columns(&printable(&text[begin..at]));
+    let column = titan_config::text::columns(&printable(&text[begin..at]));
     Failure::complete(exit::USAGE, format!("error: {problem}\n  {}\n  {}^", printable(line), " ".repeat(column)))
 }

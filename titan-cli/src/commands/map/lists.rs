@@ -6,13 +6,13 @@ use std::io::{self, IsTerminal, Read};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use titan::batch::lists::unread;
-use titan::batch::{Lists, Source, SourceKind};
-use titan::state::intake::Intake;
-use titan::text::printable;
-use titan::values::columns::{Columns, NoSeparator};
-use titan::values::combine::Reading;
-use titan::values::lines::End;
+use titan_config::text::printable;
+use titan_config::values::columns::{Columns, NoSeparator};
+use titan_config::values::combine::Reading;
+use titan_config::values::lines::End;
+use titan_engine::batch::lists::unread;
+use titan_engine::batch::{Lists, Source, SourceKind};
+use titan_engine::intake::Intake;
 
 use super::args::{MapArgs, ValueOptions};
 use crate::exit::{self, Failure};

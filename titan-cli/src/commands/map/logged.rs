@@ -11,11 +11,11 @@ use super::args::PrintingOptions;
 use crate::exit::{self, Failure};
 use crate::output::joblog;
 use crate::tell::warnings;
-use titan::batch::{Batch, Job, Values};
-use titan::state::dir::BatchDir;
-use titan::state::now_ms;
-use titan::tasks::command::command_line;
-use titan::text::{counted, cut, printable};
+use titan_config::text::{counted, cut, printable};
+use titan_engine::batch::{Batch, Job, Values};
+use titan_engine::state::dir::BatchDir;
+use titan_engine::state::now_ms;
+use titan_engine::tasks::command::command_line;
 
 /// The only job of a map.
 const JOB: JobId = JobId(0);

@@ -23,13 +23,13 @@ use std::io::{self, IsTerminal};
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 
-use titan::batch::{Batch, Job, Kind, Printing, Rules, Source, SourceKind, Stdin, Values};
-use titan::pattern::language::Language;
-use titan::state::dir::BatchDir;
-use titan::tasks::command::words;
-use titan::tasks::spec::workdir;
-use titan::values::combine::Tasks;
-use titan::values::header::Header;
+use titan_config::pattern::language::Language;
+use titan_config::values::combine::Tasks;
+use titan_config::values::header::Header;
+use titan_engine::batch::{Batch, Job, Kind, Printing, Rules, Source, SourceKind, Stdin, Values};
+use titan_engine::state::dir::BatchDir;
+use titan_engine::tasks::command::words;
+use titan_engine::tasks::spec::workdir;
 use titan_manager::journal::Past;
 use titan_proto::command::{Word, Workdir};
 
@@ -158,7 +158,7 @@ pub(crate) fn on_each_host(batch: &mut Batch) -> Result<(), Failure> {
     if batch.cluster.hosts.is_empty() {
         return Err(Failure::plain(exit::USAGE, "no host meets the task's requirements"));
     }
-    let on_host = |host: &titan::cluster::Host| Job { values: Values::OnHost(host.name.clone()), ..job.clone() };
+    let on_host = |host: &titan_config::cluster::Host| Job { values: Values::OnHost(host.name.clone()), ..job.clone() };
     batch.jobs = batch.cluster.hosts.iter().map(on_host).collect();
     Ok(())
 }
@@ -171,7 +171,7 @@ fn check(args: &MapArgs, batch: &Batch, tasks: &mut Tasks) -> Result<(), Failure
     tasks.values = Box::new(first.clone().into_iter().chain(rest));
     let first = first.and_then(Result::ok);
     let command = match &job.run {
-        titan::batch::Run::Command(_) => words(job, first.as_deref().unwrap_or_default(), 1),
+        titan_engine::batch::Run::Command(_) => words(job, first.as_deref().unwrap_or_default(), 1),
         _ => Vec::new(),
     };
     let command: Vec<Vec<u8>> = command.iter().map(Word::shown).collect();
@@ -185,7 +185,7 @@ fn check(args: &MapArgs, batch: &Batch, tasks: &mut Tasks) -> Result<(), Failure
 /// Copies titan's own stdin to a file that every task reads.
 fn keep_stdin(directory: &BatchDir) -> Result<(), Failure> {
     let keep = || {
-        let mut file = titan::state::make_file(&directory.path().join("stdin"))?;
+        let mut file = titan_engine::state::make_file(&directory.path().join("stdin"))?;
         io::copy(&mut io::stdin().lock(), &mut file)?;
         file.sync_all()
     };

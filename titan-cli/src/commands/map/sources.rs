@@ -5,7 +5,7 @@ use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 
-use titan::batch::{Source, SourceKind};
+use titan_engine::batch::{Source, SourceKind};
 
 /// Splits the words into a command and its sources. `separator` takes the place of `:::`.
 pub(crate) fn split(words: &[OsString], separator: &OsStr) -> (Vec<OsString>, Vec<Source>) {

@@ -5,12 +5,12 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-use titan::batch::Job;
-use titan::cluster::{Cluster, Reach};
-use titan::files::{Input, TaskFiles, listing};
-use titan::tasks::command::files;
-use titan::text::printable;
-use titan::values::combine::Values;
+use titan_config::cluster::{Cluster, Reach};
+use titan_config::text::printable;
+use titan_config::values::combine::Values;
+use titan_engine::batch::Job;
+use titan_engine::files::{Input, TaskFiles, listing};
+use titan_engine::tasks::command::files;
 
 use crate::exit::{self, Failure};
 

@@ -5,10 +5,10 @@ use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 
 use kernels::{OutputKind, OutputSpec, Plan};
-use titan::batch::job::{KernelRun, Target};
-use titan::cluster::{Cluster, Host, Reach};
-use titan::sinks::{film, outputs};
-use titan::units::human_size;
+use titan_config::cluster::{Cluster, Host, Reach};
+use titan_config::units::human_size;
+use titan_engine::batch::job::{KernelRun, Target};
+use titan_engine::sinks::{outputs, video};
 use titan_proto::codec::MAX_MESSAGE_BYTES;
 
 use crate::exit::{self, Failure};
@@ -38,7 +38,7 @@ pub(super) fn stdout(run: &KernelRun, json: bool) -> Result<(), Failure> {
 
 /// Makes the kernel's plan.
 pub(super) fn plan(run: &KernelRun) -> Result<Box<dyn Plan>, Failure> {
-    let plan = titan::tasks::spec::plan(run)?;
+    let plan = titan_engine::tasks::spec::plan(run)?;
     let bytes = plan.params().len();
     if bytes > MAX_MESSAGE_BYTES / 2 {
         let problem = format!("the kernel parameters are too large to send ({bytes} bytes)");
@@ -53,12 +53,12 @@ pub(super) fn films(run: &mut KernelRun) -> Result<(), Failure> {
     for OutputSpec { name, kind, .. } in specs {
         let (OutputKind::Film { frames }, Some(Target::Film(path))) = (kind, run.outputs.get(*name)) else { continue };
         let path = path.clone();
-        film::format_of(&path).map_err(|hint| {
+        video::format_of(&path).map_err(|hint| {
             let problem =
                 format!("--{name} {}: cannot determine the video format from the file extension", path.display());
             Failure::hinted(exit::USAGE, problem, hint)
         })?;
-        if titan::launch::child::is_program(film::ENCODER) {
+        if titan_engine::launch::child::is_program(video::ENCODER) {
             continue;
         }
         let plan = plan(run)?;
@@ -70,9 +70,9 @@ pub(super) fn films(run: &mut KernelRun) -> Result<(), Failure> {
         to_stderr(&format!(
             "titan: {0} is not installed, so the frames will be saved as images in {1}/; to encode the video, install \
              {0} (sudo apt install {0}) and run: {2}",
-            film::ENCODER,
+            video::ENCODER,
             folder.display(),
-            film::command(folder, course, &path),
+            video::command(folder, course, &path),
         ));
     }
     Ok(())

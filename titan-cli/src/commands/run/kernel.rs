@@ -6,10 +6,10 @@ use clap::builder::PossibleValuesParser;
 use clap::error::ErrorKind;
 use clap::{Arg, ArgAction, ArgMatches, Command, FromArgMatches, Subcommand};
 use kernels::{KERNELS, Kernel, OptionSpec, OutputKind};
-use titan::batch::job::{KernelRun, Target};
-use titan::suggest::nearest;
-use titan::text::shorten;
-use titan::toml_file::anchor::Anchor;
+use titan_config::suggest::nearest;
+use titan_config::text::shorten;
+use titan_config::toml_file::anchor::Anchor;
+use titan_engine::batch::job::{KernelRun, Target};
 
 use crate::exit::{self, Failure};
 use crate::named_file;
@@ -112,7 +112,7 @@ impl KernelChoice {
         };
         let names: Vec<&str> = KERNELS.iter().map(|kernel| kernel.name()).collect();
         let (kernels, shown) = (names.join(", "), shorten(name));
-        if titan::launch::child::is_program(name) {
+        if titan_engine::launch::child::is_program(name) {
             let problem = format!(
                 "titan run only runs built-in kernels ({kernels}); to run a command, use: titan map -- {shown}"
             );

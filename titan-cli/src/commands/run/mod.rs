@@ -15,11 +15,11 @@ use std::time::Duration;
 
 use clap::Args;
 use kernels::Plan;
-use titan::batch::job::KernelRun;
-use titan::batch::{Batch, Job, Kind, Run};
-use titan::cluster::Host;
-use titan::text::counted;
-use titan::units::human_size;
+use titan_config::cluster::Host;
+use titan_config::text::counted;
+use titan_config::units::human_size;
+use titan_engine::batch::job::KernelRun;
+use titan_engine::batch::{Batch, Job, Kind, Run};
 
 use crate::batch::Running;
 use crate::batch::begin::begin;

@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use kernels::Plan;
 
 use crate::exit::{self, Failure};
-use titan::batch::job::{KernelRun, Target};
-use titan::paths::folder_of;
-use titan::units::human_size;
+use titan_config::paths::folder_of;
+use titan_config::units::human_size;
+use titan_engine::batch::job::{KernelRun, Target};
 
 /// Compares the space that the spool and the outputs will take with the free space, for each file system.
 pub(super) fn check(plan: &dyn Plan, batch: &Path, run: &KernelRun, folder: &Path) -> Result<(), Failure> {

@@ -1,0 +1,268 @@
+//! Slurm pools: groups of hosts configured with `srun` options. Each node is allocated as a separate Slurm job.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Host, Reach};
+use crate::text::shorten;
+use crate::units::parse_duration;
+
+/// Default pool name.
+pub const NAME: &str = "slurm";
+/// Maximum number of nodes in a pool.
+pub const MOST_NODES: u32 = 1_000;
+/// Default idle timeout after which a node is released.
+pub const IDLE: Duration = Duration::from_secs(120);
+
+/// Options that titan says itself, since each node is a job with one task.
+const OWN: [(&str, &str, &str); 8] = [
+    ("-n", "--ntasks", "Titan starts one agent per node; use -N for the number of nodes and -c for the cores per node"),
+    ("", "--ntasks-per-node", "Titan starts one agent per node; use -c for the cores per node"),
+    ("-J", "--job-name", "Titan names each Slurm job after its batch"),
+    ("-i", "--input", "Titan uses the Slurm job's stdin and stdout to communicate with the agent"),
+    ("-o", "--output", "Titan uses the Slurm job's stdin and stdout to communicate with the agent"),
+    ("", "--pty", "Titan uses the Slurm job's stdin and stdout to communicate with the agent"),
+    ("-l", "--label", "Titan uses the Slurm job's stdin and stdout to communicate with the agent"),
+    ("-D", "--chdir", "use --workdir to set the working directory of tasks"),
+];
+
+/// The Slurm allocation request for one node of a pool.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SlurmNode {
+    /// Name of the pool.
+    pub pool: String,
+    /// Arguments for `srun`, excluding those that Titan adds.
+    pub words: Vec<String>,
+    /// Time limit of the job, and the option as the user specified it, such as `-t 1h`.
+    pub time: Option<(Duration, String)>,
+    /// Idle timeout after which the node is released.
+    pub idle: Duration,
+    /// Number of cores, if known before the node is allocated.
+    pub cores: Option<u32>,
+    /// Name of a node in the allocation that Titan is running in. If set, no new allocation is requested.
+    pub node: Option<String>,
+}
+
+/// Parsed `srun` options.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Asked {
+    /// The allocation request for each node.
+    pub node: SlurmNode,
+    /// Number of nodes requested with `-N`.
+    pub nodes: Option<u32>,
+    /// Countable resources per node, such as GPUs.
+    pub resources: BTreeMap<String, u32>,
+}
+
+/// A shell whose job ends with it, also when `srun` was killed, which would leave the job without anything in it. No message comes of that
+/// when `srun` is there, as it would with `scancel`.
+const END_JOB: &str = "sh; scontrol update JobId=$SLURM_JOB_ID TimeLimit=1 >/dev/null 2>&1";
+
+impl SlurmNode {
+    /// Returns the `srun` command that starts a shell on the node, with `job` as the Slurm job name.
+    pub fn command(&self, job: &str) -> Vec<String> {
+        // Without -u it would pass on whole lines alone.
+        let mut words = ["srun", "-u", "-N1", "-n1"].map(str::to_owned).to_vec();
+        words.push(format!("--job-name={job}"));
+        match &self.node {
+            // Other steps of the job may have all of its memory.
+            Some(node) => words.extend(["--overlap", "--mem=0", "--cpu-bind=none", "-w", node].map(str::to_owned)),
+            None => words.extend(self.words.clone()),
+        }
+        match &self.node {
+            Some(_) => words.push("sh".to_owned()),
+            None => words.extend(["sh", "-c", END_JOB].map(str::to_owned)),
+        }
+        words
+    }
+}
+
+impl Asked {
+    /// Parses `srun` options. The error describes the problem and how to fix it.
+    pub fn parse(text: &str) -> Result<Self, String> {
+        let words = shlex::split(text).ok_or("unclosed quote")?;
+        let node =
+            SlurmNode { pool: NAME.to_owned(), words: Vec::new(), time: None, idle: IDLE, cores: None, node: None };
+        let mut asked = Self { node, nodes: None, resources: BTreeMap::new() };
+        let mut words = words.into_iter().peekable();
+        while let Some(word) = words.next() {
+            if !word.starts_with('-') {
+                return Err(format!(
+                    "'{}' is not an option: expected srun options, such as \"-p batch -c 8 -t 1h\"",
+                    shorten(&word)
+                ));
+            }
+            let (name, joined) = split(&word);
+            if let Some((.., why)) =
+                OWN.iter().find(|(short, long, _)| *long == name || (!short.is_empty() && *short == name))
+            {
+                return Err(format!("{name} is not allowed: {why}"));
+            }
+            let mut value = || {
+                let next = joined.clone().or_else(|| words.next_if(|next| !next.starts_with('-')));
+                next.ok_or_else(|| format!("{name} requires a value"))
+            };
+            match name.as_str() {
+                "-N" | "--nodes" => asked.nodes = Some(number(&name, &value()?)?),
+                "-t" | "--time" => {
+                    let text = value()?;
+                    let time = time(&text).ok_or_else(|| {
+                        format!(
+                            "invalid time limit in {name} {}: expected a time such as 1h, 90m or 2-12:00:00",
+                            shorten(&text)
+                        )
+                    })?;
+                    asked.node.words.push(format!("--time={}", time.as_secs().div_ceil(60)));
+                    asked.node.time = Some((time, format!("-t {text}")));
+                }
+                "-c" | "--cpus-per-task" => {
+                    let text = value()?;
+                    asked.node.cores = Some(number(&name, &text)?);
+                    asked.node.words.push(format!("--cpus-per-task={text}"));
+                }
+                "-G" | "--gpus" | "--gpus-per-node" | "--gpus-per-task" => {
+                    let text = value()?;
+                    // A kind may stand before the number.
+                    let count = text.rsplit(':').next().and_then(|count| count.parse().ok());
+                    asked.resources.insert("gpu".to_owned(), count.unwrap_or(1));
+                    asked.node.words.push(format!("--gpus-per-node={text}"));
+                }
+                "--gres" => {
+                    let text = value()?;
+                    for part in text.split(',') {
+                        let mut parts = part.split(':');
+                        let resource = parts.next().unwrap_or_default();
+                        let count = parts.next_back().and_then(|count| count.parse().ok());
+                        asked.resources.insert(resource.to_owned(), count.unwrap_or(1));
+                    }
+                    asked.node.words.push(format!("--gres={text}"));
+                }
+                _ => {
+                    asked.node.words.push(word);
+                    // Whether it has a value is srun's business: what begins without a dash belongs to it.
+                    asked.node.words.extend(words.next_if(|next| !next.starts_with('-')));
+                }
+            }
+        }
+        Ok(asked)
+    }
+
+    /// Returns the `nodes` hosts of a pool, with `like` as the template. Names are numbered if there are several.
+    pub fn hosts(&self, like: &Host, nodes: u32) -> Vec<Host> {
+        let mut resources = self.resources.clone();
+        resources.extend(like.resources.clone());
+        let host = |name: String| Host {
+            name,
+            reach: Reach::Slurm(SlurmNode { pool: like.name.clone(), ..self.node.clone() }),
+            resources: resources.clone(),
+            ..like.clone()
+        };
+        match nodes {
+            1 => vec![host(like.name.clone())],
+            _ => (1..=nodes).map(|number| host(format!("{}-{number}", like.name))).collect(),
+        }
+    }
+}
+
+/// Splits an option from a value that is joined to it: `-N4`, `--nodes=4`.
+fn split(word: &str) -> (String, Option<String>) {
+    if word.starts_with("--") {
+        let parts = word.split_once('=').map(|(name, value)| (name.to_owned(), Some(value.to_owned())));
+        return parts.unwrap_or((word.to_owned(), None));
+    }
+    let end = word.char_indices().nth(2).map_or(word.len(), |(at, _)| at);
+    let (name, value) = word.split_at(end);
+    (name.to_owned(), (!value.is_empty()).then(|| value.trim_start_matches('=').to_owned()))
+}
+
+fn number(name: &str, text: &str) -> Result<u32, String> {
+    let number = text.parse().ok().filter(|number| (1..=MOST_NODES).contains(number));
+    number.ok_or_else(|| format!("invalid count in {name} {}: expected a number from 1 to {MOST_NODES}", shorten(text)))
+}
+
+/// Reads a time as Slurm does (`90`: minutes, `1:30:00`, `2-12`), or with a unit as titan does.
+pub fn time(text: &str) -> Option<Duration> {
+    if text.contains(|c: char| c.is_ascii_alphabetic()) {
+        return parse_duration(text).ok().filter(|time| !time.is_zero());
+    }
+    let (days, rest) = text.split_once('-').map_or((None, text), |(days, rest)| (Some(days), rest));
+    let parts: Vec<u64> = rest.split(':').map(str::parse).collect::<Result<_, _>>().ok()?;
+    let seconds = match (days, &parts[..]) {
+        (None, [minutes]) => minutes.checked_mul(60)?,
+        (None, [minutes, seconds]) => minutes.checked_mul(60)?.checked_add(*seconds)?,
+        (_, [hours]) => hours.checked_mul(3_600)?,
+        (Some(_), [hours, minutes]) => hours.checked_mul(3_600)?.checked_add(minutes.checked_mul(60)?)?,
+        (_, [hours, minutes, seconds]) => {
+            hours.checked_mul(3_600)?.checked_add(minutes.checked_mul(60)?)?.checked_add(*seconds)?
+        }
+        _ => return None,
+    };
+    let days: u64 = days.map_or(Some(0), |days| days.parse().ok())?;
+    let time = Duration::from_secs(days.checked_mul(86_400)?.checked_add(seconds)?);
+    (!time.is_zero()).then_some(time)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn words_are_those_of_srun_and_the_nodes_are_jobs_of_their_own() {
+        let asked = Asked::parse("-p batch -N 4 -c8 -t 1h --gres=gpu:a100:2 --constraint 'a b'").unwrap();
+        let words = ["-p", "batch", "--cpus-per-task=8", "--time=60", "--gres=gpu:a100:2", "--constraint", "a b"];
+        assert_eq!(asked.node.words, words);
+        assert_eq!((asked.nodes, asked.node.cores, asked.resources["gpu"]), (Some(4), Some(8), 2));
+        assert_eq!(asked.node.time, Some((Duration::from_secs(3_600), "-t 1h".to_owned())));
+        let like = Host { labels: vec!["big".to_owned()], ..Host::new("night", Reach::Local) };
+        let hosts = asked.hosts(&like, 2);
+        assert_eq!(hosts.iter().map(|host| host.name.as_str()).collect::<Vec<_>>(), ["night-1", "night-2"]);
+        assert!(hosts.iter().all(|host| host.labels == like.labels && host.resources["gpu"] == 2));
+    }
+
+    #[test]
+    fn what_titan_says_itself_is_refused_with_the_reason() {
+        for (text, problem) in [
+            ("-n 4", "-n is not allowed: Titan starts one agent per node"),
+            ("--ntasks=4", "--ntasks is not allowed"),
+            ("batch", "'batch' is not an option"),
+            ("-N", "-N requires a value"),
+            ("-N many", "expected a number from 1 to 1000"),
+            ("-t soon", "expected a time such as 1h"),
+            ("-p 'a", "unclosed quote"),
+        ] {
+            let said = Asked::parse(text).unwrap_err();
+            assert!(said.contains(problem), "{text}: {said}");
+        }
+    }
+
+    #[test]
+    fn times_are_read_as_slurm_writes_them() {
+        let minutes = |text| time(text).map(|time| time.as_secs() as f64 / 60.0);
+        for (text, expected) in [
+            ("90", 90.0),
+            ("1:30", 1.5),
+            ("1:30:00", 90.0),
+            ("2-12", 3_600.0),
+            ("1-0:30", 1_470.0),
+            ("1-00:00:30", 1_440.5),
+            ("1h30m", 90.0),
+        ] {
+            assert_eq!(minutes(text), Some(expected), "{text}");
+        }
+        for text in ["", "0", "UNLIMITED", "1:2:3:4", "-1", "99999999999999999999", "9999999999999999999"] {
+            assert_eq!(time(text), None, "{text}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn any_words_get_an_answer(text in "(-[a-zA-Z]{1,2}=?|--[a-z-]{0,9}|[0-9:'\"-]{0,9}| ){0,12}|.*") {
+            let _ = Asked::parse(&text);
+            let _ = time(&text);
+        }
+    }
+}

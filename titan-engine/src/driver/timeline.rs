@@ -1,0 +1,363 @@
+//! Notes what the journal's records don't say and people ask for later: why tasks waited, when hosts were away, what ran in vain, and how much
+//! went to each host. Decides nothing. Whoever runs the batch keeps the timeline, also a deputy.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem::take;
+use std::time::{Duration, Instant};
+
+use titan_manager::journal::{Aside, Traffic, Why};
+use titan_manager::{Counts, HostId, Report};
+use titan_proto::id::{AttemptId, TaskId};
+
+use super::notification::Notification;
+use titan_config::text::cut;
+
+/// Time between two looks at what has changed.
+const LOOK_SPAN: Duration = Duration::from_secs(1);
+/// Most changes, and most attempts, that one titan notes. Later ones are left out.
+const MAX_CHANGES: u32 = 10_000;
+const MAX_IN_VAIN: u32 = 20_000;
+/// Most characters of a reason.
+const MAX_CHARS: usize = 200;
+/// Least traffic that is noted before the end, and the part by which it has to have grown each time. So a host has few entries, and a titan
+/// that is killed loses little of the count.
+const LEAST_TRAFFIC_BYTES: u64 = 1 << 20;
+const GROWTH: u64 = 10;
+
+/// State of what was noted last.
+pub(super) struct Timeline {
+    next_look: Instant,
+    /// The last reasons for waiting, without their numbers, which change all the time.
+    waits: Vec<String>,
+    /// Hosts that don't take part at the moment.
+    out: BTreeSet<HostId>,
+    slots: BTreeMap<HostId, u32>,
+    running: BTreeMap<(TaskId, HostId), (AttemptId, Instant)>,
+    traffic: BTreeMap<HostId, Counted>,
+    is_stopping: bool,
+    changes_left: u32,
+    in_vain_left: u32,
+}
+
+/// Traffic of a host.
+#[derive(Debug, Default, Clone, Copy)]
+struct Counted {
+    noted_bytes: u64,
+    unnoted: Traffic,
+    /// Part of which nobody was told.
+    untold: Traffic,
+}
+
+impl Timeline {
+    pub(super) fn new(now: Instant) -> Self {
+        Self {
+            next_look: now + LOOK_SPAN,
+            waits: Vec::new(),
+            out: BTreeSet::new(),
+            slots: BTreeMap::new(),
+            running: BTreeMap::new(),
+            traffic: BTreeMap::new(),
+            is_stopping: false,
+            changes_left: MAX_CHANGES,
+            in_vain_left: MAX_IN_VAIN,
+        }
+    }
+
+    /// Returns what a note means for the timeline.
+    pub(super) fn note(&mut self, now: Instant, note: &Notification) -> Vec<Aside> {
+        match note {
+            Notification::Lost { host, .. }
+            | Notification::Away { host, .. }
+            | Notification::Down { host, .. }
+            | Notification::Manager(Report::Unhealthy { host, .. }) => self.leave(*host, Aside::Away(*host)),
+            Notification::Manager(Report::Quarantined { host, .. }) => self.leave(*host, Aside::Quarantined(*host)),
+            Notification::Joined { host, joined } => {
+                let sent_bytes = joined.story.sent_bytes.unwrap_or(0);
+                self.count(*host, Traffic { sent_bytes, received_bytes: 0 });
+                self.come_back(*host)
+            }
+            Notification::Back { host }
+            | Notification::Manager(Report::Released { host, .. } | Report::HealthyAgain { host }) => {
+                self.come_back(*host)
+            }
+            Notification::Manager(report) => self.report(now, report),
+            Notification::Missed(end) => self.end_all(now, end.task, Why::Stopped),
+            Notification::Stopping(_) | Notification::Cancelling => {
+                self.is_stopping = true;
+                Vec::new()
+            }
+            _ => Vec::new(),
+        }
+    }
+
+    fn report(&mut self, now: Instant, report: &Report) -> Vec<Aside> {
+        match report {
+            Report::Started { task, attempt, host } | Report::Adopted { task, attempt, host } => {
+                self.running.insert((*task, *host), (*attempt, now));
+                Vec::new()
+            }
+            Report::Completed { task, host, .. } => {
+                self.running.remove(&(*task, *host));
+                self.end_all(now, *task, Why::Slower)
+            }
+            // The end of a FAILED task says how long its last try ran.
+            Report::AttemptFailed { task, host, attempt, of, process: Some(_), .. } if attempt >= of => {
+                self.running.remove(&(*task, *host));
+                Vec::new()
+            }
+            Report::AttemptFailed { task, host, process, .. } => {
+                let ran = process.map(|process| Duration::from_micros(process.wall_us));
+                self.end(now, *task, *host, ran, Why::Failed)
+            }
+            Report::HostLacks { task, host, .. } | Report::SetupFailed { task, host, .. } => {
+                self.end(now, *task, *host, None, Why::Failed)
+            }
+            Report::Lost { host, .. } => {
+                let lost: Vec<TaskId> =
+                    self.running.keys().filter(|(_, at)| at == host).map(|(task, _)| *task).collect();
+                let why = if self.is_stopping { Why::Stopped } else { Why::Lost };
+                lost.into_iter().flat_map(|task| self.end(now, task, *host, None, why)).collect()
+            }
+            Report::Speculated { host, .. } => self.change(Aside::Helps(*host)),
+            _ => Vec::new(),
+        }
+    }
+
+    /// Notes how many tasks a host may run at once, if that is new.
+    pub(super) fn join(&mut self, host: HostId, slots: u32) -> Vec<Aside> {
+        let before = self.slots.insert(host, slots);
+        if before == Some(slots) { Vec::new() } else { vec![Aside::Slots { host, slots }] }
+    }
+
+    /// Counts what went to a host and came from it.
+    pub(super) fn count(&mut self, host: HostId, traffic: Traffic) {
+        let counted = self.traffic.entry(host).or_default();
+        counted.unnoted += traffic;
+        counted.untold += traffic;
+    }
+
+    /// Returns true if it is time to look at what has changed.
+    pub(super) fn is_due(&mut self, now: Instant) -> bool {
+        let is_due = now >= self.next_look;
+        if is_due {
+            self.next_look = now + LOOK_SPAN;
+        }
+        is_due
+    }
+
+    /// Returns what has changed since the last look. `waits` are the manager's reasons why tasks wait.
+    pub(super) fn look(&mut self, counts: &Counts, mut waits: Vec<String>) -> Vec<Aside> {
+        let Counts { total, scheduled, running, completed, failed, cancelled, is_growing } = *counts;
+        let pending = total.saturating_sub(scheduled + running + completed + failed + cancelled);
+        if is_growing && pending + scheduled == 0 {
+            waits.push("hosts are waiting for more input values".to_owned());
+        }
+        if running == 0 && scheduled > 0 {
+            waits.push("tasks are queued on their hosts, probably waiting for input files".to_owned());
+        }
+        if self.changes_left == 0 {
+            waits.clear();
+        }
+        let mut asides = self.grown();
+        let shapes: Vec<String> =
+            waits.iter().map(|why| why.chars().filter(|c| !c.is_ascii_digit()).collect()).collect();
+        if self.waits != shapes {
+            self.waits = shapes;
+            self.changes_left = self.changes_left.saturating_sub(1);
+            asides.push(Aside::Waits(waits.iter().map(|why| cut(why, MAX_CHARS)).collect()));
+        }
+        asides
+    }
+
+    /// Returns the traffic that has grown enough to be noted.
+    fn grown(&mut self) -> Vec<Aside> {
+        let is_worth =
+            |counted: &Counted| counted.unnoted.bytes() >= LEAST_TRAFFIC_BYTES.max(counted.noted_bytes / GROWTH);
+        self.traffic.iter_mut().filter(|(_, counted)| is_worth(counted)).map(noted).collect()
+    }
+
+    /// Returns all traffic that isn't noted yet, since nothing more comes.
+    pub(super) fn close(&mut self) -> Vec<Aside> {
+        self.traffic.iter_mut().filter(|(_, counted)| counted.unnoted.bytes() > 0).map(noted).collect()
+    }
+
+    /// Returns the traffic since the last time, for those who show it.
+    pub(super) fn news(&mut self) -> Vec<Notification> {
+        let moved = self.traffic.iter_mut().filter(|(_, counted)| counted.untold.bytes() > 0);
+        moved.map(|(&host, counted)| Notification::Moved { host, traffic: take(&mut counted.untold) }).collect()
+    }
+
+    fn leave(&mut self, host: HostId, aside: Aside) -> Vec<Aside> {
+        // What isn't noted needs no end either.
+        if self.changes_left > 0 && self.out.insert(host) { self.change(aside) } else { Vec::new() }
+    }
+
+    fn come_back(&mut self, host: HostId) -> Vec<Aside> {
+        if self.out.remove(&host) { vec![Aside::Back(host)] } else { Vec::new() }
+    }
+
+    fn change(&mut self, aside: Aside) -> Vec<Aside> {
+        let has_room = self.changes_left > 0;
+        self.changes_left = self.changes_left.saturating_sub(1);
+        if has_room { vec![aside] } else { Vec::new() }
+    }
+
+    /// Ends all attempts at a task.
+    fn end_all(&mut self, now: Instant, task: TaskId, why: Why) -> Vec<Aside> {
+        let of_task = self.running.range((task, HostId(0))..=(task, HostId(u32::MAX)));
+        let hosts: Vec<HostId> = of_task.map(|((_, host), _)| *host).collect();
+        hosts.into_iter().flat_map(|host| self.end(now, task, host, None, why)).collect()
+    }
+
+    /// Ends an attempt that ran in vain. `ran` is its time, if its host has measured that.
+    fn end(&mut self, now: Instant, task: TaskId, host: HostId, ran: Option<Duration>, why: Why) -> Vec<Aside> {
+        let Some((attempt, since)) = self.running.remove(&(task, host)) else { return Vec::new() };
+        if self.in_vain_left == 0 {
+            return Vec::new();
+        }
+        self.in_vain_left -= 1;
+        let ran = ran.unwrap_or_else(|| now.saturating_duration_since(since));
+        vec![Aside::InVain { task, attempt, host, ran_ms: ran.as_millis() as u64, why }]
+    }
+}
+
+fn noted((&host, counted): (&HostId, &mut Counted)) -> Aside {
+    let traffic = take(&mut counted.unnoted);
+    counted.noted_bytes += traffic.bytes();
+    Aside::Moved { host, traffic }
+}
+
+#[cfg(test)]
+mod tests {
+    use titan_manager::{Lifecycle, TaskEnd};
+    use titan_proto::id::{Epoch, JobId};
+
+    use super::*;
+
+    const HOST: HostId = HostId(0);
+    const OTHER: HostId = HostId(1);
+
+    fn task(index: u32) -> TaskId {
+        TaskId { job: JobId(0), index }
+    }
+
+    fn attempt(number: u32) -> AttemptId {
+        AttemptId { epoch: Epoch(1), number }
+    }
+
+    fn started(number: u32, host: HostId) -> Note {
+        Notification::Manager(Report::Started { task: task(number / 10), attempt: attempt(number), host })
+    }
+
+    fn completed(number: u32, host: HostId) -> Note {
+        let (task, attempt, compute) = (task(number / 10), attempt(number), Duration::ZERO);
+        Notification::Manager(Report::Completed { task, attempt, host, compute, process: None })
+    }
+
+    /// Tells a timeline of these notes, a second after each other.
+    fn chronicled(notes: impl IntoIterator<Item = Note>) -> Vec<Aside> {
+        let begun = Instant::now();
+        let mut timeline = Timeline::new(begun);
+        let notes = notes.into_iter().zip(0..);
+        notes.flat_map(|(note, second)| timeline.note(begun + Duration::from_secs(second), &note)).collect()
+    }
+
+    fn in_vain(number: u32, host: HostId, ran_ms: u64, why: Why) -> Aside {
+        Aside::InVain { task: task(number / 10), attempt: attempt(number), host, ran_ms, why }
+    }
+
+    #[test]
+    fn work_that_came_to_nothing_is_noted_with_its_time() {
+        let lost = Notification::Manager(Report::Lost { host: HOST, given_back: 1 });
+        let notes = [started(10, HOST), started(20, OTHER), lost, started(11, OTHER), completed(11, OTHER)];
+        assert_eq!(chronicled(notes), [in_vain(10, HOST, 2_000, Why::Lost)]);
+        let notes = [started(10, HOST), started(11, OTHER), completed(11, OTHER)];
+        assert_eq!(chronicled(notes), [in_vain(10, HOST, 2_000, Why::Slower)]);
+        let end = TaskEnd {
+            task: task(1),
+            state: Lifecycle::Cancelled,
+            attempt: None,
+            attempts: 1,
+            host: None,
+            has_result: false,
+            process: None,
+            reason: None,
+        };
+        assert_eq!(
+            chronicled([started(10, HOST), Notification::Missed(end)]),
+            [in_vain(10, HOST, 1_000, Why::Stopped)]
+        );
+    }
+
+    #[test]
+    fn hosts_leave_once_and_come_back_once() {
+        let away = || Notification::Away { host: HOST, reason: String::new() };
+        let back = |host| Notification::Back { host };
+        assert_eq!(
+            chronicled([away(), away(), back(HOST), back(HOST), back(OTHER)]),
+            [Aside::Away(HOST), Aside::Back(HOST)]
+        );
+    }
+
+    #[test]
+    fn slots_are_noted_when_they_change() {
+        let mut timeline = Timeline::new(Instant::now());
+        let noted = [4, 4, 2].map(|slots| timeline.join(HOST, slots));
+        assert_eq!(
+            noted,
+            [vec![Aside::Slots { host: HOST, slots: 4 }], vec![], vec![Aside::Slots { host: HOST, slots: 2 }]]
+        );
+    }
+
+    #[test]
+    fn reasons_for_waiting_are_noted_when_they_change_in_more_than_numbers() {
+        let mut timeline = Timeline::new(Instant::now());
+        let mut look =
+            |waits: &[&str]| timeline.look(&Counts::default(), waits.iter().map(|why| (*why).into()).collect());
+        assert_eq!(look(&[]), []);
+        assert_eq!(look(&["3 wait for b"]), [Aside::Waits(vec!["3 wait for b".to_owned()])]);
+        assert_eq!(look(&["2 wait for b"]), []);
+        assert_eq!(look(&[]), [Aside::Waits(vec![])]);
+    }
+
+    #[test]
+    fn changes_are_bounded_and_what_has_begun_still_ends() {
+        let mut timeline = Timeline::new(Instant::now());
+        let now = Instant::now();
+        timeline.changes_left = 2;
+        timeline.in_vain_left = 0;
+        let (away, quarantined) = (
+            Notification::Away { host: HOST, reason: String::new() },
+            Notification::Manager(Report::Quarantined {
+                host: OTHER,
+                faults: 1,
+                reason: String::new(),
+                span: Duration::ZERO,
+            }),
+        );
+        assert_eq!(timeline.note(now, &away), [Aside::Away(HOST)]);
+        assert_eq!(timeline.look(&Counts::default(), vec!["a".to_owned()]), [Aside::Waits(vec!["a".to_owned()])]);
+        assert_eq!(timeline.note(now, &quarantined), []);
+        assert_eq!(timeline.note(now, &Notification::Back { host: HOST }), [Aside::Back(HOST)]);
+        assert_eq!(timeline.look(&Counts::default(), vec!["b".to_owned()]), [Aside::Waits(vec![])]);
+        assert_eq!(timeline.look(&Counts::default(), vec!["c".to_owned()]), []);
+        timeline.note(now, &started(10, HOST));
+        assert_eq!(timeline.note(now, &Notification::Manager(Report::Lost { host: HOST, given_back: 1 })), []);
+    }
+
+    #[test]
+    fn traffic_is_told_each_time_and_noted_when_it_has_grown() {
+        let mut timeline = Timeline::new(Instant::now());
+        let traffic = |sent_bytes| Traffic { sent_bytes, received_bytes: 0 };
+        let moved = |sent_bytes| vec![Aside::Moved { host: HOST, traffic: traffic(sent_bytes) }];
+        timeline.count(HOST, traffic(1));
+        assert_eq!((timeline.news().len(), timeline.news().len(), timeline.grown()), (1, 0, vec![]));
+        timeline.count(HOST, traffic(20 * LEAST_TRAFFIC_BYTES));
+        assert_eq!(timeline.grown(), moved(20 * LEAST_TRAFFIC_BYTES + 1));
+        timeline.count(HOST, traffic(LEAST_TRAFFIC_BYTES));
+        assert_eq!(
+            (timeline.grown(), timeline.close(), timeline.close()),
+            (vec![], moved(LEAST_TRAFFIC_BYTES), vec![])
+        );
+    }
+}

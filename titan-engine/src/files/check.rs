@@ -1,0 +1,264 @@
+//! Checks that a host sends only what its task declared. A host is trusted with nothing: whatever it says, only
+//! declared paths below the task's own folder are taken, and no path from two tasks.
+
+use std::collections::BTreeMap;
+use std::os::unix::ffi::OsStrExt;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
+
+use titan_proto::capture::{Channel, Splitter};
+use titan_proto::files::{Content, Entry, EntryKind, EntryReader};
+use titan_proto::id::TaskId;
+
+use super::{Output, shown};
+use crate::faults::lock;
+use titan_config::units::human_size;
+
+/// Most files that one task may leave, since each takes some memory here.
+const MAX_FILES: usize = 2_000_000;
+
+/// Most bytes of these files' paths: a long path for each file would take gigabytes.
+const MAX_PATHS_BYTES: usize = 512 << 20;
+
+/// Task that each output belongs to. Clones share the claims.
+#[derive(Debug, Clone, Default)]
+pub struct Claims(Arc<Mutex<BTreeMap<PathBuf, TaskId>>>);
+
+impl Claims {
+    /// Gives a path to a task. Fails with the task that the path belongs to already.
+    pub fn claim(&self, target: PathBuf, task: TaskId) -> Result<(), TaskId> {
+        match *lock(&self.0).entry(target).or_insert(task) {
+            owner if owner == task => Ok(()),
+            owner => Err(owner),
+        }
+    }
+}
+
+/// Reason why an attempt's files aren't taken.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Refused {
+    /// The task is the cause: its files would be the same from any host.
+    OfTask(String),
+    /// The host is the cause: it does something that no agent does.
+    OfHost(String),
+}
+
+/// Checks the stream of one attempt.
+#[derive(Debug)]
+pub struct OutputCheck {
+    task: TaskId,
+    outputs: Arc<Vec<Output>>,
+    claims: Claims,
+    splitter: Splitter,
+    reader: EntryReader,
+    /// Bytes of the last file that are still to come.
+    left: u64,
+    /// Places of the files that came. They are claimed when the stream is complete.
+    targets: Vec<PathBuf>,
+    /// Bytes of their paths.
+    paths_bytes: usize,
+    /// For each declared output, whether it has come.
+    seen: Vec<bool>,
+    /// The first problem, once there is one.
+    problem: Option<Refused>,
+}
+
+impl OutputCheck {
+    pub fn new(task: TaskId, outputs: Arc<Vec<Output>>, claims: Claims) -> Self {
+        let seen = vec![false; outputs.len()];
+        let (splitter, reader) = (Splitter::default(), EntryReader::default());
+        Self {
+            task,
+            outputs,
+            claims,
+            splitter,
+            reader,
+            left: 0,
+            targets: Vec::new(),
+            paths_bytes: 0,
+            seen,
+            problem: None,
+        }
+    }
+
+    /// Checks the next bytes of the stream.
+    pub fn push(&mut self, data: &[u8]) {
+        if self.problem.is_some() {
+            return;
+        }
+        let mut splitter = std::mem::take(&mut self.splitter);
+        let split = splitter.push(data, |channel, bytes| {
+            if self.problem.is_none() {
+                self.problem = self.take(channel, bytes).err();
+            }
+        });
+        self.splitter = splitter;
+        if let Err(error) = split {
+            self.problem.get_or_insert(Refused::OfHost(error.to_string()));
+        }
+    }
+
+    /// Ends the check. All that was declared must have come, and nothing else.
+    pub fn finish(self) -> Result<(), Refused> {
+        if let Some(problem) = self.problem {
+            return Err(problem);
+        }
+        if self.left > 0 {
+            return Err(Refused::OfHost("the host sent an incomplete file".to_owned()));
+        }
+        match self.seen.iter().position(|seen| !seen) {
+            Some(missing) => {
+                let missing = shown(&self.outputs[missing].pattern.text);
+                Err(Refused::OfHost(format!("the host did not send output {missing}")))
+            }
+            None => self.targets.into_iter().try_for_each(|target| {
+                self.claims.claim(target.clone(), self.task).map_err(|owner| {
+                    let (shown, number) = (shown(target.as_os_str().as_bytes()), u64::from(owner.index) + 1);
+                    let whose = if owner.job == self.task.job { "" } else { " of another job" };
+                    Refused::OfTask(format!("output {shown} was already written by task {number}{whose}"))
+                })
+            }),
+        }
+    }
+
+    fn take(&mut self, channel: Channel, bytes: &[u8]) -> Result<(), Refused> {
+        match channel {
+            Channel::Stdout | Channel::Stderr => Ok(()),
+            Channel::Content => {
+                let left = self.left.checked_sub(bytes.len() as u64);
+                self.left = left.ok_or_else(|| {
+                    Refused::OfHost("the host sent a file that is larger than its declared size".to_owned())
+                })?;
+                Ok(())
+            }
+            Channel::Entry => {
+                let entries = self.reader.push(bytes).map_err(|error| Refused::OfHost(error.to_string()))?;
+                entries.iter().try_for_each(|entry| {
+                    let target = self.admit(entry).map_err(Refused::OfHost)?;
+                    self.note(entry, target)
+                })
+            }
+        }
+    }
+
+    fn note(&mut self, entry: &Entry, target: PathBuf) -> Result<(), Refused> {
+        if entry.kind == EntryKind::Folder {
+            return Ok(());
+        }
+        self.paths_bytes += target.as_os_str().len();
+        self.targets.push(target);
+        if self.targets.len() > MAX_FILES || self.paths_bytes > MAX_PATHS_BYTES {
+            let most = human_size(MAX_PATHS_BYTES as u64);
+            return Err(Refused::OfTask(format!(
+                "the task's outputs exceed a limit: there are more than {MAX_FILES} files, or the combined length of \
+                 their paths is over {most}"
+            )));
+        }
+        Ok(())
+    }
+
+    /// Checks an entry, and returns where it goes.
+    fn admit(&mut self, entry: &Entry) -> Result<PathBuf, String> {
+        if self.left > 0 {
+            return Err("the host sent an incomplete file".to_owned());
+        }
+        if let Some(problem) = entry.problem() {
+            return Err(problem);
+        }
+        let covers = |output: &&Output| output.pattern.covers(&entry.place);
+        let Some(output) = self.outputs.iter().find(covers) else {
+            return Err(format!(
+                "the host sent {}, which is not among the task's declared outputs",
+                shown(&entry.place)
+            ));
+        };
+        let target = output.target(&entry.place);
+        match &entry.kind {
+            EntryKind::File { bytes, content: Content::Follows } => self.left = *bytes,
+            EntryKind::File { .. } => {
+                return Err(format!("the host sent {} without its contents", shown(&entry.place)));
+            }
+            EntryKind::Folder | EntryKind::Link { .. } => {}
+        }
+        for (seen, output) in self.seen.iter_mut().zip(&*self.outputs) {
+            *seen |= output.pattern.covers(&entry.place);
+        }
+        Ok(target)
+    }
+}
+
+#[cfg(test)]
+mod fuzz;
+
+#[cfg(test)]
+mod tests {
+    use titan_proto::capture::header;
+    use titan_proto::files::encode_entry;
+    use titan_proto::id::JobId;
+
+    use super::*;
+
+    fn record(channel: Channel, bytes: &[u8]) -> Vec<u8> {
+        [&header(channel, bytes.len() as u32)[..], bytes].concat()
+    }
+
+    fn file(place: &str, bytes: u64) -> Vec<u8> {
+        entry(place, EntryKind::File { bytes, content: Content::Follows })
+    }
+
+    fn entry(place: &str, kind: EntryKind) -> Vec<u8> {
+        let entry = Entry { place: place.into(), mode: 0o644, mtime_ns: 0, kind };
+        record(Channel::Entry, &encode_entry(&entry).unwrap())
+    }
+
+    fn task(index: u32) -> TaskId {
+        TaskId { job: JobId(0), index }
+    }
+
+    fn check(outputs: &[&str], claims: &Claims, index: u32, stream: &[Vec<u8>]) -> Result<(), Refused> {
+        let outputs = outputs.iter().map(|text| Output::new(text.as_bytes(), text.contains('*')).unwrap()).collect();
+        let mut check = OutputCheck::new(task(index), Arc::new(outputs), claims.clone());
+        stream.concat().chunks(3).for_each(|piece| check.push(piece));
+        check.finish()
+    }
+
+    #[test]
+    fn declared_outputs_are_taken() {
+        let stream =
+            [record(Channel::Stdout, b"hi"), file("out/a", 2), record(Channel::Content, b"ab"), file("x.png", 0)];
+        assert_eq!(check(&["out", "*.png"], &Claims::default(), 0, &stream), Ok(()));
+    }
+
+    #[test]
+    fn what_a_host_may_not_send_is_refused() {
+        let link = |place: &str, target: &str| entry(place, EntryKind::Link { target: target.into() });
+        let here = EntryKind::File { bytes: 1, content: Content::Here(b"/etc/passwd".to_vec()) };
+        for (stream, expected) in [
+            (vec![file("../a", 0)], "path '../a' is not inside the task directory"),
+            (vec![file("/a", 0)], "path '/a' is not inside the task directory"),
+            (vec![file("other", 0)], "the host sent other, which is not among the task's declared outputs"),
+            (vec![link("out/l", "../../x")], "symlink 'out/l' points to '../../x', outside the task directory"),
+            (vec![entry("out/a", here)], "the host sent out/a without its contents"),
+            (
+                vec![file("out/a", 2), record(Channel::Content, b"abc")],
+                "the host sent a file that is larger than its declared size",
+            ),
+            (vec![file("out/a", 2), record(Channel::Content, b"a")], "the host sent an incomplete file"),
+            (vec![record(Channel::Entry, &[255; 9])], "the list of the task's outputs is malformed"),
+            (vec![], "the host did not send output out"),
+        ] {
+            assert_eq!(check(&["out"], &Claims::default(), 0, &stream), Err(Refused::OfHost(expected.to_owned())));
+        }
+    }
+
+    #[test]
+    fn no_path_is_taken_from_two_tasks_but_twice_from_one() {
+        let claims = Claims::default();
+        assert_eq!(check(&["a"], &claims, 0, &[file("a", 0)]), Ok(()));
+        assert_eq!(check(&["a"], &claims, 0, &[file("a", 0)]), Ok(()));
+        assert_eq!(
+            check(&["a"], &claims, 1, &[file("a", 0)]),
+            Err(Refused::OfTask("output a was already written by task 1".to_owned()))
+        );
+    }
+}

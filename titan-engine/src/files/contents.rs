@@ -1,0 +1,169 @@
+//! Hashes the contents of files, and reads pieces of them when hosts ask for these.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, Read};
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+
+use sha2::{Digest, Sha256};
+use titan_proto::files::{BlobId, Content, Entry, EntryKind};
+
+use super::listing::{Local, LocalKind, Stamp};
+use crate::faults::lock;
+use titan_config::text::printable;
+
+/// Bytes read at once.
+const READ_BYTES: usize = 256 << 10;
+
+/// Files that hosts can ask for.
+#[derive(Debug, Default)]
+pub struct Listing {
+    pub entries: Vec<Entry>,
+    pub sources: Vec<(BlobId, HashedFile)>,
+    /// Hash of all places and contents, where that is wanted.
+    pub identity: BlobId,
+}
+
+/// Place of a content, and the state of its file when the hash was made.
+#[derive(Debug, Clone)]
+pub struct HashedFile {
+    path: PathBuf,
+    stamp: Stamp,
+}
+
+/// Hashes of files that were read. They count as long as the files don't change.
+#[derive(Debug, Default)]
+pub(crate) struct Contents {
+    known: Mutex<BTreeMap<Stamp, BlobId>>,
+    /// True if all contents are hashed, whoever reads them.
+    identifies: bool,
+}
+
+impl Contents {
+    pub(crate) fn new(identifies: bool) -> Self {
+        Self { identifies, ..Self::default() }
+    }
+
+    /// Describes files for an agent. `is_here`: the agent is on this machine, and reads files where they are. An error
+    /// is a sentence.
+    pub(crate) fn describe(&self, locals: Vec<Local>, is_here: bool) -> Result<Listing, String> {
+        let mut listing = Listing::default();
+        let mut identity = Sha256::new();
+        for Local { place, path, mode, mtime_ns, kind } in locals {
+            let kind = match kind {
+                LocalKind::Folder => EntryKind::Folder,
+                LocalKind::Link { target } => EntryKind::Link { target },
+                LocalKind::File { stamp } if is_here => {
+                    if self.identifies {
+                        identity.update(self.blob(&path, stamp)?.0);
+                    }
+                    let here = std::os::unix::ffi::OsStringExt::into_vec(path.into_os_string());
+                    EntryKind::File { bytes: stamp.bytes, content: Content::Here(here) }
+                }
+                LocalKind::File { stamp } => {
+                    let blob = self.blob(&path, stamp)?;
+                    identity.update(blob.0);
+                    listing.sources.push((blob, HashedFile { path, stamp }));
+                    EntryKind::File { bytes: stamp.bytes, content: Content::Blob(blob) }
+                }
+            };
+            if let EntryKind::Link { target } = &kind {
+                identity.update(target);
+            }
+            identity.update((place.len() as u64).to_le_bytes());
+            identity.update(&place);
+            identity.update((mode & 0o111).to_le_bytes());
+            listing.entries.push(Entry { place, mode, mtime_ns, kind });
+        }
+        listing.identity = BlobId(identity.finalize().into());
+        Ok(listing)
+    }
+
+    fn blob(&self, path: &Path, stamp: Stamp) -> Result<BlobId, String> {
+        if let Some(blob) = lock(&self.known).get(&stamp) {
+            return Ok(*blob);
+        }
+        let (blob, bytes) = digest(open(path, stamp)?).map_err(|error| cannot(path, &error))?;
+        if bytes != stamp.bytes {
+            return Err(changed(path));
+        }
+        lock(&self.known).insert(stamp, blob);
+        Ok(blob)
+    }
+}
+
+/// Returns the hash of a file's present content.
+pub(crate) fn hash_of(path: &Path) -> io::Result<BlobId> {
+    digest(File::open(path)?).map(|(blob, _)| blob)
+}
+
+/// Returns the hash of a file's content, and its length in bytes.
+fn digest(mut file: File) -> io::Result<(BlobId, u64)> {
+    let (mut hash, mut bytes, mut buffer) = (Sha256::new(), 0, vec![0; READ_BYTES]);
+    loop {
+        match file.read(&mut buffer) {
+            Ok(0) => return Ok((BlobId(hash.finalize().into()), bytes)),
+            Ok(length) => {
+                bytes += length as u64;
+                hash.update(&buffer[..length]);
+            }
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) => return Err(error),
+        }
+    }
+}
+
+fn changed(path: &Path) -> String {
+    format!("input '{}' changed during the upload", printable(&path.to_string_lossy()))
+}
+
+fn cannot(path: &Path, error: &io::Error) -> String {
+    format!("cannot read input '{}': {error}", printable(&path.to_string_lossy()))
+}
+
+/// Opens a file, which must still be as it was.
+fn open(path: &Path, stamp: Stamp) -> Result<File, String> {
+    let file = File::open(path).map_err(|error| cannot(path, &error))?;
+    let data = file.metadata().map_err(|error| cannot(path, &error))?;
+    if Stamp::of(&data) == stamp { Ok(file) } else { Err(changed(path)) }
+}
+
+impl HashedFile {
+    /// Reads a piece of the content. This blocks. Fails with a sentence if the file is gone, or isn't as it was.
+    pub fn read(&self, offset: u64, bytes: u64) -> Result<Vec<u8>, String> {
+        let file = open(&self.path, self.stamp)?;
+        let is_within = offset.checked_add(bytes).is_some_and(|end| end <= self.stamp.bytes);
+        let bytes = usize::try_from(bytes)
+            .ok()
+            .filter(|_| is_within)
+            .ok_or("the agent requested data past the end of an input file")?;
+        let mut piece = vec![0; bytes];
+        file.read_exact_at(&mut piece, offset).map_err(|error| match error.kind() {
+            io::ErrorKind::UnexpectedEof => changed(&self.path),
+            _ => cannot(&self.path, &error),
+        })?;
+        Ok(piece)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::files::{Input, listing};
+
+    #[test]
+    fn a_file_that_changed_is_noticed_and_never_sent_under_its_old_name() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("a");
+        std::fs::write(&path, b"one").unwrap();
+        let locals = listing::list(folder.path(), &[Input::new(b"a", false).unwrap()]).unwrap();
+        let listing = Contents::default().describe(locals, false).unwrap();
+        let (_, source) = &listing.sources[0];
+        assert_eq!(source.read(1, 2).unwrap(), b"ne");
+        assert!(source.read(2, 2).is_err());
+        std::fs::write(&path, b"other").unwrap();
+        assert!(source.read(0, 3).unwrap_err().ends_with("changed during the upload"));
+    }
+}

@@ -1,0 +1,349 @@
+//! Finds the files, folders and links that declared inputs mean. A link that is named itself is followed. A link within
+//! a folder stays a link, if it stays within what is sent. Others may write there meanwhile: files that titan's own
+//! tasks are about to leave are nobody's input, and if something that was found is gone again, all is looked at anew.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsStr;
+use std::fs::{self, Metadata};
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::thread;
+use std::time::Duration;
+
+use titan_proto::files::{has_glob, stays_inside, without_escapes};
+
+use super::{Input, shown};
+use titan_config::paths::at;
+use titan_config::paths::is_temporary;
+
+/// A file, folder or link that is to be in a task's folder.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Local {
+    /// Place in the task's folder.
+    pub place: Vec<u8>,
+    /// Absolute path on this machine.
+    pub path: PathBuf,
+    pub mode: u32,
+    pub mtime_ns: i64,
+    pub kind: LocalKind,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum LocalKind {
+    File { stamp: Stamp },
+    Folder,
+    Link { target: Vec<u8> },
+}
+
+/// State of a file, which tells whether it is still as it was.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Stamp {
+    device: u64,
+    inode: u64,
+    pub bytes: u64,
+    changed_ns: i64,
+}
+
+impl Stamp {
+    pub fn of(data: &Metadata) -> Self {
+        let changed_ns = nanos(data.ctime(), data.ctime_nsec());
+        Self { device: data.dev(), inode: data.ino(), bytes: data.len(), changed_ns }
+    }
+}
+
+fn nanos(seconds: i64, nanos: i64) -> i64 {
+    seconds.saturating_mul(1_000_000_000).saturating_add(nanos)
+}
+
+/// Most looks at inputs while others rename what is there.
+const MAX_LOOKS: u32 = 20;
+/// Time between two looks.
+const LOOK_SPAN: Duration = Duration::from_millis(5);
+
+/// Reason why inputs can't be listed.
+#[derive(Debug)]
+struct Problem {
+    /// A sentence.
+    told: String,
+    /// True if something that was found, and not named, is gone again: somebody has renamed or removed it.
+    has_moved: bool,
+}
+
+impl From<String> for Problem {
+    fn from(told: String) -> Self {
+        Self { told, has_moved: false }
+    }
+}
+
+/// Returns everything that these inputs name, each place once, in the order of the places: a folder before what is in it.
+/// Fails with a sentence if something isn't there, or can't be sent.
+pub fn list(root: &Path, inputs: &[Input]) -> Result<Vec<Local>, String> {
+    look_again(|| list_once(root, inputs)).map_err(|problem| problem.told)
+}
+
+/// Does what [`list`] does in a place where others write all the time. Only what is there now and was there `span` ago
+/// is returned, since files that are about to be renamed aren't there for long.
+pub fn list_settled(root: &Path, inputs: &[Input], span: Duration) -> Result<Vec<Local>, String> {
+    let before: BTreeSet<Vec<u8>> = list(root, inputs)?.into_iter().map(|local| local.place).collect();
+    thread::sleep(span);
+    let mut now = list(root, inputs)?;
+    now.retain(|local| before.contains(&local.place));
+    Ok(now)
+}
+
+/// Repeats a look until nothing has moved meanwhile, a bounded number of times.
+fn look_again<T>(mut look: impl FnMut() -> Result<T, Problem>) -> Result<T, Problem> {
+    for _ in 1..MAX_LOOKS {
+        match look() {
+            Err(problem) if problem.has_moved => thread::sleep(LOOK_SPAN),
+            looked => return looked,
+        }
+    }
+    look()
+}
+
+/// Returns the paths on this machine that these inputs mean.
+pub(crate) fn named_paths(root: &Path, inputs: &[Input]) -> Result<Vec<PathBuf>, String> {
+    let of_input = |input| Ok(paths(root, input)?.into_iter().map(|text| at(root, OsStr::from_bytes(&text))));
+    Ok(inputs.iter().map(of_input).collect::<Result<Vec<_>, String>>()?.into_iter().flatten().collect())
+}
+
+fn list_once(root: &Path, inputs: &[Input]) -> Result<Vec<Local>, Problem> {
+    let mut found = BTreeMap::new();
+    for input in inputs {
+        for text in paths(root, input)? {
+            let place = place_of(input, &text);
+            // A link that a person names stands for what it leads to.
+            let path = fs::canonicalize(at(root, OsStr::from_bytes(&text)));
+            let path = path.map_err(|error| missing(&text, &error, input.is_glob))?;
+            add(&path, &text, place, input.is_glob, &mut found)?;
+        }
+    }
+    Ok(found.into_values().collect())
+}
+
+/// Returns how many files these are, and their bytes.
+pub fn total(locals: &[Local]) -> (usize, u64) {
+    let bytes = locals.iter().filter_map(|local| match &local.kind {
+        LocalKind::File { stamp } => Some(stamp.bytes),
+        _ => None,
+    });
+    (bytes.clone().count(), bytes.sum())
+}
+
+/// Returns the place in a task's folder of a path that an input means.
+fn place_of(input: &Input, text: &[u8]) -> Vec<u8> {
+    match &input.place {
+        None => text[input.anchor.min(text.len())..].to_vec(),
+        Some(place) if !input.is_glob => place.clone(),
+        Some(folder) => {
+            let name = text.iter().rposition(|byte| *byte == b'/').map_or(0, |slash| slash + 1);
+            [folder, &b"/"[..], &text[name..]].concat()
+        }
+    }
+}
+
+fn missing(text: &[u8], error: &io::Error, was_found: bool) -> Problem {
+    let (shown, is_gone) = (shown(text), error.kind() == io::ErrorKind::NotFound);
+    let told = match is_gone {
+        true => format!("input '{shown}' does not exist on the local machine"),
+        false => format!("cannot read input '{shown}': {error}"),
+    };
+    Problem { told, has_moved: is_gone && was_found }
+}
+
+/// Returns the paths that an input means.
+fn paths(root: &Path, input: &Input) -> Result<Vec<Vec<u8>>, String> {
+    if !input.is_glob {
+        return Ok(vec![input.text.clone()]);
+    }
+    // The part before the anchor keeps its length, so that the place can be cut off.
+    let found = expand(root, &input.text);
+    if found.is_empty() {
+        return Err(format!("input '{}' does not match any file", shown(&input.text)));
+    }
+    Ok(found)
+}
+
+/// Returns all paths that match a pattern, sorted by their bytes. Hidden names match only where the pattern says so.
+pub fn expand(root: &Path, pattern: &[u8]) -> Vec<Vec<u8>> {
+    let names: Vec<&[u8]> = pattern.split(|byte| *byte == b'/').collect();
+    let known = names.iter().take_while(|name| !has_glob(name)).count().min(names.len() - 1);
+    let first = without_escapes(&names[..known].join(&b'/'));
+    let first = if known == 1 && first.is_empty() { b"/".to_vec() } else { first };
+    let mut found = Vec::new();
+    search(root, &first, &names[known..], &mut found);
+    found.sort();
+    found.dedup();
+    found
+}
+
+fn search(root: &Path, folder: &[u8], names: &[&[u8]], found: &mut Vec<Vec<u8>>) {
+    let Some((name, rest)) = names.split_first() else { return };
+    let is_deep = *name == b"**";
+    if is_deep && !rest.is_empty() {
+        search(root, folder, rest, found);
+    }
+    let path = if folder.is_empty() { root.to_owned() } else { at(root, OsStr::from_bytes(folder)) };
+    for entry in fs::read_dir(path).into_iter().flatten().flatten() {
+        let own = entry.file_name();
+        let own = own.as_bytes();
+        let is_hidden = own.starts_with(b".") && !name.starts_with(b".");
+        if is_hidden || is_temporary(own) || !(is_deep || fast_glob::glob_match(name, own)) {
+            continue;
+        }
+        let path = match folder {
+            b"" => own.to_vec(),
+            b"/" => [b"/", own].concat(),
+            _ => [folder, b"/", own].concat(),
+        };
+        // Only `**` goes down by itself, and never through a link, since links may go round in circles.
+        let is_folder = entry.file_type().is_ok_and(|kind| kind.is_dir());
+        if rest.is_empty() && !is_deep {
+            found.push(path);
+        } else if is_deep && is_folder {
+            search(root, &path, names, found);
+        } else if is_deep && rest.is_empty() {
+            found.push(path);
+        } else if !is_deep {
+            search(root, &path, rest, found);
+        }
+    }
+}
+
+/// Adds what is at a path, and all below it. `was_found`: a folder or a pattern led there, and nobody has named it.
+fn add(
+    path: &Path,
+    text: &[u8],
+    place: Vec<u8>,
+    was_found: bool,
+    found: &mut BTreeMap<Vec<u8>, Local>,
+) -> Result<(), Problem> {
+    let missing = |error: io::Error| missing(text, &error, was_found);
+    let data = fs::symlink_metadata(path).map_err(missing)?;
+    let mtime_ns = nanos(data.mtime(), data.mtime_nsec());
+    let kind = if data.is_dir() {
+        LocalKind::Folder
+    } else if data.is_symlink() {
+        let target = fs::read_link(path).map_err(missing)?.as_os_str().as_bytes().to_vec();
+        if !stays_inside(&place, &target) {
+            let (link, target) = (shown(text), shown(&target));
+            return Err(
+                format!("input '{link}' is a symlink to '{target}', which is outside the uploaded files").into()
+            );
+        }
+        LocalKind::Link { target }
+    } else if data.is_file() {
+        LocalKind::File { stamp: Stamp::of(&data) }
+    } else {
+        return Err(format!("input '{}' is not a regular file, directory or symlink", shown(text)).into());
+    };
+    if kind == LocalKind::Folder {
+        for entry in fs::read_dir(path).map_err(missing)? {
+            let name = entry.map_err(missing)?.file_name();
+            let below = |of: &[u8]| [of, b"/", name.as_bytes()].concat();
+            if !is_temporary(name.as_bytes()) {
+                add(&path.join(&name), &below(text), below(&place), true, found)?;
+            }
+        }
+    }
+    let local = Local { place: place.clone(), path: path.to_owned(), mode: data.mode() & 0o7777, mtime_ns, kind };
+    found.insert(place, local);
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+
+    fn folder() -> tempfile::TempDir {
+        let folder = tempfile::tempdir().unwrap();
+        fs::create_dir_all(folder.path().join("d/e")).unwrap();
+        for name in ["a.txt", "b.txt", ".hidden.txt", "d/c.txt", "d/e/f.txt", "odd[1].txt"] {
+            fs::write(folder.path().join(name), name).unwrap();
+        }
+        folder
+    }
+
+    fn places(root: &Path, text: &str, is_glob: bool) -> Result<Vec<String>, String> {
+        let input = Input::new(text.as_bytes(), is_glob)?;
+        let found = list(root, &[input])?;
+        Ok(found.into_iter().map(|local| String::from_utf8(local.place).unwrap()).collect())
+    }
+
+    #[test]
+    fn files_folders_and_patterns_are_found() {
+        let folder = folder();
+        let root = folder.path();
+        assert_eq!(places(root, "a.txt", false).unwrap(), ["a.txt"]);
+        assert_eq!(places(root, "d", false).unwrap(), ["d", "d/c.txt", "d/e", "d/e/f.txt"]);
+        assert_eq!(places(root, "*.txt", true).unwrap(), ["a.txt", "b.txt", "odd[1].txt"]);
+        assert_eq!(places(root, "**/*.txt", true).unwrap(), ["a.txt", "b.txt", "d/c.txt", "d/e/f.txt", "odd[1].txt"]);
+        assert_eq!(places(root, "d/*/f*", true).unwrap(), ["d/e/f.txt"]);
+        assert_eq!(places(root, "odd[1].txt", false).unwrap(), ["odd[1].txt"]);
+        assert_eq!(places(root, "odd\\[1\\].*", true).unwrap(), ["odd[1].txt"]);
+        let anchored = format!("{}/./d/*.txt", root.display());
+        assert_eq!(places(Path::new("/"), &anchored, true).unwrap(), ["d/c.txt"]);
+    }
+
+    #[test]
+    fn what_isnt_there_is_told() {
+        let folder = folder();
+        assert_eq!(
+            places(folder.path(), "no.txt", false).unwrap_err(),
+            "input 'no.txt' does not exist on the local machine"
+        );
+        assert_eq!(places(folder.path(), "no*", true).unwrap_err(), "input 'no*' does not match any file");
+    }
+
+    #[test]
+    fn what_another_task_is_about_to_leave_is_nobodys_input() {
+        let folder = folder();
+        let root = folder.path();
+        for target in ["d/04.png", "d/e/f.txt", "a.txt"] {
+            fs::write(titan_config::paths::temporary_beside(&root.join(target), "yp4a", "-0-1"), "half").unwrap();
+        }
+        assert_eq!(places(root, "d", false).unwrap(), ["d", "d/c.txt", "d/e", "d/e/f.txt"]);
+        assert_eq!(places(root, ".*", true).unwrap(), [".hidden.txt"]);
+        assert_eq!(places(root, "d/.*", true).unwrap_err(), "input 'd/.*' does not match any file");
+    }
+
+    #[test]
+    fn while_others_rename_what_is_there_it_is_looked_at_again_and_not_for_ever() {
+        let moved = |has_moved| Problem { told: "gone".to_owned(), has_moved };
+        let mut looks = 0;
+        let found = look_again(|| {
+            looks += 1;
+            if looks < 4 { Err(moved(true)) } else { Ok(looks) }
+        });
+        assert_eq!(found.unwrap(), 4);
+        for (has_moved, expected) in [(true, MAX_LOOKS), (false, 1)] {
+            let mut looks = 0;
+            let refused = look_again(|| -> Result<(), Problem> {
+                looks += 1;
+                Err(moved(has_moved))
+            });
+            assert_eq!((refused.unwrap_err().told.as_str(), looks), ("gone", expected));
+        }
+    }
+
+    #[test]
+    fn links_stay_links_within_a_folder_and_are_followed_where_they_are_named() {
+        let folder = folder();
+        let root = folder.path();
+        symlink("c.txt", root.join("d/link")).unwrap();
+        symlink("/etc/passwd", root.join("named")).unwrap();
+        let found = list(root, &[Input::new(b"d", false).unwrap()]).unwrap();
+        let link = found.iter().find(|local| local.place == b"d/link").unwrap();
+        assert_eq!(link.kind, LocalKind::Link { target: b"c.txt".to_vec() });
+        let found = list(root, &[Input::new(b"named", false).unwrap()]).unwrap();
+        assert!(matches!(found[0].kind, LocalKind::File { .. }));
+        symlink("../../x", root.join("d/out")).unwrap();
+        let refusal = places(root, "d", false).unwrap_err();
+        assert_eq!(refusal, "input 'd/out' is a symlink to '../../x', which is outside the uploaded files");
+    }
+}

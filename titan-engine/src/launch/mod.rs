@@ -1,0 +1,207 @@
+//! Turns a host's entry into a byte stream that reaches an agent. A launcher does nothing else: another kind is one file and
+//! one line in [`launcher_for`].
+//!
+//! # Layout
+//! - [`local`], [`ssh`], [`user_ssh`], [`command`]: the kinds of launchers.
+//! - [`slurm`]: nodes that Slurm lends.
+//! - [`deputy`]: the door of a deputy, for a titan that another one runs.
+//! - [`bootstrap`] and `script`: turn a shell into an agent, for all kinds that give a shell.
+//! - [`binaries`]: finds the agent for each target. [`parcel`]: sends it.
+//! - [`reasons`]: explains in one line what went wrong, with the remedy. [`complaints`]: interprets ssh's messages;
+//!   [`login`]: collects them.
+//! - [`control`]: the folder for ssh's control sockets, and the guard that ends ssh processes when titan can't.
+//! - [`locale`]: the part of this user's environment that tasks have everywhere.
+//! - [`gate`]: limits the logins to one sshd at once.
+
+pub mod binaries;
+pub mod bootstrap;
+pub mod child;
+pub(crate) mod command;
+mod complaints;
+mod control;
+pub(crate) mod deputy;
+#[cfg(test)]
+mod fuzz;
+pub mod gate;
+pub mod local;
+pub(crate) mod locale;
+mod login;
+pub(crate) mod parcel;
+pub(crate) mod reasons;
+pub mod script;
+mod slurm;
+pub(crate) mod ssh;
+pub mod ssh_options;
+pub(crate) mod user_ssh;
+
+use std::collections::BTreeMap;
+use std::future::Future;
+use std::path::PathBuf;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use serde::{Deserialize, Serialize};
+use titan_manager::Loan;
+use tokio::io::{AsyncRead, AsyncWrite};
+
+use crate::deputy::door::Post;
+use crate::deputy::mandate::Mandate;
+use crate::state::temporaries::Temporaries;
+use titan_config::Error;
+use titan_config::cluster::{Cluster, Control, Host, Reach, SshOptions};
+
+pub use binaries::Binaries;
+pub use child::StderrTail;
+pub use control::ControlDirectory;
+pub use gate::{Gates, Place};
+pub use locale::Locale;
+use login::Login;
+pub use reasons::{Lasting, LaunchError};
+
+/// Resources that all launchers share.
+pub struct Launching {
+    /// The agents that can be sent.
+    pub binaries: Binaries,
+    /// Limits on logins at once.
+    pub gates: Gates,
+    /// Folder for ssh's control sockets, if any host is reached by ssh.
+    pub control: Option<ControlDirectory>,
+    pub ssh: SshOptions,
+    /// Locale that tasks have on every host. None: they have what they find there.
+    pub locale: Option<Locale>,
+    /// Id of the batch, for names.
+    pub batch: String,
+    /// Folder in which processes of this machine start. None: where titan is.
+    pub folder: Option<PathBuf>,
+    /// The way to the other deputies of the batch, and the permission to speak, if this titan runs it for them.
+    pub deputies: Option<(Arc<Post>, Mandate)>,
+}
+
+impl Launching {
+    /// Prepares to reach the hosts of a cluster. `name` is that of the folder for ssh's sockets, which `temporaries` remember.
+    pub fn new(cluster: &Cluster, name: &str, temporaries: Option<&Temporaries>) -> Result<Self, Error> {
+        Ok(Self {
+            binaries: Binaries::default(),
+            gates: Gates::default(),
+            control: ControlDirectory::for_cluster(cluster, name, temporaries)?,
+            ssh: cluster.ssh.clone(),
+            locale: None,
+            batch: name.to_owned(),
+            folder: None,
+            deputies: None,
+        })
+    }
+
+    /// Returns the folder for ssh's control sockets.
+    fn control(&self) -> Result<&ControlDirectory, LaunchError> {
+        self.control.as_ref().ok_or_else(|| LaunchError::lost("no directory for ssh control sockets"))
+    }
+}
+
+/// A stream that reaches an agent; the agent's hello is the first thing on it.
+pub struct Link {
+    pub reader: Box<dyn AsyncRead + Send + Unpin>,
+    pub writer: Box<dyn AsyncWrite + Send + Unpin>,
+    /// Output of the other end on its stderr.
+    pub stderr: StderrTail,
+    /// Keeps the connection open. When this is dropped, the connection closes, and the processes that titan started for
+    /// it here end.
+    pub way: Box<dyn Way>,
+    /// Account of the start, for people.
+    pub story: Story,
+}
+
+/// Keeps a link's processes on this machine; dropping it ends them at once.
+pub trait Way: Send {
+    /// Waits until the other end has closed. Returns true if the process here ended by itself, not by a signal.
+    fn closed(&mut self) -> BoxFuture<'_, bool>;
+}
+
+/// Facts about a start, for people.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub struct Story {
+    /// Time that it took to get a shell, where there is one.
+    pub login: Duration,
+    /// Bytes of the agent that had to be sent. None: agents are never sent there.
+    pub sent_bytes: Option<u64>,
+}
+
+pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+
+/// Starts agents on a host.
+pub trait Launcher: Send + Sync {
+    /// Starts an agent that is met under the name `meeting`, or connects to the one that is there already. If the
+    /// future is dropped, nothing of the connection is left behind.
+    fn launch<'a>(&'a self, launching: &'a Launching, meeting: &'a str) -> BoxFuture<'a, Result<Link, LaunchError>>;
+
+    /// Waits until there is a host, if an engine has to lend one. `tell` hears why that takes time.
+    fn reserve<'a>(
+        &'a self,
+        _launching: &'a Launching,
+        _tell: &'a (dyn Fn(String) + Sync),
+    ) -> BoxFuture<'a, Result<(), LaunchError>> {
+        Box::pin(async { Ok(()) })
+    }
+
+    /// True if an engine lends the host. Its agent ends with the connection.
+    fn is_lent(&self) -> bool {
+        false
+    }
+
+    /// Ends what runs on for a connection that has broken. Returns true if nothing of it is left.
+    fn end_left<'a>(&'a self, _launching: &'a Launching) -> BoxFuture<'a, bool> {
+        Box::pin(async { false })
+    }
+
+    /// Returns the terms on which a host was lent.
+    fn terms(&self) -> Option<Terms> {
+        None
+    }
+
+    /// True if the agents are processes of this machine that titan has started itself.
+    fn is_local(&self) -> bool {
+        false
+    }
+
+    /// Opens a shell on the host, to look around.
+    fn shell<'a>(&'a self, launching: &'a Launching) -> BoxFuture<'a, Result<Shell, LaunchError>>;
+}
+
+/// Terms on which an engine has lent a host.
+#[derive(Debug, Clone)]
+pub struct Terms {
+    pub loan: Loan,
+    /// Memory that all of its tasks may have together.
+    pub memory_bytes: Option<u64>,
+    /// Counted resources that it has.
+    pub resources: BTreeMap<String, u32>,
+}
+
+/// A shell's streams, and how long it took to get them.
+pub struct Shell {
+    pub reader: Box<dyn AsyncRead + Send + Unpin>,
+    pub writer: Box<dyn AsyncWrite + Send + Unpin>,
+    pub stderr: StderrTail,
+    pub way: Box<dyn Way>,
+    /// Variables that the user's own ssh configuration sends along.
+    pub sent: BTreeMap<String, String>,
+    /// Time that the login took. Zero as long as it isn't known.
+    pub login: Duration,
+    pub begun: Instant,
+    /// Place at the gate while the login is under way, which is until the shell says something.
+    pub place: Option<Place>,
+    /// The login by ssh, as long as ssh itself may be what fails.
+    pub login_by_ssh: Option<Login>,
+}
+
+pub fn launcher_for(host: &Host, options: &SshOptions) -> Arc<dyn Launcher> {
+    match &host.reach {
+        Reach::Local => Arc::new(local::Local::new(host)),
+        Reach::Command(words) => Arc::new(command::Command::new(host, words)),
+        Reach::Ssh { .. } if options.control == Control::User => Arc::new(user_ssh::UserSsh::new(host)),
+        Reach::Ssh { .. } => Arc::new(ssh::Ssh::new(host)),
+        Reach::Slurm(node) => Arc::new(slurm::Slurm::new(host, node)),
+        Reach::Deputy(seat) => Arc::new(deputy::ByDeputy::new(host, *seat)),
+    }
+}

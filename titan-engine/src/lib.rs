@@ -1,0 +1,24 @@
+//! Runs a batch and prints nothing. This crate is internal and may change in any release.
+
+#![forbid(unsafe_code)]
+#![expect(missing_docs, reason = "an internal crate: names that explain themselves have no comment")]
+#![expect(
+    rustdoc::private_intra_doc_links,
+    reason = "module overviews link to private files, which keeps the links checked"
+)]
+
+pub mod batch;
+pub mod deputy;
+pub mod driver;
+pub mod ending;
+pub mod faults;
+pub mod files;
+pub mod intake;
+pub mod launch;
+pub mod reuse;
+pub mod run;
+pub mod runtime;
+pub mod sinks;
+pub mod state;
+pub mod tally;
+pub mod tasks;

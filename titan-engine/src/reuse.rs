@@ -1,0 +1,185 @@
+//! Finds tasks that needn't run again: an earlier batch of the same file has completed the same ones, and what they
+//! left is still there.
+//!
+//! Two tasks are the same if their identities are. An identity is a hash of what a task runs, its environment, its
+//! stdin, the contents that it is given and the files that it is to leave. If several tasks are alike, each earlier one
+//! stands for one of them. Files that a task reads without having declared them aren't seen, nor is what a task does beside its files. So a
+//! task that leaves no files counts only if no later batch has run it otherwise, and a task that only waits for another job runs again when
+//! that one does.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+
+use titan_manager::journal::{Entry, Identity, JobName, PlacedContent, PlacedFile};
+use titan_manager::{Lifecycle, Record};
+use titan_proto::id::{JobId, TaskId};
+
+use crate::faults::lock;
+use crate::files::contents::hash_of;
+use crate::state::Stored;
+use crate::state::view;
+use titan_config::paths::folder_of;
+
+/// Most earlier batches that are looked at.
+const MAX_BATCHES: usize = 20;
+
+/// Files that earlier batches have made. Clones share them.
+#[derive(Debug, Clone, Default)]
+pub struct Reuse(Option<Arc<Mutex<Inner>>>);
+
+#[derive(Debug)]
+struct Inner {
+    root: PathBuf,
+    /// Files that earlier tasks have left, by the identity of the task.
+    known: BTreeMap<Identity, Vec<Arc<Vec<PlacedFile>>>>,
+    /// Tasks that weren't run, until their sink has been told.
+    taken: BTreeMap<TaskId, Arc<Vec<PlacedFile>>>,
+    count: u64,
+    /// Jobs of which a task has run in this batch.
+    run: BTreeSet<JobId>,
+    /// True if an earlier titan may have run tasks of any job in this batch.
+    is_resumed: bool,
+}
+
+impl Reuse {
+    /// Collects what these batches, the newest first, have left in that folder.
+    pub fn of<'b>(batches: impl Iterator<Item = &'b Stored>, root: &Path) -> Self {
+        let mut known: BTreeMap<Identity, Vec<Arc<Vec<PlacedFile>>>> = BTreeMap::new();
+        // Tasks of later batches, by the names of their jobs.
+        let mut newer: BTreeMap<String, BTreeSet<u32>> = BTreeMap::new();
+        for batch in batches.take(MAX_BATCHES) {
+            let mut made = Made::default();
+            // An error is ignored: what can't be read isn't reused.
+            let _ = view::read(&batch.path, |entry| made.take(entry));
+            let mut of_batch: BTreeMap<Identity, Vec<Arc<Vec<PlacedFile>>>> = BTreeMap::new();
+            for (task, identity, files) in made.complete() {
+                let later = newer.get(made.name(task.job));
+                if !files.is_empty() || later.is_none_or(|tasks| !tasks.contains(&task.index)) {
+                    of_batch.entry(identity).or_default().push(files);
+                }
+            }
+            for (number, job) in (0..).zip(&made.jobs) {
+                let job_tasks = |index| TaskId { job: JobId(number), index };
+                let tasks = made.identities.range(job_tasks(0)..=job_tasks(u32::MAX));
+                newer.entry(job.name.clone()).or_default().extend(tasks.map(|(task, _)| task.index));
+            }
+            // For each identity the newest batch counts.
+            of_batch.into_iter().for_each(|(identity, files)| {
+                known.entry(identity).or_insert(files);
+            });
+        }
+        let (root, taken) = (root.to_owned(), BTreeMap::new());
+        let (run, is_resumed) = (BTreeSet::new(), false);
+        Self(Some(Arc::new(Mutex::new(Inner { root, known, taken, count: 0, run, is_resumed }))))
+    }
+
+    /// From now on counts all jobs as run, since an earlier titan may have run tasks of any in this batch.
+    pub fn resumed(self) -> Self {
+        if let Some(inner) = &self.0 {
+            lock(inner).is_resumed = true;
+        }
+        self
+    }
+
+    /// True if a task needn't run, since an earlier one of the same identity has left files that are still there. Otherwise the task runs.
+    /// `follows`: jobs that the task waits for without being given their files.
+    pub(crate) fn take(&self, task: TaskId, identity: Option<Identity>, follows: &[JobId]) -> bool {
+        let Some(mut inner) = self.0.as_deref().map(lock) else { return false };
+        let Some(files) = identity.and_then(|identity| inner.find(identity, follows)) else {
+            inner.run.insert(task.job);
+            return false;
+        };
+        inner.taken.insert(task, files);
+        inner.count += 1;
+        true
+    }
+
+    /// Returns the files that stand for the result of a task that wasn't run. They are returned once.
+    pub fn files_of(&self, task: TaskId) -> Option<Arc<Vec<PlacedFile>>> {
+        lock(self.0.as_ref()?).taken.remove(&task)
+    }
+
+    /// Returns how many tasks weren't run.
+    pub fn count(&self) -> u64 {
+        self.0.as_ref().map_or(0, |inner| lock(inner).count)
+    }
+}
+
+impl Inner {
+    fn find(&mut self, identity: Identity, follows: &[JobId]) -> Option<Arc<Vec<PlacedFile>>> {
+        if follows.iter().any(|job| self.is_resumed || self.run.contains(job)) {
+            return None;
+        }
+        let files = self.known.get_mut(&identity)?.pop()?;
+        files.iter().all(|file| is_in_place(&self.root, file)).then_some(files)
+    }
+}
+
+fn is_in_place(root: &Path, PlacedFile { path, content, .. }: &PlacedFile) -> bool {
+    use std::os::unix::ffi::OsStrExt;
+    let path = root.join(std::ffi::OsStr::from_bytes(path));
+    match content {
+        PlacedContent::File(blob) => hash_of(&path).is_ok_and(|now| now == *blob),
+        PlacedContent::Link => path.is_symlink(),
+        PlacedContent::Folder => path.is_dir() || folder_of(&path) == path,
+    }
+}
+
+/// Tasks of one batch, and the files that they have made.
+#[derive(Default)]
+struct Made {
+    jobs: Vec<JobName>,
+    identities: BTreeMap<TaskId, Identity>,
+    completed: BTreeMap<TaskId, bool>,
+    placed: BTreeMap<TaskId, Vec<PlacedFile>>,
+}
+
+impl Made {
+    fn take(&mut self, entry: Entry) {
+        match entry {
+            Entry::Began { jobs, .. } => self.jobs = jobs,
+            Entry::Identified { task, identity } => drop(self.identities.insert(task, identity)),
+            Entry::Placed { task, files } => self.placed.entry(task).or_default().extend(files),
+            Entry::Manager { record: Record::Kept(kept), .. } => drop(self.placed.remove(&kept.task)),
+            Entry::Manager { record: Record::Ended { end, .. }, .. } => {
+                self.completed.insert(end.task, end.state == Lifecycle::Completed);
+            }
+            Entry::Reopened { task } => {
+                self.completed.remove(&task);
+                self.placed.remove(&task);
+            }
+            Entry::Brought { .. }
+            | Entry::Manager { .. }
+            | Entry::Taken { .. }
+            | Entry::Told { .. }
+            | Entry::Ended { .. }
+            | Entry::Jobs(_)
+            | Entry::Changed { .. }
+            | Entry::Aside { .. } => {}
+        }
+    }
+
+    fn name(&self, job: JobId) -> &str {
+        self.jobs.get(job.0 as usize).map_or("", |job| &job.name)
+    }
+
+    /// Returns the tasks that are COMPLETED with all others of their group, each with its identity and the files that the group has left.
+    fn complete(&self) -> Vec<(TaskId, Identity, Arc<Vec<PlacedFile>>)> {
+        let group = |job: JobId| self.jobs.get(job.0 as usize).map_or(1, |job| job.group.max(1));
+        let mut complete = Vec::new();
+        let mut groups: BTreeMap<(JobId, u32), Vec<TaskId>> = BTreeMap::new();
+        for task in self.identities.keys() {
+            groups.entry((task.job, task.index / group(task.job))).or_default().push(*task);
+        }
+        for ((job, _), tasks) in groups {
+            let is_completed = |task: &TaskId| self.completed.get(task) == Some(&true);
+            if tasks.len() as u32 == group(job) && tasks.iter().all(is_completed) {
+                let files = tasks.iter().filter_map(|task| self.placed.get(task)).flatten().cloned();
+                let files = Arc::new(files.collect::<Vec<_>>());
+                complete.extend(tasks.iter().map(|task| (*task, self.identities[task], Arc::clone(&files))));
+            }
+        }
+        complete
+    }
+}

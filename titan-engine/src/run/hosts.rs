@@ -1,0 +1,139 @@
+//! The hosts of a batch, and the rules by which the manager uses them.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::AtomicU32;
+use std::time::Duration;
+
+use titan_manager::HostId;
+use titan_proto::id::Epoch;
+use titan_proto::message::Work;
+use tokio::sync::{mpsc, watch};
+
+use super::{Ready, Role};
+use crate::batch::service::fixed_ports;
+use crate::deputy::mandate::LATE_SPAN;
+use crate::driver::allocations::Allocations;
+use crate::driver::clock::Clock;
+use crate::driver::host::{Common, HostTask};
+use crate::driver::messages::HostEvent;
+use crate::driver::network::Network;
+use crate::launch::{Launching, Locale, launcher_for};
+use crate::tasks::spec::{ReadyJob, ReadyTasks};
+use titan_config::Error;
+use titan_config::cluster::Scheduler;
+use titan_config::cluster::{Host, Reach};
+
+/// Most bytes of files that a host keeps for later batches.
+const CACHE_BYTES: u64 = 10 << 30;
+/// Shortest time for which hosts are waited for by default.
+const LEAST_WAIT: Duration = Duration::from_secs(10);
+
+impl Ready<'_> {
+    pub(super) fn manager_config(&self) -> titan_manager::Config {
+        let Scheduler { policy, tick, heartbeat, unhealthy_after, lease, wait_for_hosts, quarantine, .. } =
+            self.scheduler;
+        let Scheduler { crash_limit, min_workers, speculates, .. } = self.scheduler;
+        let rules = &self.batch.rules;
+        titan_manager::Config {
+            epoch: Epoch(self.past.epoch.0 + 1),
+            policy,
+            tick,
+            heartbeat,
+            unhealthy_after,
+            lease,
+            wait_for_hosts: wait_for_hosts.unwrap_or(lease.max(LEAST_WAIT)),
+            waits_at_start: self.past.may_have_agents || wait_for_hosts.is_some_and(|span| !span.is_zero()),
+            quarantine,
+            crash_limit,
+            min_workers,
+            speculates,
+            follows: matches!(self.options.role, Role::Home(_)),
+            late_span: if self.is_deputy() { LATE_SPAN } else { Duration::ZERO },
+            halt: rules.halt,
+            start_delay: rules.start_delay,
+            max_load: rules.max_load,
+            min_free_memory_bytes: rules.min_free_memory_bytes,
+        }
+    }
+
+    pub(super) fn host_tasks(
+        &self,
+        clock: Clock,
+        config: &titan_manager::Config,
+        events: mpsc::Sender<HostEvent>,
+        stop: watch::Receiver<bool>,
+        role: &Role,
+    ) -> Result<(Vec<HostTask>, Allocations), Error> {
+        let cluster = &self.batch.cluster;
+        let common = Arc::new(Common {
+            launching: self.launching(role)?,
+            spool: self.directory.spool(),
+            clock,
+            events,
+            stop,
+            batch: self.directory.id().clone(),
+            epoch: config.epoch,
+            waits_at_start: config.waits_at_start,
+            network: Network::listen(),
+            secret: self.directory.secret(),
+            heartbeat: self.scheduler.heartbeat,
+            lease: self.scheduler.lease,
+            start_timeout: cluster.ssh.start_timeout,
+            max_result_bytes: self.max_result_bytes(),
+            cache_bytes: CACHE_BYTES,
+            reports_load: config.max_load.is_some() || config.min_free_memory_bytes.is_some(),
+            next_worker: AtomicU32::new(0),
+            ports: self.batch.jobs.iter().filter_map(|job| job.service.as_ref()).flat_map(fixed_ports).collect(),
+        });
+        let share = cluster.local_share_bytes();
+        let id = |host: &Host| self.hosts.iter().position(|name| *name == host.name).expect("all hosts are among them");
+        let mut allocations = Allocations::default();
+        let task = |host: &Host| HostTask {
+            id: HostId(id(host) as u32),
+            wanted: allocations.add(HostId(id(host) as u32), host),
+            host: host.clone(),
+            memory_bytes: match host.reach {
+                Reach::Local => Some(host.memory.unwrap_or(share).min(share)),
+                _ => host.memory,
+            },
+            launcher: launcher_for(host, &cluster.ssh),
+            common: Arc::clone(&common),
+        };
+        let tasks = cluster.hosts.iter().map(task).collect();
+        Ok((tasks, allocations))
+    }
+
+    fn launching(&self, role: &Role) -> Result<Launching, Error> {
+        let cluster = &self.batch.cluster;
+        let temporaries = self.directory.temporaries();
+        // The process id is part of the name: the guard of a killed titan may still be about to remove that process's folder.
+        let name = format!("{}-{}", self.directory.id(), std::process::id());
+        let has_commands = self.jobs.iter().any(|job| matches!(job.spec.work, Work::Command(_)));
+        let (locale, deputies) = match role {
+            Role::Deputy { post, mandate, locale } => (locale.clone(), Some((Arc::clone(post), mandate.clone()))),
+            _ => (Locale::of_commands(cluster), None),
+        };
+        Ok(Launching {
+            locale: locale.filter(|_| has_commands),
+            folder: other_folder(&self.batch.folder),
+            batch: self.directory.id().to_string(),
+            deputies,
+            ..Launching::new(cluster, &name, Some(&temporaries))?
+        })
+    }
+
+    /// Returns the longest result that a task can have, in bytes.
+    fn max_result_bytes(&self) -> u64 {
+        let most = |job: &ReadyJob| match &job.tasks {
+            ReadyTasks::Kernel(plan) => (0..plan.tasks()).map(|task| plan.result_bytes(task)).max().unwrap_or(0),
+            ReadyTasks::Command(_) | ReadyTasks::Kernels(_) | ReadyTasks::Parts(_) => u64::MAX,
+        };
+        self.jobs.iter().map(most).max().unwrap_or(0)
+    }
+}
+
+/// Returns the folder if this process isn't there anyway.
+fn other_folder(folder: &Path) -> Option<PathBuf> {
+    std::env::current_dir().map_or(true, |here| here != folder).then(|| folder.to_owned())
+}

@@ -1,0 +1,70 @@
+//! What is known of jobs before any of them runs.
+
+use std::time::Duration;
+
+use sha2::{Digest, Sha256};
+use titan_manager::JobSpec;
+use titan_proto::codec;
+use titan_proto::files::BlobId;
+use titan_proto::message::Work;
+
+use crate::batch::Batch;
+use crate::driver::connection;
+use crate::tasks::spec::ReadyJob;
+use titan_config::Error;
+use titan_config::cluster::{Host, Reach};
+use titan_config::units::human_duration;
+
+/// Refuses jobs that are too long to be sent to a host.
+pub(super) fn check_jobs(batch: &Batch, jobs: &[ReadyJob]) -> Result<(), Error> {
+    let is_too_long = |spec: &&JobSpec| {
+        batch.cluster.hosts.iter().any(|host| !connection::can_be_told(&spec.work, host.setup.as_deref()))
+    };
+    for spec in jobs.iter().map(|job| &job.spec) {
+        check_time(batch, spec)?;
+    }
+    let Some(spec) = jobs.iter().map(|job| &job.spec).find(is_too_long) else { return Ok(()) };
+    let problem = format!(
+        "job '{}': the environment variables and the setup command together exceed the 1 MiB message size limit",
+        spec.name
+    );
+    Err(Error::asked(problem).with_remedy("put large data in a file, and upload the file with --base or 'inputs'"))
+}
+
+/// Refuses tasks that may take longer than any host is allocated.
+fn check_time(batch: &Batch, spec: &JobSpec) -> Result<(), Error> {
+    let limit = |host: &Host| if let Reach::Slurm(node) = &host.reach { node.time.clone() } else { None };
+    let limits = batch.cluster.hosts.iter().map(limit).collect::<Option<Vec<_>>>().unwrap_or_default();
+    let timeout = Duration::from_millis(match &spec.work {
+        Work::Command(command) => command.timeout_ms,
+        Work::Kernel { timeout_ms, .. } => *timeout_ms,
+    });
+    match limits.into_iter().max() {
+        Some((longest, asked)) if timeout >= longest => {
+            let problem = format!(
+                "job '{}': the task timeout ({}) must be shorter than the allocation's time limit ({asked})",
+                spec.name,
+                human_duration(timeout)
+            );
+            Err(Error::asked(problem).with_remedy("request a longer time limit, or lower --timeout"))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Returns a hash that stands for the tasks of these jobs. It leaves out what may change when the batch is resumed: hosts, and how often and
+/// how long something is tried.
+pub(super) fn plan_of<'s>(specs: impl Iterator<Item = &'s JobSpec>) -> BlobId {
+    let mut hash = Sha256::new();
+    for spec in specs {
+        let kernel = match &spec.work {
+            Work::Kernel { name, params, .. } => Some((name, params)),
+            Work::Command(_) => None,
+        };
+        // A job that is still growing has no final number of tasks.
+        let tasks = spec.closed.then_some(spec.tasks);
+        let part = codec::encode(&(&spec.name, kernel, tasks, spec.group, spec.commits));
+        hash.update(part.expect("jobs were checked against the bound"));
+    }
+    BlobId(hash.finalize().into())
+}

@@ -1,0 +1,266 @@
+//! The sink of a command's job. It puts the files that tasks have left in their places, and has each end reported: as it comes, or in the
+//! order of the tasks. The spool keeps results that have to wait.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ffi::OsStr;
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use kernels::SinkReport;
+use titan_manager::journal::{Entry, Past, PlacedContent, PlacedFile};
+use titan_manager::{Lifecycle, TaskEnd};
+use titan_proto::id::{AttemptId, JobId, TaskId};
+
+use super::record::TaskRecord;
+use super::{JobSink, Reporter};
+use crate::files::Committed;
+use crate::reuse::Reuse;
+use crate::sinks::commit::{self, Committer};
+use crate::state::dir::BatchDir;
+use crate::state::journal::Journal;
+use crate::state::kept::KeptOutput;
+use crate::state::spool::Spool;
+use crate::tasks::JobTasks;
+
+/// State that the sinks of all jobs of a batch have in common.
+pub(crate) struct Outlet<'a> {
+    /// Names of the batch's hosts.
+    pub(crate) hosts: &'a Arc<[String]>,
+    pub(crate) directory: &'a BatchDir,
+    /// State that earlier titan processes have left in the journal.
+    pub(crate) past: &'a Past,
+    /// Folder that outputs are relative to.
+    pub(crate) root: PathBuf,
+    /// True if tasks are reported in their order, not in that of their ends.
+    pub(crate) keeps_order: bool,
+    /// Results of earlier batches that needn't be made again.
+    pub(crate) reuse: Reuse,
+    /// Outputs that are in place, noted for other jobs and the summary.
+    pub(crate) committed: Committed,
+}
+
+/// Puts files in their places and has tasks reported.
+pub(crate) struct CommandSink {
+    hosts: Arc<[String]>,
+    tasks: Arc<dyn JobTasks>,
+    spool: Spool,
+    committer: Committer,
+    committed: Committed,
+    /// Files in place of tasks that have completed, but whose end the sink hasn't heard yet.
+    in_place: BTreeMap<u32, Vec<PathBuf>>,
+    keeps_order: bool,
+    /// Ended tasks that are reported after others. Their values and commands are asked for only then.
+    held: BTreeMap<u32, Held>,
+    /// Index of the next task in order.
+    next: u32,
+    /// Tasks whose end an earlier titan process has reported.
+    told_before: BTreeSet<u32>,
+    journal: Journal,
+    /// Reported tasks. Their results are removed when the report is recorded on the disk.
+    removable: VecDeque<Removable>,
+    kept: KeptOutput,
+    reuse: Reuse,
+}
+
+/// A task that has ended and isn't reported yet.
+struct Held {
+    end: TaskEnd,
+    /// Time of the end by this machine's clock, since 1970.
+    at: Duration,
+}
+
+/// A task whose end is reported.
+struct Removable {
+    /// Journal position that has to be on the disk before the task's result is removed.
+    noted: u64,
+    task: TaskId,
+    attempt: Option<AttemptId>,
+    has_files: bool,
+}
+
+impl CommandSink {
+    /// Makes the sink of the job with this number.
+    pub(crate) fn new(outlet: &Outlet<'_>, number: usize, tasks: Arc<dyn JobTasks>) -> io::Result<Self> {
+        let job = JobId(number as u32);
+        let placed = outlet.past.placed_of(job);
+        let (told_before, spool) = (outlet.past.told(job), outlet.directory.spool());
+        let mut kept = KeptOutput::new(outlet.directory.path(), spool.clone())?;
+        // The titan process that reported these tasks ended before it could remove their results.
+        let left = if told_before.is_empty() { Vec::new() } else { spool.long_results() };
+        for task in left.into_iter().filter(|task| task.job == job && told_before.contains(&task.index)) {
+            kept.retire(task, None, true);
+        }
+        Ok(Self {
+            hosts: Arc::clone(outlet.hosts),
+            tasks,
+            spool,
+            committer: Committer::new(outlet.root.clone(), outlet.directory, number),
+            committed: outlet.committed.clone(),
+            in_place: placed.map(|(task, files)| (task.index, paths(files))).collect(),
+            keeps_order: outlet.keeps_order,
+            held: BTreeMap::new(),
+            next: 0,
+            told_before,
+            journal: outlet.directory.journal().clone(),
+            removable: VecDeque::new(),
+            kept,
+            reuse: outlet.reuse.clone(),
+        })
+    }
+
+    /// Returns the next task in order, if it has ended.
+    fn next_in_order(&mut self) -> Option<Held> {
+        while self.told_before.remove(&self.next) {
+            self.next += 1;
+        }
+        let held = self.held.remove(&self.next);
+        self.next += u32::from(held.is_some());
+        held
+    }
+
+    /// Reports the end of a task, and makes room for another one.
+    fn report(&mut self, Held { end, at }: Held, reporter: &mut dyn Reporter) -> io::Result<()> {
+        let index = end.task.index;
+        let host = end.host.map(|host| self.hosts[host.0 as usize].clone());
+        let committed = self.in_place.remove(&index).unwrap_or_default();
+        let record = &TaskRecord { end, host, asked: self.tasks.conclude(index), committed, ended: at };
+        reporter.ended(record, &self.spool)?;
+        if record.end.state != Lifecycle::Cancelled {
+            let noted = self.journal.note([Entry::Told { task: record.end.task }], None);
+            let (&TaskEnd { task, attempt, .. }, has_files) = (&record.end, !record.committed.is_empty());
+            self.removable.push_back(Removable { noted, task, attempt, has_files });
+        }
+        self.remove_results();
+        Ok(())
+    }
+
+    /// Removes results, as soon as the journal on the disk says that their tasks are reported.
+    fn remove_results(&mut self) {
+        let durable = self.journal.durable_now();
+        let is_durable = |first: &mut Removable| first.noted <= durable;
+        while let Some(Removable { task, attempt, has_files, .. }) = self.removable.pop_front_if(is_durable) {
+            self.kept.retire(task, attempt, has_files);
+        }
+    }
+
+    /// Puts the files that a task has left in their places.
+    fn put_in_place(&mut self, task: TaskId) -> io::Result<Vec<PlacedFile>> {
+        let Some(mut result) = self.spool.open(task)? else { return Ok(Vec::new()) };
+        let outputs = self.tasks.files(task.index).map(|files| files.outputs).unwrap_or_default();
+        self.committer.commit(task, &mut result, &outputs)
+    }
+}
+
+impl JobSink for CommandSink {
+    fn commit(&mut self, task: TaskId) -> io::Result<()> {
+        let files = match self.reuse.files_of(task) {
+            Some(files) => {
+                commit::note(&self.journal, task, &files);
+                Arc::unwrap_or_clone(files)
+            }
+            None => self.put_in_place(task)?,
+        };
+        self.committed.add(task.job, &files);
+        self.in_place.insert(task.index, paths(&files));
+        Ok(())
+    }
+
+    fn ended(&mut self, end: TaskEnd, at_ms: u64, reporter: &mut dyn Reporter) -> io::Result<()> {
+        let index = end.task.index;
+        let held = Held { end, at: Duration::from_millis(at_ms) };
+        if !self.keeps_order {
+            return self.report(held, reporter);
+        }
+        self.held.insert(index, held);
+        while let Some(held) = self.next_in_order() {
+            self.report(held, reporter)?;
+        }
+        Ok(())
+    }
+
+    fn values(&self, index: u32) -> Vec<Vec<u8>> {
+        self.tasks.values(index)
+    }
+
+    fn finish(&mut self, _complete: bool, reporter: &mut dyn Reporter) -> io::Result<Option<SinkReport>> {
+        for held in std::mem::take(&mut self.held).into_values() {
+            self.report(held, reporter)?;
+        }
+        if !self.removable.is_empty() {
+            self.journal.sync()?;
+            self.remove_results();
+        }
+        Ok(None)
+    }
+}
+
+/// Returns the paths of files and links, but not of folders.
+fn paths(files: &[PlacedFile]) -> Vec<PathBuf> {
+    let named = files.iter().filter(|file| file.content != PlacedContent::Folder);
+    named.map(|file| PathBuf::from(OsStr::from_bytes(&file.path))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Mutex;
+
+    use super::*;
+    use crate::state::any_batch;
+    use crate::tasks::Asked;
+
+    /// Notes for which tasks `conclude` was called.
+    #[derive(Default)]
+    struct Noted(Mutex<Vec<u32>>);
+
+    impl JobTasks for Noted {
+        fn conclude(&self, index: u32) -> Asked {
+            self.0.lock().unwrap().push(index);
+            Asked::default()
+        }
+    }
+
+    struct Silent;
+
+    impl Reporter for Silent {
+        fn ended(&mut self, _task: &TaskRecord, _spool: &Spool) -> io::Result<()> {
+            Ok(())
+        }
+    }
+
+    fn ended(index: u32) -> TaskEnd {
+        TaskEnd {
+            task: TaskId { job: JobId(0), index },
+            state: Lifecycle::Completed,
+            attempt: None,
+            attempts: 1,
+            host: None,
+            has_result: false,
+            process: None,
+            reason: None,
+        }
+    }
+
+    #[test]
+    fn what_waits_for_its_turn_makes_no_room_for_more() {
+        let folder = tempfile::tempdir().unwrap();
+        let directory = any_batch(folder.path());
+        let outlet = Outlet {
+            hosts: &Arc::from([]),
+            directory: &directory,
+            past: &Past::default(),
+            root: folder.path().to_owned(),
+            keeps_order: true,
+            reuse: Reuse::default(),
+            committed: Committed::default(),
+        };
+        let tasks = Arc::new(Noted::default());
+        let mut sink = CommandSink::new(&outlet, 0, tasks.clone()).unwrap();
+        for (index, told) in [(1, &[][..]), (2, &[]), (0, &[0, 1, 2]), (3, &[0, 1, 2, 3])] {
+            sink.ended(ended(index), 0, &mut Silent).unwrap();
+            assert_eq!(*tasks.0.lock().unwrap(), told, "when {index} has ended");
+        }
+    }
+}

@@ -1,0 +1,253 @@
+//! Puts results where they go. The driver tells a thread which tasks have run well and which have ended. The thread hands each to its
+//! job's sink, which reads the task's result from the spool, and to the reporter.
+//!
+//! # Layout
+//! - this file: the thread, and the traits of sinks and reporters.
+//! - [`command`]: puts the files of a command's tasks in their places, and has them reported.
+//! - [`kernel`]: writes the outputs that all tasks of a kernel make together; [`runs`]: those of an array of kernel runs.
+//! - [`parts`]: hands results to a program.
+//! - [`outputs`]: files that get their names when they are complete; [`video`]: those that ffmpeg encodes.
+//! - [`commit`]: moves output files into place. [`deferred`]: leaves results for `titan attach`. [`record`]: an ended task, and what it has written.
+
+pub(crate) mod command;
+pub(crate) mod commit;
+pub(crate) mod deferred;
+pub(crate) mod kernel;
+pub mod outputs;
+pub(crate) mod parts;
+pub mod record;
+pub(crate) mod runs;
+pub mod video;
+
+use std::future;
+use std::io::{self, Write};
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use kernels::{Piece, SinkReport};
+use titan_manager::TaskEnd;
+use titan_proto::id::{AttemptId, TaskId};
+use tokio::sync::mpsc as async_mpsc;
+
+use crate::state::spool::Spool;
+use record::TaskRecord;
+
+/// Time between two looks at what running attempts have written.
+const LOOK_SPAN: Duration = Duration::from_millis(100);
+
+/// Hears of the tasks of a batch that have ended, on a thread of its own: it may take its time.
+pub trait Reporter: Send {
+    /// Takes a task that has ended. What it has written can be read from the spool until this returns. An error ends the batch.
+    fn ended(&mut self, task: &TaskRecord, spool: &Spool) -> io::Result<()>;
+
+    /// Returns where a kernel's output goes that isn't to be a file.
+    fn stdout(&self) -> io::Result<Box<dyn Write + Send>> {
+        Err(io::Error::other("stdout is not available for this batch: specify an output file"))
+    }
+
+    /// Returns the size of the small picture that the reporter shows while a kernel's parts come, in pixels. None: it shows none.
+    fn room_for_picture(&self) -> Option<(u32, u32)> {
+        None
+    }
+
+    /// Shows a part of that picture.
+    fn show(&mut self, _piece: Piece) {}
+
+    /// True if the reporter follows what attempts write while they run. Otherwise none of the methods below is called.
+    fn follows(&self) -> bool {
+        false
+    }
+
+    /// Notes that an attempt at a task with these values begins.
+    fn begun(&mut self, _attempt: AttemptId, _task: TaskId, _values: &[Vec<u8>]) {}
+
+    /// Notes that an attempt doesn't count. What it wrote is deleted after this.
+    fn discarded(&mut self, _attempt: AttemptId, _spool: &Spool) -> io::Result<()> {
+        Ok(())
+    }
+
+    /// Looks at what running attempts have written since the last look.
+    fn look(&mut self, _spool: &Spool) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Place where the results of one job go.
+pub(crate) trait JobSink: Send {
+    /// Puts the files that a task has left in their places. Only for jobs that commit; `ended` follows. An error fails that task, and the
+    /// others go on.
+    fn commit(&mut self, _task: TaskId) -> io::Result<()> {
+        Ok(())
+    }
+
+    /// Takes a task that has ended at that time, in ms since 1970. An error ends the batch.
+    fn ended(&mut self, end: TaskEnd, at_ms: u64, reporter: &mut dyn Reporter) -> io::Result<()>;
+
+    /// Returns the values of a task that is under way.
+    fn values(&self, _index: u32) -> Vec<Vec<u8>> {
+        Vec::new()
+    }
+
+    /// Ends the output: no more tasks come. `complete` is true if every task was told, and false if the batch was given up before.
+    fn finish(&mut self, complete: bool, reporter: &mut dyn Reporter) -> io::Result<Option<SinkReport>>;
+}
+
+/// Message to the thread.
+pub(crate) enum Announcement {
+    Begun(AttemptId, TaskId),
+    Discarded(AttemptId),
+    /// A task has run well, so that its files are put in their places.
+    Commit(TaskId),
+    /// A task has ended at that time, in ms since 1970. Its result is in the spool.
+    Ended(TaskEnd, u64),
+    /// No more tasks follow, so that the outputs are ended.
+    Finish {
+        complete: bool,
+    },
+}
+
+/// Message from the thread.
+#[derive(Debug)]
+pub(crate) enum SinkNews {
+    /// Files of a task were put in their places, or couldn't be.
+    Committed {
+        task: TaskId,
+        /// Reason why the files aren't in their places.
+        problem: Option<String>,
+        /// True if the disk takes nothing, so that the files of other tasks will fare no better.
+        is_full: bool,
+    },
+    /// The thread has ended. If nothing can be written any more, this comes early, with the error.
+    Ended(io::Result<Written>),
+}
+
+/// Summary of what the sinks have written.
+#[derive(Debug, Default)]
+pub(crate) struct Written {
+    pub(crate) reports: Vec<SinkReport>,
+    /// The first file that couldn't be put in its place; its task has FAILED.
+    pub(crate) unwritten: Option<io::Error>,
+}
+
+/// Handle of the running thread.
+pub(crate) struct SinkThread {
+    announcements: mpsc::Sender<Vec<Announcement>>,
+    /// Announcements that are sent next, together: waking the thread costs more than an announcement.
+    outbox: Vec<Announcement>,
+    news: async_mpsc::UnboundedReceiver<SinkNews>,
+    /// True if the reporter follows what attempts write while they run.
+    follows: bool,
+}
+
+impl SinkThread {
+    /// Starts the thread with a sink for each job, in the jobs' order.
+    pub(crate) fn start(sinks: Vec<Box<dyn JobSink>>, reporter: Box<dyn Reporter>, spool: Spool) -> io::Result<Self> {
+        let (announcements, announced) = mpsc::channel();
+        let (told, news) = async_mpsc::unbounded_channel();
+        let follows = reporter.follows();
+        thread::Builder::new().name("sink".to_owned()).spawn(move || {
+            let end = write(sinks, reporter, &spool, &announced, &told);
+            // Sending fails only if the batch was given up.
+            let _ = told.send(SinkNews::Ended(end));
+        })?;
+        Ok(Self { announcements, outbox: Vec::new(), news, follows })
+    }
+
+    /// Announces that an attempt at a task begins.
+    pub(crate) fn begun(&mut self, attempt: AttemptId, task: TaskId) {
+        if self.follows {
+            self.announce(Announcement::Begun(attempt, task));
+        }
+    }
+
+    /// Deletes what an attempt wrote. If the reporter follows running attempts, it sees the rest first.
+    pub(crate) fn discard(&mut self, attempt: AttemptId, spool: &Spool) {
+        match self.follows {
+            true => self.announce(Announcement::Discarded(attempt)),
+            false => spool.discard(attempt),
+        }
+    }
+
+    /// Queues an announcement until [`SinkThread::send_out`] is called.
+    pub(crate) fn announce(&mut self, announcement: Announcement) {
+        self.outbox.push(announcement);
+    }
+
+    /// Sends the queued announcements to the thread.
+    pub(crate) fn send_out(&mut self) {
+        if !self.outbox.is_empty() {
+            // Sending fails only if the thread has failed, and it has reported that.
+            let _ = self.announcements.send(std::mem::take(&mut self.outbox));
+        }
+    }
+
+    /// Ends the thread when it has handled all announcements. Outputs that aren't complete are given up.
+    pub(crate) async fn close(self) {
+        let Self { announcements, outbox, mut news, .. } = self;
+        let _ = announcements.send(outbox);
+        drop(announcements);
+        while let Some(SinkNews::Committed { .. }) = news.recv().await {}
+    }
+
+    /// Waits for the thread's next message. If the thread has panicked there is none, and the bug ends titan.
+    pub(crate) async fn next(&mut self) -> SinkNews {
+        match self.news.recv().await {
+            Some(news) => news,
+            None => future::pending().await,
+        }
+    }
+}
+
+fn takes_nothing(problem: io::ErrorKind) -> bool {
+    matches!(problem, io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded | io::ErrorKind::ReadOnlyFilesystem)
+}
+
+fn write(
+    mut sinks: Vec<Box<dyn JobSink>>,
+    mut reporter: Box<dyn Reporter>,
+    spool: &Spool,
+    announced: &mpsc::Receiver<Vec<Announcement>>,
+    told: &async_mpsc::UnboundedSender<SinkNews>,
+) -> io::Result<Written> {
+    let mut unwritten: Option<io::Error> = None;
+    let follows = reporter.follows();
+    let mut next_look = Instant::now() + LOOK_SPAN;
+    loop {
+        if follows && Instant::now() >= next_look {
+            reporter.look(spool)?;
+            next_look = Instant::now() + LOOK_SPAN;
+        }
+        let span = if follows { next_look.saturating_duration_since(Instant::now()) } else { Duration::MAX };
+        let announcements = match announced.recv_timeout(span) {
+            Ok(announcements) => announcements,
+            Err(RecvTimeoutError::Timeout) => continue,
+            Err(RecvTimeoutError::Disconnected) => return Err(io::Error::other("the batch was aborted")),
+        };
+        crate::faults::checkpoint();
+        for announcement in announcements {
+            match announcement {
+                Announcement::Begun(attempt, task) => {
+                    reporter.begun(attempt, task, &sinks[task.job.0 as usize].values(task.index));
+                }
+                Announcement::Discarded(attempt) => {
+                    reporter.discarded(attempt, spool)?;
+                    spool.discard(attempt);
+                }
+                Announcement::Commit(task) => {
+                    let error = sinks[task.job.0 as usize].commit(task).err();
+                    let problem = error.as_ref().map(|error| format!("cannot write output {error}"));
+                    let is_full = error.as_ref().is_some_and(|error| takes_nothing(error.kind()));
+                    unwritten = unwritten.or(error);
+                    let _ = told.send(SinkNews::Committed { task, problem, is_full });
+                }
+                Announcement::Ended(end, at_ms) => sinks[end.task.job.0 as usize].ended(end, at_ms, &mut *reporter)?,
+                Announcement::Finish { complete } => {
+                    let reports = sinks.iter_mut().map(|sink| sink.finish(complete, &mut *reporter));
+                    let reports = reports.collect::<io::Result<Vec<_>>>()?;
+                    return Ok(Written { reports: reports.into_iter().flatten().collect(), unwritten });
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,510 @@
+//! The directory of one batch, with its journal and its spool. It stays when titan ends, unless nothing was begun.
+
+use std::fs::{self, DirBuilder};
+use std::hash::{BuildHasher, RandomState};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use titan_agent::machine;
+use titan_manager::journal::past::BOOT_OF_DEPUTIES;
+use titan_manager::journal::{Entry, Past};
+use titan_manager::{End, Verdict};
+use titan_proto::id::{BatchId, Epoch, JobId, TaskId};
+
+use super::ended::{BatchState, EndMark};
+use super::journal::{Journal, UNSURE};
+use super::live::Live;
+use super::lock::{Lock, take_lock};
+use super::specification::{self, Convert, Specification};
+use super::temporaries::{Temporaries, remove_left};
+use super::{make_file, make_folders};
+use crate::batch::change::Change;
+use crate::batch::{Batch, Job, Values};
+use crate::ending;
+use crate::intake::Intake;
+use crate::state::spool::{Damaged, Spool};
+use titan_config::Error;
+use titan_config::paths::named;
+
+/// Folder in a batch's directory for results that the sinks haven't taken.
+pub(super) const SPOOL: &str = "spool";
+/// Folder in a batch's directory for small results, and for what tasks have printed, in case somebody asks later.
+pub const KEPT: &str = "kept";
+/// File in a batch's directory that asks for the batch's end for good.
+const CANCEL: &str = "cancel";
+/// File in a batch's directory with services that are to run otherwise.
+const CHANGES: &str = "changes";
+/// File in a batch's directory that asks the titan that runs the batch to leave it to others.
+const LEAVE: &str = "leave";
+
+/// A batch's directory, whose lock is held until it is dropped.
+#[derive(Debug)]
+pub struct BatchDir {
+    id: BatchId,
+    path: PathBuf,
+    temporaries: Temporaries,
+    journal: Journal,
+    spool: Spool,
+    /// The pipe that the batch's values come from, if they come from one.
+    intake: OnceLock<Intake>,
+    /// Random secret that nobody else can guess.
+    secret: u64,
+    /// True if something was begun, so that the directory stays.
+    stays: AtomicBool,
+    /// The last field, so that it is released after the journal has been closed.
+    _lock: Lock,
+}
+
+/// A batch that is resumed.
+#[derive(Debug)]
+pub struct Opened {
+    pub directory: BatchDir,
+    pub specification: Specification,
+    pub past: Past,
+}
+
+/// End of a batch, as it is noted in the batch's directory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Conclusion {
+    pub verdict: Verdict,
+    pub exit_code: u8,
+    /// True if nothing is left to be resumed.
+    pub is_final: bool,
+    /// State that the batch has come to.
+    pub state: BatchState,
+}
+
+impl BatchDir {
+    /// Makes a directory in the folder of batches, whose lock is held.
+    pub(super) fn create(batches: &Path, specification: &Specification) -> io::Result<Self> {
+        let (id, path) = make_unused(batches).map_err(|error| named(batches, &error))?;
+        let made = Self::make(id, path.clone(), specification);
+        if made.is_err() {
+            let _ = fs::remove_dir_all(&path);
+        }
+        made
+    }
+
+    fn make(id: BatchId, path: PathBuf, specification: &Specification) -> io::Result<Self> {
+        let lock = take_lock(&path)?.map_err(|holder| named(&path, &io::Error::other(holder.to_string())))?;
+        specification.write(&path)?;
+        let journal = Journal::open(&path, |_, _| ()).map_err(io::Error::other)?;
+        let (temporaries, spool) = (Temporaries::begin(&path)?, spool_of(&path));
+        let (secret, stays, intake) = (specification.secret, AtomicBool::new(false), OnceLock::new());
+        Ok(Self { id, path, temporaries, journal, spool, intake, secret, stays, _lock: lock })
+    }
+
+    pub(super) fn open(id: &BatchId, path: &Path, convert: Convert<'_>) -> Result<Opened, Error> {
+        let cannot = |problem: &dyn std::fmt::Display| {
+            let problem = format!("cannot resume batch {id}: {problem}");
+            Error::here(problem).with_remedy(format!("the batch's remaining files are in {}", path.display()))
+        };
+        check_ours(path).map_err(|problem| cannot(&problem))?;
+        let lock = match take_lock(path).map_err(|error| cannot(&error))? {
+            Ok(lock) => lock,
+            Err(holder) => {
+                let problem = format!("batch {id} is already being run by {holder}");
+                let hint = format!("monitor it with: titan status {id}; cancel it with: titan cancel {id}");
+                return Err(Error::asked(problem).with_remedy(hint));
+            }
+        };
+        // They were meant for the titan before. Whoever asks from now on asks this one.
+        for asked in [CANCEL, LEAVE, CHANGES] {
+            let _ = fs::remove_file(path.join(asked));
+        }
+        let mut specification = Specification::read(path, convert).map_err(|error| Error {
+            kind: error.kind,
+            remedy: error.remedy.clone().or(cannot(&error).remedy),
+            problem: format!("cannot resume batch {id}: {}", error.problem),
+        })?;
+        let mut past = Past::default();
+        let journal = Journal::open(path, |entry, is_sure| past.add(entry, is_sure));
+        let in_file = |error| named(&path.join(super::journal::FILE), &io::Error::other(error));
+        let journal = journal.map_err(|error| cannot(&in_file(error)))?;
+        for (job, service) in &past.changed {
+            if let (Some(known), Ok(changed)) =
+                (specification.batch.jobs.get_mut(job.0 as usize), serde_json::from_slice(service))
+            {
+                *known = changed;
+            }
+        }
+        if path.join(UNSURE).exists() {
+            // The last records may be missing, so the batch is treated as if its machine had stopped.
+            past.boot.clear();
+        }
+        journal.note(Live::left_running(path, &past.hosts), None);
+        remove_left(path, id);
+        let temporaries = Temporaries::begin(path).map_err(|error| cannot(&error))?;
+        let spool = spool_of(path);
+        spool.load(past.holders()).map_err(|error| cannot(&error))?;
+        let (secret, stays, intake) = (specification.secret, AtomicBool::new(true), OnceLock::new());
+        let (id, path) = (id.clone(), path.to_owned());
+        let directory = Self { id, path, temporaries, journal, spool, intake, secret, stays, _lock: lock };
+        directory.check_results(&mut past).map_err(|error| cannot(&error))?;
+        Ok(Opened { directory, specification, past })
+    }
+
+    /// Checks that the results that are to be used again are as they were. A task whose result has changed runs again,
+    /// if nobody was told of the result or a computation had made it.
+    fn check_results(&self, past: &mut Past) -> io::Result<()> {
+        let spool = &self.spool;
+        if past.boot != machine::boot() && past.boot != BOOT_OF_DEPUTIES {
+            // Unfinished results weren't synced to the disk before the machine stopped.
+            spool.remove_parts();
+        }
+        past.half_reused().into_iter().for_each(|task| self.reopen(past, task));
+        for result in past.results() {
+            match spool.check(result.task, result.summary) {
+                Ok(()) => {}
+                Err(Damaged::Missing) => self.reopen(past, result.task),
+                Err(_) if !result.is_sure || result.is_computed => {
+                    spool.remove(result.task);
+                    self.reopen(past, result.task);
+                }
+                Err(damaged) => {
+                    let path = spool.path(result.task);
+                    let problem = format!("{}: {damaged}; delete the file to rerun its task", path.display());
+                    return Err(io::Error::other(problem));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Makes a task run again if its result is gone. This is for new tries of what has FAILED: a task whose files
+    /// couldn't be put in their places needn't run again as long as its result is here.
+    pub fn reopen_without_result(&self, past: &mut Past) {
+        for result in past.results() {
+            if !self.spool.has(result.task) {
+                self.reopen(past, result.task);
+            }
+        }
+    }
+
+    /// Makes a task run again. This is noted, since later titans mustn't look for its result either.
+    fn reopen(&self, past: &mut Past, task: TaskId) {
+        past.reopen(task);
+        self.journal.note([Entry::Reopened { task }], None);
+    }
+
+    /// Forgets what has become of the replicas of services: what goes on may need them again. Returns the services that have certainly lost
+    /// what tasks had put into them.
+    pub(crate) fn reopen_services(&self, past: &mut Past, batch: &Batch) -> Vec<JobId> {
+        let mut emptied = Vec::new();
+        let was_restarted = batch.cluster.is_local() && past.epoch > Epoch::default() && past.boot != machine::boot();
+        for (job, number) in batch.jobs.iter().zip(0..) {
+            let (Some(service), Values::Array(array)) = (&job.service, &job.values) else { continue };
+            let mut is_over = was_restarted;
+            for task in (0..array.count() as u32).map(|index| TaskId { job: JobId(number), index }) {
+                if past.has_ended(task) {
+                    is_over = true;
+                    self.reopen(past, task);
+                }
+                past.forget(task);
+            }
+            emptied.extend((is_over && service.is_stateful).then_some(JobId(number)));
+        }
+        emptied
+    }
+
+    /// Makes the tasks run again that have used one of these services, unless no other one needs it any more.
+    pub(crate) fn reopen_users(&self, past: &mut Past, batch: &Batch, services: &[JobId]) {
+        for service in services {
+            let is_user = |job: &Job| job.service.is_none() && job.after.iter().any(|after| after.job == *service);
+            let users = batch.jobs.iter().zip(0..).filter(|(job, _)| is_user(job)).map(|(_, number)| JobId(number));
+            let tasks = |job: JobId| (0..past.tasks_of(job)).map(move |index| TaskId { job, index });
+            let tasks: Vec<TaskId> = users.flat_map(tasks).collect();
+            let ended: Vec<TaskId> = tasks.iter().copied().filter(|task| past.has_ended(*task)).collect();
+            if ended.len() < tasks.len() {
+                ended.into_iter().for_each(|task| self.reopen(past, task));
+            }
+        }
+    }
+
+    pub fn id(&self) -> &BatchId {
+        &self.id
+    }
+
+    /// Returns the batch's random secret. It stays the same when the batch is resumed.
+    pub fn secret(&self) -> u64 {
+        self.secret
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    pub fn spool(&self) -> Spool {
+        self.spool.clone()
+    }
+
+    pub fn journal(&self) -> &Journal {
+        &self.journal
+    }
+
+    pub fn temporaries(&self) -> Temporaries {
+        self.temporaries.clone()
+    }
+
+    /// Keeps in this directory what the pipe gives that the batch's values come from.
+    pub fn take_in(&self, intake: Intake) -> io::Result<()> {
+        intake.keep_in(&self.path)?;
+        self.intake.get_or_init(|| intake);
+        Ok(())
+    }
+
+    /// Returns the pipe that the batch's values come from.
+    pub fn intake(&self) -> Option<&Intake> {
+        self.intake.get()
+    }
+
+    /// Notes that a manager begins to work on the batch. The note is on the disk when this returns, and from then on
+    /// the directory stays.
+    pub fn begin(&self, began: Entry) -> io::Result<()> {
+        super::ended::remove(&self.path);
+        make_folders(&self.path.join(SPOOL))?;
+        self.journal.note([began], None);
+        self.journal.sync()?;
+        self.stays.store(true, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Prepares for a batch that ends with this process. Nobody finds it, and its directory goes when this is dropped or, if titan is killed,
+    /// when the next batch begins.
+    pub fn begin_without_trace(&self) -> io::Result<()> {
+        fs::remove_file(self.path.join(specification::FILE))?;
+        make_folders(&self.path.join(SPOOL))
+    }
+
+    /// Notes that the manager's work has ended. If the batch is over for good, its outcome is kept, and what it would
+    /// need to go on is deleted.
+    pub fn conclude(&self, Conclusion { verdict, exit_code, is_final, state }: Conclusion) -> io::Result<()> {
+        let at_ms = super::now_ms();
+        if !ending::signal_came() {
+            self.intake().iter().for_each(|intake| intake.confirm());
+        }
+        self.journal.note([Entry::Ended { verdict, exit_code, is_final, at_ms }], None);
+        self.journal.sync()?;
+        super::live::remove(&self.path);
+        let _ = fs::remove_file(self.path.join(CANCEL));
+        if is_final {
+            EndMark { state, verdict, exit_code, at_ms }.write(&self.path)?;
+            self.spool.conclude();
+            let _ = fs::remove_file(self.path.join(UNSURE));
+            // A batch that was halted may be resumed, and needs its input again.
+            if !matches!(verdict.end, End::Halted(_)) {
+                Intake::remove(&self.path);
+            }
+        }
+        Ok(())
+    }
+
+    /// True if this titan is to leave the batch to others.
+    pub fn is_leave_asked_for(&self) -> bool {
+        self.path.join(LEAVE).exists()
+    }
+
+    /// Takes the changes of services that somebody has asked for.
+    pub(crate) fn take_changes(&self) -> Vec<Change> {
+        let path = self.path.join(CHANGES);
+        let Ok(text) = fs::read(&path) else { return Vec::new() };
+        let _ = fs::remove_file(&path);
+        serde_json::from_slice(&text).unwrap_or_default()
+    }
+
+    /// True if somebody has asked for the batch's end for good.
+    pub fn is_cancel_asked_for(&self) -> bool {
+        self.path.join(CANCEL).exists()
+    }
+}
+
+impl Drop for BatchDir {
+    fn drop(&mut self) {
+        self.temporaries.remove_all();
+        if !self.stays.load(Ordering::Relaxed) {
+            let _ = fs::remove_dir_all(&self.path);
+        }
+        // Shows others that nobody works on the batch any more.
+        super::live::remove(&self.path);
+    }
+}
+
+/// Asks the titan that runs a batch to leave it to others. What runs goes on.
+pub fn ask_to_leave(batch: &Path) -> io::Result<()> {
+    let path = batch.join(LEAVE);
+    make_file(&path).map(drop).map_err(|error| named(&path, &error))
+}
+
+/// Asks the titan that runs a batch to run its services otherwise. `changes` is JSON.
+pub fn ask_to_change(batch: &Path, changes: &[u8]) -> io::Result<()> {
+    let temporary = batch.join(format!("{CHANGES}.new"));
+    super::write_file(&temporary, changes).and_then(|()| fs::rename(&temporary, batch.join(CHANGES)))
+}
+
+/// Asks the titan that runs a batch to end it for good.
+pub fn ask_to_cancel(batch: &Path) -> io::Result<()> {
+    let path = batch.join(CANCEL);
+    make_file(&path).map(drop).map_err(|error| named(&path, &error))
+}
+
+pub(crate) fn spool_of(batch: &Path) -> Spool {
+    Spool::new(batch.join(SPOOL), batch.join(KEPT))
+}
+
+/// Checks that a path is a directory of this user. Any other, or a link to one, can't be trusted.
+pub(super) fn check_ours(path: &Path) -> io::Result<()> {
+    let data = fs::symlink_metadata(path)?;
+    let problem = match data.is_dir() {
+        false => "is not a directory",
+        true if data.uid() != rustix::process::geteuid().as_raw() => "is owned by another user",
+        true => return Ok(()),
+    };
+    Err(named(path, &io::Error::other(problem)))
+}
+
+fn make_unused(batches: &Path) -> io::Result<(BatchId, PathBuf)> {
+    loop {
+        let id = BatchId::from_random(RandomState::new().hash_one(std::process::id()));
+        let path = batches.join(id.as_str());
+        match DirBuilder::new().mode(0o700).create(&path) {
+            Ok(()) => return Ok((id, path)),
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
+            Err(error) => return Err(error),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use titan_manager::{End, Lifecycle, Record, TaskEnd};
+    use titan_proto::command::ProcessEnd;
+    use titan_proto::files::BlobId;
+    use titan_proto::id::{AttemptId, Epoch, JobId};
+    use titan_proto::message::ResultSummary;
+
+    use super::super::lock::holder;
+    use super::*;
+    use crate::state::specification::refuse;
+    use crate::state::{Store, any_batch};
+    use titan_config::ErrorKind;
+
+    fn began(epoch: u32) -> Entry {
+        let (epoch, plan, boot) = (Epoch(epoch), BlobId([0; 32]), String::new());
+        Entry::Began { epoch, boot, hosts: Vec::new(), jobs: Vec::new(), plan, retries_failed: false, at_ms: 0 }
+    }
+
+    #[test]
+    fn a_batch_that_was_never_begun_leaves_nothing_behind() {
+        let folder = tempfile::tempdir().unwrap();
+        let batches = folder.path().join("titan/batches");
+        let batch = any_batch(&batches);
+        let temporary = folder.path().join(format!("x-{}", batch.id()));
+        let temporaries = batch.temporaries();
+        temporaries.make(&temporary, || fs::write(&temporary, "x")).unwrap();
+        let theirs = folder.path().join(format!("theirs-{}", batch.id()));
+        fs::write(&theirs, "").unwrap();
+        assert!(temporaries.make(&theirs, || fs::create_dir(&theirs)).is_err(), "it is there already");
+        assert!(batch.path().is_dir());
+        drop(batch);
+        assert!(!temporary.exists() && theirs.exists());
+        assert!(temporaries.make(&temporary, || Ok(())).is_err(), "nothing is made after the end");
+        let left: Vec<_> = fs::read_dir(&batches).unwrap().map(|entry| entry.unwrap().file_name()).collect();
+        assert_eq!(left, [".lock"]);
+    }
+
+    #[test]
+    fn a_batch_that_was_begun_can_be_gone_on_with_by_one_titan_at_a_time() {
+        let folder = tempfile::tempdir().unwrap();
+        let (store, batch) = (Store::at(folder.path()), any_batch(folder.path()));
+        batch.begin(began(1)).unwrap();
+        let id = batch.id().clone();
+        let stored = store.named(id.as_str()).unwrap();
+        let refused = store.open(&stored, &refuse).unwrap_err();
+        assert_eq!(refused.kind, ErrorKind::Asked);
+        let message = refused.problem;
+        assert!(message.contains(&format!("titan process {} on ", std::process::id())), "{message}");
+        assert_eq!(holder(&stored.path).unwrap().pid, std::process::id());
+        drop(batch);
+        let opened = store.open(&stored, &refuse).unwrap();
+        assert_eq!((opened.past.epoch, opened.directory.id()), (Epoch(1), &id));
+    }
+
+    #[test]
+    fn of_a_batch_that_is_over_stays_what_it_has_come_to() {
+        let folder = tempfile::tempdir().unwrap();
+        let (store, batch) = (Store::at(folder.path()), any_batch(folder.path()));
+        batch.begin(began(1)).unwrap();
+        let verdict = Verdict { end: End::Done, completed: 1, failed: 0, cancelled: 0 };
+        batch.conclude(Conclusion { verdict, exit_code: 0, is_final: true, state: BatchState::Completed }).unwrap();
+        let stored = store.named(batch.id().as_str()).unwrap();
+        drop(batch);
+        assert!(!stored.path.join(SPOOL).exists());
+        let opened = store.open(&stored, &refuse).unwrap();
+        assert!(opened.past.ended.is_some_and(|ended| ended.is_final && ended.verdict == verdict));
+    }
+
+    #[test]
+    fn a_journal_that_is_damaged_is_told_and_left_as_it_is() {
+        let folder = tempfile::tempdir().unwrap();
+        let (store, batch) = (Store::at(folder.path()), any_batch(folder.path()));
+        batch.begin(began(1)).unwrap();
+        batch.begin(began(2)).unwrap();
+        let stored = store.named(batch.id().as_str()).unwrap();
+        drop(batch);
+        let journal = stored.path.join("journal");
+        let mut bytes = fs::read(&journal).unwrap();
+        bytes[50] ^= 1;
+        fs::write(&journal, &bytes).unwrap();
+        let refused = store.open(&stored, &refuse).unwrap_err();
+        assert_eq!(refused.kind, ErrorKind::Here);
+        assert!(refused.problem.contains("journal: the file is corrupt at byte 16"), "it names the place");
+        assert_eq!(fs::read(&journal).unwrap(), bytes);
+    }
+
+    /// Opens a batch again whose result isn't what was kept. Returns whether the batch goes on without it.
+    fn goes_on_without(process: Option<ProcessEnd>) -> bool {
+        let folder = tempfile::tempdir().unwrap();
+        let (store, batch) = (Store::at(folder.path()), any_batch(folder.path()));
+        batch.begin(began(1)).unwrap();
+        let task = TaskId { job: JobId(0), index: 3 };
+        let end = TaskEnd {
+            task,
+            state: Lifecycle::Completed,
+            attempt: Some(AttemptId { epoch: Epoch(1), number: 1 }),
+            attempts: 1,
+            host: None,
+            has_result: true,
+            process,
+            reason: None,
+        };
+        let summary = Some(ResultSummary { bytes: 5, crc: 1, compute_us: 1 });
+        let ended = Entry::Manager { record: Record::Ended { end, summary }, at_ms: 0 };
+        for entry in [ended, Entry::Taken { task, values: Vec::new() }] {
+            batch.journal().note([entry], None);
+            batch.journal().sync().unwrap();
+        }
+        let result = batch.spool().path(task);
+        fs::write(&result, "").unwrap();
+        let stored = store.named(batch.id().as_str()).unwrap();
+        drop(batch);
+        match store.open(&stored, &refuse) {
+            Ok(opened) => {
+                assert!(opened.past.results().is_empty() && !result.exists());
+                true
+            }
+            Err(refused) => {
+                assert!(refused.problem.contains("the stored result is corrupt or was modified"));
+                false
+            }
+        }
+    }
+
+    #[test]
+    fn what_a_computation_made_is_made_again_if_it_is_gone_and_nothing_else() {
+        assert!(goes_on_without(None));
+        assert!(!goes_on_without(Some(ProcessEnd::default())));
+    }
+}

@@ -1,0 +1,96 @@
+//! Syncs files that have to stay when the power goes.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::thread;
+
+use rustix::io::Errno;
+
+use titan_config::paths::{folder_of, named};
+
+/// Number of files that are synced at the same time: a file system does several with one write of its own journal.
+const SYNCED_AT_ONCE: usize = 8;
+/// Most files that are synced one by one. With more, the whole file system is synced at once, since each sync takes as
+/// long as a small write.
+const MAX_SINGLE: usize = 200;
+
+/// Syncs files, each once. A file that isn't there is skipped, since nobody needs it any more.
+pub fn sync_files<'p>(files: impl IntoIterator<Item = &'p PathBuf>) -> io::Result<()> {
+    let files: BTreeSet<&Path> = files.into_iter().map(PathBuf::as_path).collect();
+    sync_each(&files.into_iter().collect::<Vec<_>>())
+}
+
+/// Syncs the folders that files are in, so that the files' names stay.
+pub fn sync_folders_of<'p>(files: impl IntoIterator<Item = &'p PathBuf>) -> io::Result<()> {
+    let folders: BTreeSet<&Path> = files.into_iter().map(|path| folder_of(path)).collect();
+    sync_each(&folders.into_iter().collect::<Vec<_>>())
+}
+
+fn sync_each(paths: &[&Path]) -> io::Result<()> {
+    match paths {
+        [] => Ok(()),
+        [only] => sync(only),
+        [first, ..] if paths.len() > MAX_SINGLE => sync_all_around(first),
+        many => thread::scope(|scope| {
+            let sync_part = |part: &[&Path]| part.iter().try_for_each(|path| sync(path));
+            let parts = many.chunks(many.len().div_ceil(SYNCED_AT_ONCE));
+            let started = parts.map(|part| {
+                let thread = thread::Builder::new().spawn_scoped(scope, move || sync_part(part));
+                thread.map_err(|_| part)
+            });
+            started.collect::<Vec<_>>().into_iter().try_for_each(|started| match started {
+                Ok(thread) => thread.join().expect("it calls only the system"),
+                // No more threads can be had, so this one does it.
+                Err(part) => sync_part(part),
+            })
+        }),
+    }
+}
+
+/// Syncs a file or a folder. A folder that can't be synced is no error, since it is as safe as its file system can make
+/// it: shares of VirtualBox and older servers of SMB don't support that (fsync(2): EINVAL), and a folder that may be
+/// written and not read can't even be opened.
+pub fn sync(path: &Path) -> io::Result<()> {
+    let synced = File::open(path).and_then(|file| file.sync_all());
+    match synced {
+        Ok(()) => Ok(()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        Err(error) if is_unsyncable(&error) && path.is_dir() => Ok(()),
+        Err(error) => Err(named(path, &error)),
+    }
+}
+
+fn is_unsyncable(error: &io::Error) -> bool {
+    let known = [Errno::INVAL, Errno::NOTSUP, Errno::OPNOTSUPP, Errno::NOSYS, Errno::ACCESS];
+    Errno::from_io_error(error).is_some_and(|errno| known.contains(&errno))
+}
+
+/// Syncs the file system that a file is on.
+fn sync_all_around(path: &Path) -> io::Result<()> {
+    let folder = folder_of(path);
+    let file = File::open(folder).map_err(|error| named(folder, &error))?;
+    rustix::fs::syncfs(file).map_err(|error| named(folder, &error.into()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_folder_that_knows_no_sync_is_no_failure_and_a_file_is() {
+        let refuses = Path::new("/proc/self");
+        let refused = File::open(refuses).unwrap().sync_all().unwrap_err();
+        assert!(is_unsyncable(&refused), "{refused}");
+        sync(refuses).unwrap();
+        sync_folders_of([&refuses.join("status")]).unwrap();
+        assert!(sync(&refuses.join("status")).is_err());
+    }
+
+    #[test]
+    fn what_is_gone_is_waited_for_by_nobody() {
+        let folder = tempfile::tempdir().unwrap();
+        sync_files([&folder.path().join("gone"), &folder.path().to_owned()]).unwrap();
+    }
+}

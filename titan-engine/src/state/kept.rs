@@ -1,0 +1,82 @@
+//! Keeps the output of tasks for `titan logs`, as much as fits. Files that tasks left are kept only as part of small results. Small results
+//! stay where they are, many to a file; a longer one has a file of its own here.
+
+use std::fs::{self, File};
+use std::io::{self, Cursor, Write};
+use std::path::{Path, PathBuf};
+
+use titan_proto::capture::header;
+use titan_proto::id::{AttemptId, TaskId};
+
+use super::dir::KEPT;
+use super::packs::{self, MAX_SMALL_BYTES};
+use super::spool::{Spool, StoredResult};
+use super::{make_file, make_folders};
+use crate::state::spool::each_written;
+
+/// Most bytes that are kept of one task.
+const MAX_TASK_BYTES: u64 = 1 << 20;
+/// Most bytes that are kept of a job.
+const MAX_BYTES: u64 = 64 << 20;
+
+/// The kept output of one job.
+#[derive(Debug)]
+pub struct KeptOutput {
+    folder: PathBuf,
+    spool: Spool,
+    bytes: u64,
+}
+
+impl KeptOutput {
+    /// Prepares to keep the output of a job, in the directory of its batch.
+    pub fn new(batch: &Path, spool: Spool) -> io::Result<Self> {
+        let folder = batch.join(KEPT);
+        make_folders(&folder)?;
+        spool.packs().has_keeper = true;
+        Ok(Self { folder, spool, bytes: 0 })
+    }
+
+    /// Removes the result of a task whose end is reported, but keeps its output if there is room. A small result stays whole; of a longer
+    /// one with files only the output is kept. `attempt` is the attempt that made the result, if it is known.
+    pub fn retire(&mut self, task: TaskId, attempt: Option<AttemptId>, has_files: bool) {
+        if self.bytes >= MAX_BYTES {
+            return self.spool.remove(task);
+        }
+        if let Some(bytes) = self.spool.packs().retire(task, true) {
+            self.bytes += bytes;
+            return;
+        }
+        let (from, to) = (self.spool.path(task), self.folder.join(task.to_string()));
+        let Ok(bytes) = fs::metadata(&from).map(|data| data.len()) else { return };
+        let kept = match has_files || bytes > MAX_TASK_BYTES {
+            false => fs::rename(&from, &to).map(|()| bytes),
+            true => self.keep_written(&from, &to, attempt),
+        };
+        self.bytes += kept.unwrap_or(0);
+        self.spool.remove(task);
+    }
+
+    /// Keeps what a task wrote to stdout and stderr, up to the limit. Returns the number of bytes that are kept.
+    fn keep_written(&self, from: &Path, to: &Path, attempt: Option<AttemptId>) -> io::Result<u64> {
+        let mut written = Vec::new();
+        each_written(StoredResult::Long(File::open(from)?), |channel, bytes| {
+            written.extend_from_slice(&header(channel, bytes.len() as u32));
+            written.extend_from_slice(bytes);
+            Ok((written.len() as u64) < MAX_TASK_BYTES)
+        })?;
+        match attempt {
+            _ if written.is_empty() => {}
+            Some(attempt) if written.len() <= MAX_SMALL_BYTES => self.spool.packs().add_kept(attempt, &written)?,
+            _ => make_file(to)?.write_all(&written)?,
+        }
+        Ok(written.len() as u64)
+    }
+}
+
+/// Opens the kept output of a task, as records. `attempt` is the one that brought the task to its end.
+pub fn open(batch: &Path, task: TaskId, attempt: Option<AttemptId>) -> Option<StoredResult> {
+    let folder = batch.join(KEPT);
+    let small = attempt.and_then(|attempt| packs::find(&folder, attempt));
+    let long = || File::open(folder.join(task.to_string())).ok().map(StoredResult::Long);
+    small.map(|result| StoredResult::Small(Cursor::new(result))).or_else(long)
+}

@@ -1,0 +1,268 @@
+//! Batches on this machine's disk. Each has a directory, from which it can be resumed.
+//!
+//! # Layout
+//! - this file: the folder of all batches, and how the one that a person means is found.
+//! - [`dir`]: one batch's directory; [`lock`]: who works on it; [`temporaries`]: its files elsewhere.
+//! - [`specification`]: what was asked for; [`journal`]: what has happened since.
+//! - [`spool`]: results, until their sink has them; [`arrivals`]: results that are arriving; [`packs`]: small results,
+//!   many to a file; [`steady`]: files that go to the disk while they are written.
+//! - [`kept`]: output of tasks that is kept, in case somebody asks later.
+//! - [`copies`]: others that keep the same record.
+//! - [`disk`]: syncs files that have to stay when the power goes.
+//! - [`ended`]: the mark of a batch that is over.
+//! - [`logs`]: what services write.
+//! - [`live`]: progress of a batch that a titan works on.
+//! - [`view`]: state and progress of a batch, for whoever asks.
+//! - [`traffic`]: bytes between titan and each host.
+//! - [`prune`]: removes batches that are too old.
+
+pub(crate) mod arrivals;
+pub(crate) mod copies;
+pub mod dir;
+pub mod disk;
+pub mod ended;
+#[cfg(test)]
+mod fuzz;
+pub(crate) mod journal;
+pub mod kept;
+pub mod live;
+pub mod lock;
+pub mod logs;
+pub(crate) mod packs;
+pub(crate) mod prune;
+pub mod specification;
+pub mod spool;
+pub(crate) mod steady;
+pub(crate) mod temporaries;
+pub mod traffic;
+pub mod view;
+
+use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::io::{self, Write};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use titan_proto::id::BatchId;
+
+use crate::batch::FileMark;
+use crate::deputy::home::Away;
+use dir::{BatchDir, Opened, check_ours};
+use lock::open_lock;
+use specification::{Convert, Heading, Specification};
+use titan_config::Error;
+use titan_config::cluster::StateOptions;
+use titan_config::paths::named;
+use titan_config::pattern::shell;
+use titan_config::suggest::nearest;
+use titan_config::text::printable;
+
+/// Lock file that is held while batches are made and pruned, so that nobody prunes what isn't locked yet.
+const DOOR: &str = ".lock";
+
+/// The folder of all batches.
+#[derive(Debug, Clone)]
+pub struct Store {
+    folder: PathBuf,
+}
+
+/// One batch of the folder.
+#[derive(Debug, Clone)]
+pub struct Stored {
+    pub id: BatchId,
+    pub path: PathBuf,
+    /// Time at which the batch was begun. It sorts batches, and means nothing else.
+    pub began: SystemTime,
+    /// Short description of the batch, if it can be read.
+    pub heading: Option<Heading>,
+}
+
+impl Store {
+    /// Returns the folder that was chosen, or the user's own.
+    pub fn find(chosen: Option<&Path>) -> Result<Self, Error> {
+        if let Some(folder) = chosen {
+            let absolute = std::path::absolute(folder);
+            let problem = |error| Error::asked(format!("--batch-dir {}: {error}", folder.display()));
+            return absolute.map(|folder| Self { folder }).map_err(problem);
+        }
+        let state = dirs::state_dir().ok_or_else(|| {
+            let hint = "set HOME or XDG_STATE_HOME to a directory that you own";
+            Error::here("cannot determine the state directory").with_remedy(hint)
+        })?;
+        Ok(Self { folder: state.join("titan").join("batches") })
+    }
+
+    /// Does what [`Store::find`] does, but a folder that was chosen has to be there.
+    pub fn existing(chosen: Option<&Path>) -> Result<Self, Error> {
+        if let Some(folder) = chosen.filter(|folder| !folder.is_dir()) {
+            let problem = format!("--batch-dir {}: no such directory", folder.display());
+            return Err(Error::asked(problem));
+        }
+        Self::find(chosen)
+    }
+
+    pub fn at(folder: &Path) -> Self {
+        Self { folder: folder.to_owned() }
+    }
+
+    /// Makes a new batch. Removes batches that are too old, and what killed titans have left elsewhere.
+    pub fn create(&self, specification: &Specification, options: StateOptions) -> Result<BatchDir, Error> {
+        let create = || {
+            make_folders(&self.folder).map_err(|error| named(&self.folder, &error))?;
+            let door = open_lock(&self.folder.join(DOOR))?;
+            door.lock()?;
+            prune::sweep(self, options);
+            BatchDir::create(&self.folder, specification)
+        };
+        create().map_err(|error| {
+            let remedy = match error.kind() {
+                io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => "free up disk space, set",
+                _ => "set",
+            };
+            let hint = format!("{remedy} XDG_STATE_HOME to a directory that you own, or pass --batch-dir DIR");
+            Error::here(format!("cannot create the batch directory: {error}")).with_remedy(hint)
+        })
+    }
+
+    /// Makes the directory of a batch that another machine has begun, with its id. `journal` is what that machine had of the journal.
+    pub fn adopt(&self, id: &BatchId, specification: &Specification, journal: &[u8]) -> Result<Stored, Error> {
+        let path = self.folder.join(id.as_str());
+        let make = || {
+            make_folders(&path.join(dir::SPOOL))?;
+            specification.write(&path)?;
+            write_file(&path.join(journal::FILE), journal)
+        };
+        make().map_err(|error| named(&path, &error))?;
+        self.named(id.as_str())
+    }
+
+    /// Opens a batch to resume it. `convert` does that for what an earlier titan has written. Fails if somebody else
+    /// works on the batch, or it can't be read.
+    pub fn open(&self, batch: &Stored, convert: Convert<'_>) -> Result<Opened, Error> {
+        BatchDir::open(&batch.id, &batch.path, convert)
+    }
+
+    /// Returns all batches, the newest first.
+    pub fn list(&self) -> Vec<Stored> {
+        let mut batches: Vec<Stored> = self.entries().filter_map(|(id, path)| Stored::read(id, path)).collect();
+        batches.sort_by(|one, other| other.began.cmp(&one.began).then_with(|| one.id.cmp(&other.id)));
+        batches
+    }
+
+    /// Returns what looks like a batch's directory and belongs to this user. Others may write in the folder, and a
+    /// directory of theirs could name any file of ours to be removed.
+    fn entries(&self) -> impl Iterator<Item = (BatchId, PathBuf)> {
+        let entries = fs::read_dir(&self.folder).into_iter().flatten().flatten();
+        let named = entries.filter_map(|entry| Some((BatchId::parse(entry.file_name().to_str()?)?, entry.path())));
+        named.filter(|(_, path)| check_ours(path).is_ok())
+    }
+
+    /// Finds the batch that a person means: by its id, by the beginning of one, or by its name.
+    pub fn named(&self, word: &str) -> Result<Stored, Error> {
+        let all = self.list();
+        if let Some(exact) = all.iter().find(|batch| batch.id.as_str() == word) {
+            return Ok(exact.clone());
+        }
+        let alike: Vec<&Stored> = all.iter().filter(|batch| batch.id.as_str().starts_with(word)).collect();
+        let has_name = |batch: &&Stored| batch.heading.as_ref().is_some_and(|heading| heading.name == word);
+        let named = || all.iter().filter(has_name);
+        // What runs is meant rather than what was begun later and has ended.
+        let of_name = || named().find(|batch| batch.is_under_way()).or_else(|| named().next());
+        match (&alike[..], of_name()) {
+            (_, Some(newest)) => Ok(newest.clone()),
+            ([only], None) if !word.is_empty() => Ok((*only).clone()),
+            ([_, _, ..], None) if !word.is_empty() => {
+                let ids: Vec<&str> = alike.iter().map(|batch| batch.id.as_str()).collect();
+                let problem = format!("'{}' matches more than one batch: {}", printable(word), ids.join(", "));
+                Err(Error::asked(problem).with_remedy("specify the full batch ID"))
+            }
+            _ => {
+                let names = all.iter().flat_map(|batch| {
+                    let name = batch.heading.as_ref().map(|heading| heading.name.as_str());
+                    [Some(batch.id.as_str()), name].into_iter().flatten()
+                });
+                let hint = match nearest(word, names) {
+                    Some(near) => format!("did you mean '{near}'? to list all batches, run: titan batches"),
+                    None => "to list all batches, run: titan batches".to_owned(),
+                };
+                Err(Error::asked(format!("batch '{}' not found", printable(word))).with_remedy(hint))
+            }
+        }
+    }
+}
+
+impl Stored {
+    fn read(id: BatchId, path: PathBuf) -> Option<Self> {
+        let (began, heading) = Heading::read(&path)?;
+        Some(Self { id, path, began, heading })
+    }
+
+    /// True if a titan works on it, here or on its hosts.
+    pub fn is_under_way(&self) -> bool {
+        lock::owner(&self.path).is_some() || self.deputies().is_some()
+    }
+
+    /// Returns the hosts that go on with the batch without this machine. None: there are none, or they have come to its end.
+    pub fn deputies(&self) -> Option<Away> {
+        let is_over = || live::Live::read(&self.path).is_some_and(|live| live.end.is_some());
+        Away::of(&self.path).filter(|_| !is_over())
+    }
+
+    /// Reads what the batch is, whether or not a titan works on it.
+    pub fn specification(&self, convert: Convert<'_>) -> Result<Specification, Error> {
+        Specification::read(&self.path, convert)
+    }
+
+    /// Returns the command that resumes the batch, with these options.
+    pub fn way_on(&self, options: &str) -> String {
+        self.command(&format!("resume{options}"))
+    }
+
+    /// Returns a titan command about the batch, from the command's first words.
+    pub fn command(&self, words: &str) -> String {
+        let folder = self.path.parent().unwrap_or(&self.path);
+        let is_default = Store::find(None).is_ok_and(|store| store.folder == folder);
+        let chosen = match is_default {
+            true => String::new(),
+            false => {
+                let folder = shell::for_paste(&[folder.as_os_str().as_bytes().to_vec()]);
+                format!(" --batch-dir {}", String::from_utf8_lossy(&folder))
+            }
+        };
+        format!("titan {words}{chosen} {}", self.id)
+    }
+
+    /// Returns the file that the batch was made of, if it was made of one. `convert` does that for a batch of an earlier titan.
+    pub fn file(&self, convert: impl Fn(&[u8]) -> Option<FileMark>) -> Option<FileMark> {
+        specification::file_of(&self.path, convert)
+    }
+}
+
+/// Makes folders that nobody else can enter.
+pub fn make_folders(path: &Path) -> io::Result<()> {
+    DirBuilder::new().recursive(true).mode(0o700).create(path)
+}
+
+/// Makes a file that nobody else can read, or empties it.
+pub fn make_file(path: &Path) -> io::Result<File> {
+    OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)
+}
+
+/// Writes a file that nobody else can read.
+pub fn write_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    make_file(path)?.write_all(bytes)
+}
+
+/// Makes a batch in that folder of batches, for tests.
+#[cfg(test)]
+pub(crate) fn any_batch(batches: &Path) -> BatchDir {
+    Store::at(batches).create(&Specification::default(), StateOptions::default()).unwrap()
+}
+
+/// Returns the time in ms since 1970, for people.
+pub fn now_ms() -> u64 {
+    #[expect(clippy::disallowed_methods, reason = "for people only")]
+    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+}

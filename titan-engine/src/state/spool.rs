@@ -1,0 +1,351 @@
+//! The batch directory's place for results. A result is written while it arrives ([`super::arrivals`]), belongs to its
+//! task once it counts, and is read by the sink, in any order.
+//!
+//! Small results are kept many to a file ([`super::packs`]). A longer one has a file of its own, named after its
+//! attempt and then after its task. Memory holds only the beginnings of results that are arriving.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::fs::{self, File};
+use std::io::{self, Cursor, Read, Seek, SeekFrom};
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+
+use titan_proto::capture::{Channel, Splitter};
+use titan_proto::id::{AttemptId, JobId, TaskId};
+use titan_proto::message::ResultSummary;
+
+use super::arrivals::Writer;
+use super::copies::Copies;
+use super::make_folders;
+use super::packs::{MAX_SMALL_BYTES, Packs};
+use crate::faults::lock;
+use titan_config::paths::named;
+
+/// Files that a reader keeps open: a row of tiles, and fewer than a shell's usual limit of 1,024.
+const MAX_OPEN_FILES: usize = 256;
+
+/// Bytes read at once.
+pub(super) const READ_BYTES: usize = 256 << 10;
+/// Bytes of a task's stdout and stderr that are read at once.
+const OUTPUT_READ_BYTES: usize = 64 << 10;
+/// End of the names of files whose results don't count yet.
+const PART: &str = ".part";
+
+/// The place for results. Clones share it.
+#[derive(Debug, Clone)]
+pub struct Spool {
+    pub(crate) folder: PathBuf,
+    packs: Arc<Mutex<Packs>>,
+    /// Others that keep results too.
+    pub(super) copies: Arc<OnceLock<Arc<dyn Copies>>>,
+    /// True if another titan goes on with results that are arriving.
+    pub(super) leaves_parts: Arc<AtomicBool>,
+}
+
+/// A result, to be read from its beginning.
+#[derive(Debug)]
+pub enum StoredResult {
+    Small(Cursor<Vec<u8>>),
+    Long(File),
+}
+
+impl StoredResult {
+    /// Continues at that offset, in bytes.
+    pub fn skip_to(&mut self, bytes: u64) -> io::Result<()> {
+        match self {
+            Self::Small(result) => result.set_position(bytes),
+            Self::Long(file) => drop(file.seek(SeekFrom::Start(bytes))?),
+        }
+        Ok(())
+    }
+}
+
+impl Read for StoredResult {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        match self {
+            Self::Small(result) => result.read(buffer),
+            Self::Long(file) => file.read(buffer),
+        }
+    }
+}
+
+impl Spool {
+    /// Makes a spool in `folder`, which has to be there before anything is written. Small results go to `packs`, which
+    /// is made for them.
+    pub fn new(folder: PathBuf, packs: PathBuf) -> Self {
+        Self {
+            folder,
+            packs: Arc::new(Mutex::new(Packs::new(packs))),
+            copies: Arc::default(),
+            leaves_parts: Arc::default(),
+        }
+    }
+
+    /// From now on results that are arriving stay, for another titan.
+    pub(crate) fn leave_parts(&self) {
+        self.leaves_parts.store(true, Ordering::Relaxed);
+    }
+
+    /// From now on senders may forget results only when others have them too.
+    pub(crate) fn copy_to(&self, copies: Arc<dyn Copies>) {
+        self.copies.get_or_init(|| copies);
+    }
+
+    /// Finds the small results that an earlier titan has left. `holders` says which attempt's result a task has.
+    pub(super) fn load(&self, holders: impl Iterator<Item = (TaskId, AttemptId)>) -> io::Result<()> {
+        let mut packs = self.packs();
+        packs.load()?;
+        for (task, attempt) in holders {
+            packs.keep(attempt, task);
+        }
+        Ok(())
+    }
+
+    /// Makes the folders, for a batch that no titan has begun here.
+    pub(crate) fn prepare(&self) -> io::Result<()> {
+        make_folders(&self.folder)
+    }
+
+    /// Returns a writer for one session, which takes results as they arrive.
+    pub fn writer(&self, max_result_bytes: u64, max_parts: usize) -> Writer {
+        Writer::new(self.clone(), max_result_bytes, max_parts)
+    }
+
+    /// Gives an attempt's result to its task. An empty one has no file.
+    pub fn keep(&self, attempt: AttemptId, task: TaskId) -> io::Result<()> {
+        if self.packs().keep(attempt, task) {
+            return Ok(());
+        }
+        match fs::rename(self.part(attempt), self.result(task)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            renamed => renamed,
+        }
+    }
+
+    /// Opens a task's result. None: it is empty.
+    pub fn open(&self, task: TaskId) -> io::Result<Option<StoredResult>> {
+        match self.packs().of_task(task)? {
+            Some(result) => Ok(Some(StoredResult::Small(Cursor::new(result)))),
+            None => open(&self.result(task)),
+        }
+    }
+
+    /// Opens what an attempt has written so far. None: there is nothing, or it isn't there any more.
+    pub fn open_part(&self, attempt: AttemptId) -> io::Result<Option<StoredResult>> {
+        match self.packs().of_attempt(attempt)? {
+            Some(result) => Ok(Some(StoredResult::Small(Cursor::new(result)))),
+            None => open(&self.part(attempt)),
+        }
+    }
+
+    /// True if there is a result of a task.
+    pub fn has(&self, task: TaskId) -> bool {
+        self.packs().path_of(task).is_some() || self.result(task).exists()
+    }
+
+    /// Checks that a task's result is as it was, and syncs it to the disk.
+    pub fn check(&self, task: TaskId, summary: ResultSummary) -> Result<(), Damaged> {
+        let Some(mut result) = self.open(task)? else {
+            return Err(if self.packs().torn().is_some() { Damaged::Changed } else { Damaged::Missing });
+        };
+        let (mut crc, mut bytes, mut buffer) = (crc32fast::Hasher::new(), 0, vec![0; READ_BYTES]);
+        loop {
+            match result.read(&mut buffer)? {
+                0 => break,
+                length => {
+                    bytes += length as u64;
+                    crc.update(&buffer[..length]);
+                }
+            }
+        }
+        if (bytes, crc.finalize()) != (summary.bytes, summary.crc) {
+            return Err(Damaged::Changed);
+        }
+        match result {
+            StoredResult::Small(_) => Ok(self.packs().sync(task)?),
+            StoredResult::Long(file) => Ok(file.sync_all()?),
+        }
+    }
+
+    /// Returns files with what attempts have sent that haven't ended according to `has_ended`. A small result that came whole before titan
+    /// could note its attempt's end gets a file in `folder`.
+    pub(crate) fn parts(&self, has_ended: impl Fn(AttemptId) -> bool, folder: &Path) -> io::Result<Vec<PathBuf>> {
+        let entries = fs::read_dir(&self.folder).into_iter().flatten().flatten();
+        let parts = entries.filter(|entry| entry.file_name().to_string_lossy().ends_with(PART));
+        let mut parts: BTreeMap<OsString, PathBuf> = parts.map(|entry| (entry.file_name(), entry.path())).collect();
+        for (attempt, result) in self.packs().unnoted(has_ended)? {
+            let path = folder.join(format!("{attempt}{PART}"));
+            fs::write(&path, result).map_err(|error| named(&path, &error))?;
+            // The file of a result that has just become whole may be left over.
+            parts.insert(path.file_name().unwrap_or_default().to_owned(), path);
+        }
+        Ok(parts.into_values().collect())
+    }
+
+    /// Deletes what attempts of an earlier titan have sent and nobody has checked.
+    pub fn remove_parts(&self) {
+        for entry in fs::read_dir(&self.folder).into_iter().flatten().flatten() {
+            if entry.file_name().to_string_lossy().ends_with(PART) {
+                let _ = fs::remove_file(entry.path());
+            }
+        }
+    }
+
+    /// Returns the tasks whose results have files of their own here.
+    pub fn long_results(&self) -> Vec<TaskId> {
+        let task = |name: &str| {
+            let (job, index) = name.split_once('.')?;
+            Some(TaskId { job: JobId(job.parse().ok()?), index: index.parse().ok()? })
+        };
+        let entries = fs::read_dir(&self.folder).into_iter().flatten().flatten();
+        entries.filter_map(|entry| task(entry.file_name().to_str()?)).collect()
+    }
+
+    /// Returns the file that has a task's result. If the result isn't here, this is the file that it may have been in.
+    pub fn path(&self, task: TaskId) -> PathBuf {
+        let (packs, own) = (self.packs(), self.result(task));
+        packs.path_of(task).or_else(|| packs.torn().filter(|_| !own.exists())).unwrap_or(own)
+    }
+
+    /// Deletes a task's result, which isn't needed any more.
+    pub fn remove(&self, task: TaskId) {
+        if self.packs().retire(task, false).is_none() {
+            let _ = fs::remove_file(self.result(task));
+        }
+    }
+
+    /// Deletes all that isn't to be kept, since the batch is over for good.
+    pub(super) fn conclude(&self) {
+        self.packs().conclude();
+        let _ = fs::remove_dir_all(&self.folder);
+    }
+
+    /// Deletes an attempt's result, or what is there of it.
+    pub fn discard(&self, attempt: AttemptId) {
+        if !self.packs().discard(attempt) {
+            let _ = fs::remove_file(self.part(attempt));
+        }
+    }
+
+    /// Returns how many bytes of an attempt's result are there.
+    pub fn part_bytes(&self, attempt: AttemptId) -> u64 {
+        let small = self.packs().bytes_of_attempt(attempt);
+        small.unwrap_or_else(|| fs::metadata(self.part(attempt)).map_or(0, |data| data.len()))
+    }
+
+    /// Returns a reader for the results of a job's tasks, for the sink.
+    pub fn reader(&self, job: JobId) -> Reader {
+        Reader { spool: self.clone(), job, open: RefCell::new(Vec::new()) }
+    }
+
+    pub(super) fn packs(&self) -> MutexGuard<'_, Packs> {
+        lock(&self.packs)
+    }
+
+    pub(super) fn part(&self, attempt: AttemptId) -> PathBuf {
+        self.folder.join(format!("{attempt}{PART}"))
+    }
+
+    fn result(&self, task: TaskId) -> PathBuf {
+        self.folder.join(task.to_string())
+    }
+}
+
+/// Passes a result to `take`, record by record. It is read in pieces of `piece_bytes`, and no further after a piece for
+/// whose last record `take` has returned false.
+pub fn each_record(
+    result: &mut impl Read,
+    piece_bytes: usize,
+    mut take: impl FnMut(Channel, &[u8]) -> io::Result<bool>,
+) -> io::Result<()> {
+    let (mut splitter, mut piece, mut wants_more) = (Splitter::default(), vec![0; piece_bytes], true);
+    while wants_more {
+        let length = result.read(&mut piece)?;
+        if length == 0 {
+            break;
+        }
+        let mut taken = Ok(());
+        let split = splitter.push(&piece[..length], |channel, bytes| {
+            if taken.is_ok() {
+                taken = take(channel, bytes).map(|more| wants_more = more);
+            }
+        });
+        taken?;
+        split.map_err(io::Error::other)?;
+    }
+    Ok(())
+}
+
+fn open(path: &Path) -> io::Result<Option<StoredResult>> {
+    match File::open(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        opened => opened.map(|file| Some(StoredResult::Long(file))).map_err(|error| named(path, &error)),
+    }
+}
+
+/// Reason why a result can't be used again.
+#[derive(Debug, thiserror::Error)]
+pub enum Damaged {
+    /// The result isn't there.
+    #[error("the stored result is missing")]
+    Missing,
+    /// The result isn't what was kept.
+    #[error("the stored result is corrupt or was modified")]
+    Changed,
+    /// This machine can't read it.
+    #[error("{0}")]
+    Unreadable(#[from] io::Error),
+}
+
+/// Reads results, with the files used last kept open.
+#[derive(Debug)]
+pub struct Reader {
+    spool: Spool,
+    job: JobId,
+    open: RefCell<Vec<(u32, File)>>,
+}
+
+impl kernels::Results for Reader {
+    fn read_at(&self, task: u32, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+        if let Some(result) = self.spool.packs().of_task(TaskId { job: self.job, index: task })? {
+            let wanted = usize::try_from(offset).ok().and_then(|offset| result.get(offset..)?.get(..buffer.len()));
+            buffer.copy_from_slice(wanted.ok_or(io::ErrorKind::UnexpectedEof)?);
+            return Ok(());
+        }
+        let mut open = self.open.borrow_mut();
+        let place = match open.iter().position(|(opened, _)| *opened == task) {
+            Some(place) => {
+                let used = open.remove(place);
+                open.push(used);
+                open.len() - 1
+            }
+            None => {
+                if open.len() >= MAX_OPEN_FILES.min(titan_agent::descriptors::spare()) {
+                    open.remove(0);
+                }
+                let path = self.spool.result(TaskId { job: self.job, index: task });
+                open.push((task, File::open(&path).map_err(|error| named(&path, &error))?));
+                open.len() - 1
+            }
+        };
+        open[place].1.read_exact_at(buffer, offset)
+    }
+}
+
+/// Passes the output in a result to `take`, piece by piece, as long as `take` returns true. Pieces that were read together with the last
+/// wanted one are passed all the same. The files that the task left come after its output, and aren't read.
+pub fn each_written(
+    mut result: StoredResult,
+    mut take: impl FnMut(Channel, &[u8]) -> io::Result<bool>,
+) -> io::Result<()> {
+    let piece_bytes = if let StoredResult::Small(_) = result { MAX_SMALL_BYTES } else { OUTPUT_READ_BYTES };
+    let mut is_over = false;
+    each_record(&mut result, piece_bytes, |channel, bytes| {
+        is_over |= matches!(channel, Channel::Entry | Channel::Content);
+        if is_over { Ok(false) } else { take(channel, bytes) }
+    })
+}

@@ -1,0 +1,305 @@
+//! Tells how far a batch is, for people and programs that ask from elsewhere. If a titan works on the batch, its own
+//! report counts, otherwise the journal. Nothing is changed.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
+
+use titan_manager::journal::past::PastEnd;
+use titan_manager::journal::{self, Entry, JobName, Past, Traffic};
+use titan_manager::{Lifecycle, Record, TaskEnd};
+use titan_proto::id::TaskId;
+
+use super::Stored;
+use super::ended::{BatchState, EndMark};
+use super::live::{Live, LiveFailure, LiveWorker};
+use super::lock::{Holder, owner};
+use super::traffic::Traffics;
+use crate::deputy::home::Away;
+use titan_config::Error;
+use titan_config::paths::named;
+
+/// Most tasks that are named for one kind of failure.
+const MAX_FAILED: usize = 10;
+
+/// State and progress of a batch.
+#[derive(Debug)]
+pub struct View {
+    pub state: BatchState,
+    /// The titan that works on the batch.
+    pub holder: Option<Holder>,
+    /// Hosts that run the batch and keep its results.
+    pub away: Vec<String>,
+    /// End of the work of the batch's last titan.
+    pub end: Option<PastEnd>,
+    pub live: Live,
+}
+
+/// Numbers of a batch's state and progress, without details.
+#[derive(Debug)]
+pub struct Brief {
+    pub state: BatchState,
+    pub completed: u64,
+    pub failed: u64,
+    pub total: u64,
+    pub is_growing: bool,
+    pub exit_code: Option<u8>,
+}
+
+impl View {
+    pub fn of(batch: &Stored) -> Result<Self, Error> {
+        let holder = owner(&batch.path);
+        if let (Some(holder), Some(live)) = (&holder, Live::read(&batch.path)) {
+            // It may only bring home what its hosts have done.
+            let away = Away::of(&batch.path).map(|away| away.names().into_iter().map(str::to_owned).collect());
+            let (holder, away) = (Some(holder.clone()), away.unwrap_or_default());
+            return Ok(Self { state: BatchState::Running, holder, away, end: None, live });
+        }
+        if let (None, Some(away)) = (&holder, Away::of(&batch.path)) {
+            let away = away.names().into_iter().map(str::to_owned).collect();
+            let live = match Live::read(&batch.path) {
+                Some(live) => live,
+                // No host has been asked yet.
+                None => Live { workers: Vec::new(), ..Self::noted(batch, None)?.live },
+            };
+            let state = live.end.as_ref().map_or(BatchState::Running, |end| end.state);
+            let end = live.end.as_ref().map(|&EndMark { verdict, exit_code, at_ms, .. }| PastEnd {
+                verdict,
+                exit_code,
+                is_final: true,
+                at_ms,
+            });
+            return Ok(Self { state, holder, away, end, live });
+        }
+        Self::noted(batch, holder)
+    }
+
+    /// Looks at a batch on which this titan has just ended its work.
+    pub fn at_end(batch: &Stored) -> Result<Self, Error> {
+        Self::noted(batch, None)
+    }
+
+    /// Looks at what the journal says.
+    fn noted(batch: &Stored, holder: Option<Holder>) -> Result<Self, Error> {
+        let mut history = History::default();
+        // A titan that has only just begun has no journal yet.
+        if holder.is_none() || batch.path.join(super::journal::FILE).exists() {
+            read(&batch.path, |entry| history.add(entry))?;
+        }
+        let state = match (&holder, history.past.ended) {
+            (Some(_), _) => BatchState::Running,
+            (None, ended) => state_of(ended, EndMark::read(&batch.path).as_ref()),
+        };
+        let end = history.past.ended.filter(|_| holder.is_none());
+        Ok(Self { state, holder, away: Vec::new(), end, live: history.live() })
+    }
+}
+
+impl Brief {
+    /// Looks at a batch; None: it can't be read.
+    pub fn of(batch: &Stored) -> Option<Self> {
+        let holder = owner(&batch.path);
+        if let (None, Some(EndMark { state, verdict, exit_code, .. })) = (&holder, EndMark::read(&batch.path)) {
+            let total = verdict.completed + verdict.failed + verdict.cancelled;
+            let (completed, failed) = (verdict.completed, verdict.failed);
+            return Some(Self { state, completed, failed, total, is_growing: false, exit_code: Some(exit_code) });
+        }
+        let is_away = holder.is_none() && Away::of(&batch.path).is_some();
+        let live = (holder.is_some() || is_away).then(|| Live::read(&batch.path)).flatten();
+        if let Some(Live { completed, failed, total, is_growing, end, .. }) = live {
+            let (state, exit_code) = end.map(|end| (end.state, end.exit_code)).unzip();
+            let state = state.unwrap_or(BatchState::Running);
+            return Some(Self { state, completed, failed, total, is_growing, exit_code });
+        }
+        let mut past = Past::default();
+        read(&batch.path, |entry| past.add(entry, true)).ok()?;
+        let counts = past.counts();
+        let state = if holder.is_some() || is_away { BatchState::Running } else { state_of(past.ended, None) };
+        Some(Self {
+            state,
+            completed: counts.completed,
+            failed: counts.failed,
+            total: counts.total,
+            is_growing: counts.is_growing,
+            exit_code: past.ended.map(|ended| ended.exit_code),
+        })
+    }
+}
+
+/// Returns the progress of a batch that is over, with its end.
+pub(crate) fn at_end(batch: &Stored) -> Option<Live> {
+    let mut history = History::default();
+    read(&batch.path, |entry| history.add(entry)).ok()?;
+    let ended = history.past.ended?;
+    let PastEnd { verdict, exit_code, at_ms, .. } = ended;
+    let end = EndMark { state: state_of(Some(ended), None), verdict, exit_code, at_ms };
+    Some(Live { end: Some(end), ..history.live() })
+}
+
+fn state_of(ended: Option<PastEnd>, mark: Option<&EndMark>) -> BatchState {
+    match (ended, mark) {
+        (_, Some(mark)) => mark.state,
+        (Some(PastEnd { is_final: true, exit_code: 0, .. }), None) => BatchState::Completed,
+        (Some(PastEnd { is_final: true, verdict, .. }), None) if verdict.end == titan_manager::End::Cancelled => {
+            BatchState::Cancelled
+        }
+        (Some(PastEnd { is_final: true, .. }), None) => BatchState::Failed,
+        _ => BatchState::Interrupted,
+    }
+}
+
+/// Passes all entries of a batch's journal to `take`. A titan may still be writing the journal.
+pub fn read(batch: &Path, mut take: impl FnMut(Entry)) -> Result<(), Error> {
+    let path = batch.join(super::journal::FILE);
+    let bytes = fs::read(&path).map_err(|error| cannot(&named(&path, &error)))?;
+    let read = journal::read(&bytes, |entry, _| take(entry));
+    read.map(drop).map_err(|damage| cannot(&format!("{}: {damage}", path.display())))
+}
+
+fn cannot(problem: &dyn std::fmt::Display) -> Error {
+    Error::here(format!("cannot read the batch state: {problem}"))
+}
+
+/// Returns the name of a task, for people.
+pub fn label(names: &[JobName], task: TaskId) -> String {
+    let none = JobName::default();
+    let JobName { name, group } = names.get(task.job.0 as usize).unwrap_or(&none);
+    let group = (*group).max(1);
+    let (number, part) = (u64::from(task.index / group) + 1, task.index % group + 1);
+    let part = if group > 1 { format!(" ({part} of {group})") } else { String::new() };
+    if names.len() <= 1 { format!("{number}{part}") } else { format!("{name} {number}{part}") }
+}
+
+/// Summary of a batch, taken from its journal.
+#[derive(Default)]
+struct History {
+    past: Past,
+    /// Number of tasks that each host has completed.
+    done: BTreeMap<u32, u64>,
+    /// Number of times that something went wrong on each host that was no task's own fault.
+    faults: BTreeMap<u32, u64>,
+    traffics: Traffics,
+    /// Number of tries of each task that failed by themselves.
+    failures: BTreeMap<TaskId, u64>,
+    failed: BTreeMap<TaskId, TaskEnd>,
+    times: [Option<u64>; 2],
+}
+
+impl History {
+    fn add(&mut self, entry: Entry) {
+        let at = match &entry {
+            Entry::Began { at_ms, .. } | Entry::Manager { at_ms, .. } | Entry::Ended { at_ms, .. } => Some(*at_ms),
+            _ => None,
+        };
+        self.times[0] = self.times[0].or(at);
+        self.times[1] = at.or(self.times[1]);
+        self.traffics.add(&entry);
+        match &entry {
+            Entry::Began { retries_failed: true, .. } => self.failed.clear(),
+            Entry::Manager { record: Record::Ended { end, .. }, .. } => match end.state {
+                Lifecycle::Completed => {
+                    if let Some(host) = end.host {
+                        *self.done.entry(host.0).or_default() += 1;
+                    }
+                    self.failed.remove(&end.task);
+                }
+                Lifecycle::Failed => drop(self.failed.insert(end.task, end.clone())),
+                _ => {}
+            },
+            Entry::Manager { record: Record::AttemptFailed { task, is_its_own: true, .. }, .. } => {
+                *self.failures.entry(*task).or_default() += 1;
+            }
+            Entry::Manager { record: Record::HostFault { host }, .. } => {
+                *self.faults.entry(host.0).or_default() += 1;
+            }
+            _ => {}
+        }
+        self.past.add(entry, true);
+    }
+
+    fn live(&self) -> Live {
+        let counts = self.past.counts();
+        let mut kinds: BTreeMap<&str, Vec<TaskId>> = BTreeMap::new();
+        for end in self.failed.values() {
+            kinds.entry(end.reason.as_deref().unwrap_or_default()).or_default().push(end.task);
+        }
+        let failures = kinds.into_iter().map(|(reason, tasks)| LiveFailure {
+            reason: reason.to_owned(),
+            state: "FAILED".to_owned(),
+            count: tasks.len() as u64,
+            tasks: tasks.iter().take(MAX_FAILED).map(|task| label(&self.past.names, *task)).collect(),
+        });
+        let workers = self.past.hosts.iter().zip(0_u32..).map(|(host, number)| LiveWorker {
+            host: host.clone(),
+            state: "ended".to_owned(),
+            completed: self.done.get(&number).copied().unwrap_or(0),
+            faults: self.faults.get(&number).copied().unwrap_or(0),
+            traffic: Traffic {
+                sent_bytes: self.traffics.sent_bytes(number).unwrap_or(0),
+                received_bytes: self.traffics.received_bytes(number),
+            },
+            reason: None,
+            running: Vec::new(),
+        });
+        // The last try of a FAILED task wasn't followed by another one.
+        let retried = |(task, failures): (&TaskId, &u64)| failures - u64::from(self.failed.contains_key(task));
+        let span_ms = self.times[1].zip(self.times[0]).map_or(0, |(last, first)| last.saturating_sub(first));
+        Live {
+            total: counts.total,
+            is_growing: counts.is_growing,
+            completed: counts.completed,
+            failed: counts.failed,
+            cancelled: counts.cancelled,
+            retries: self.failures.iter().map(retried).sum(),
+            seconds: span_ms as f64 / 1e3,
+            workers: workers.collect(),
+            failures: failures.collect(),
+            ..Live::default()
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use titan_manager::HostId;
+    use titan_proto::id::{AttemptId, Epoch, JobId};
+
+    use super::*;
+
+    #[test]
+    fn tasks_that_failed_without_a_try_hide_no_retries() {
+        let [tried, untried] = [0, 1].map(|job| TaskId { job: JobId(job), index: 0 });
+        let host = HostId(0);
+        let failed = |number| {
+            let attempt = AttemptId { epoch: Epoch(1), number };
+            Record::AttemptFailed { task: tried, attempt, host, reason: String::new(), is_its_own: true }
+        };
+        let ended = |task| {
+            let end = TaskEnd {
+                task,
+                state: Lifecycle::Failed,
+                attempt: None,
+                attempts: 0,
+                host: None,
+                has_result: false,
+                process: None,
+                reason: None,
+            };
+            Record::Ended { end, summary: None }
+        };
+        let mut history = History::default();
+        for record in [failed(1), failed(2), failed(3), ended(tried), ended(untried)] {
+            history.add(Entry::Manager { record, at_ms: 0 });
+        }
+        assert_eq!(history.live().retries, 2);
+    }
+
+    #[test]
+    fn tasks_are_called_as_progress_calls_them() {
+        let name = |name: &str, group| JobName { name: name.to_owned(), group };
+        let task = |job, index| TaskId { job: JobId(job), index };
+        assert_eq!(label(&[name("map", 1)], task(0, 6)), "7");
+        let jobs = [name("frame", 4), name("join", 1)];
+        assert_eq!([label(&jobs, task(0, 5)), label(&jobs, task(1, 0))], ["frame 2 (2 of 4)", "join 1"]);
+    }
+}

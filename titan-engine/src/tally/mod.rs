@@ -1,0 +1,448 @@
+//! Counts what happens while a batch runs, for progress and for the summary. Prints nothing.
+//!
+//! # Layout
+//! - this file: the counts. [`live`]: the state of the batch, for others who ask about it. [`names`]: names of tasks.
+
+pub mod live;
+pub mod names;
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::time::{Duration, Instant};
+
+use titan_manager::journal::Traffic;
+use titan_manager::{HostId, Lifecycle, Report, TaskEnd};
+use titan_proto::id::{AttemptId, TaskId};
+
+use crate::driver::notification::Notification;
+use crate::launch::Lasting;
+
+/// Most kinds of failures that are told apart.
+const MAX_FAILURE_KINDS: usize = 1_000;
+
+#[derive(Debug, Clone, Default)]
+pub struct HostTally {
+    pub name: String,
+    pub state: HostState,
+    /// Tasks that it completed.
+    pub done: u64,
+    /// Tasks that it runs now.
+    pub running: u64,
+    /// Bytes of agent that were sent to it.
+    pub sent_bytes: u64,
+    /// All bytes that went there and came from there.
+    pub traffic: Traffic,
+    /// Reason why it isn't up, or wasn't at some time, with the remedy.
+    pub trouble: Option<(String, Option<String>)>,
+    /// True if it was ever there.
+    pub has_joined: bool,
+    /// True if it was never there, for a reason that only a person can change.
+    pub is_hopeless: bool,
+    /// True if its slots have less memory than any task needs.
+    pub is_too_small: bool,
+    /// Number of times that something went wrong there that was no task's own fault.
+    pub faults: u64,
+    /// True if it gets no tasks for a while because of those faults.
+    pub is_quarantined: bool,
+}
+
+impl HostTally {
+    /// Returns its state as JSON and stored files spell it.
+    pub fn word(&self) -> &'static str {
+        if self.state == HostState::Healthy && self.is_quarantined { "quarantined" } else { self.state.word() }
+    }
+
+    /// Returns its state as shown to users.
+    pub fn display_word(&self) -> &'static str {
+        display_word(self.word())
+    }
+
+    /// True if it was there, and its agent may still be.
+    pub fn was_lost(&self) -> bool {
+        matches!(self.state, HostState::Unhealthy | HostState::Away | HostState::Restarting)
+    }
+
+    /// True if it is there and gets tasks.
+    pub fn is_well(&self) -> bool {
+        self.state == HostState::Healthy && !self.is_quarantined
+    }
+}
+
+/// Translates a host state from its JSON spelling to the word shown to users.
+pub fn display_word(word: &str) -> &str {
+    if word == "away" { "disconnected" } else { word }
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum HostState {
+    #[default]
+    Starting,
+    Healthy,
+    Unhealthy,
+    Restarting,
+    /// Its connection is gone, and its agent goes on.
+    Away,
+    /// An engine hasn't lent it yet.
+    Queued,
+    /// An engine would lend it, and nothing needs it.
+    Unused,
+    Down,
+    /// It belonged to the batch before, and the resumed batch goes on without it.
+    LeftOut,
+}
+
+impl HostState {
+    /// Returns the state that has this word, and whether it stands for a quarantine.
+    pub fn of_word(word: &str) -> (Self, bool) {
+        let all = [
+            Self::Healthy,
+            Self::Unhealthy,
+            Self::Restarting,
+            Self::Away,
+            Self::Queued,
+            Self::Unused,
+            Self::Down,
+            Self::LeftOut,
+        ];
+        match all.into_iter().find(|state| state.word() == word) {
+            Some(state) => (state, false),
+            None if word == "quarantined" => (Self::Healthy, true),
+            None => (Self::Starting, false),
+        }
+    }
+
+    fn word(self) -> &'static str {
+        match self {
+            Self::Starting => "starting",
+            Self::Healthy => "healthy",
+            Self::Unhealthy => "unhealthy",
+            Self::Restarting => "restarting",
+            Self::Away => "away",
+            Self::Queued => "queued",
+            Self::Unused => "unused",
+            Self::Down => "down",
+            Self::LeftOut => "left out",
+        }
+    }
+}
+
+/// Failures that differ only in the names in their reasons.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FailureKind {
+    /// True if the tasks are CANCELLED, because something that they waited for ended badly; otherwise they are FAILED.
+    pub is_cancelled: bool,
+    /// Reason of the first of them.
+    pub reason: String,
+    /// True if the reasons of others name other things.
+    pub is_varied: bool,
+    pub tasks: Vec<TaskId>,
+    /// Hosts on which they were tried last.
+    pub hosts: BTreeSet<HostId>,
+}
+
+impl FailureKind {
+    pub fn state(&self) -> &'static str {
+        if self.is_cancelled { "CANCELLED" } else { "FAILED" }
+    }
+}
+
+#[derive(Debug)]
+pub struct Tally {
+    pub begun: Instant,
+    pub hosts: Vec<HostTally>,
+    pub first_start: Option<Instant>,
+    /// Time at which the last task came to its end, good or bad.
+    pub last_end: Option<Instant>,
+    /// Time that completed attempts computed, summed.
+    pub compute: Duration,
+    /// Time from the starts of these attempts to their completions as seen here, summed.
+    pub turnaround: Duration,
+    /// Attempts that failed or were lost while they ran, and were followed by another.
+    pub retries: u64,
+    pub completed: u64,
+    /// Tasks that weren't run, since an earlier batch had made the same outputs.
+    pub kept: u64,
+    pub failures: Vec<FailureKind>,
+    /// The place of each kind in `failures`, by whether it is CANCELLED and by the text that its reasons have in
+    /// common.
+    kinds: HashMap<(bool, String), usize>,
+    /// True if the batch was asked to stop.
+    pub is_stopping: bool,
+    /// Attempts that run, and since when, by task, and then by host.
+    pub running: BTreeMap<(TaskId, HostId), (AttemptId, Instant)>,
+}
+
+impl Tally {
+    /// Starts to count for a batch on hosts of these names.
+    pub fn new(names: impl IntoIterator<Item = String>) -> Self {
+        let host = |name| HostTally { name, ..HostTally::default() };
+        Self {
+            begun: Instant::now(),
+            hosts: names.into_iter().map(host).collect(),
+            first_start: None,
+            last_end: None,
+            compute: Duration::ZERO,
+            turnaround: Duration::ZERO,
+            retries: 0,
+            completed: 0,
+            kept: 0,
+            failures: Vec::new(),
+            kinds: HashMap::new(),
+            is_stopping: false,
+            running: BTreeMap::new(),
+        }
+    }
+
+    /// Marks hosts that the batch had before, and has no more.
+    pub fn leave_out(&mut self, is_gone: impl Fn(&str) -> bool) {
+        for host in self.hosts.iter_mut().filter(|host| is_gone(&host.name)) {
+            host.state = HostState::LeftOut;
+        }
+    }
+
+    /// Returns the hosts that the batch has.
+    pub fn present(&self) -> impl Iterator<Item = &HostTally> {
+        self.hosts.iter().filter(|host| host.state != HostState::LeftOut)
+    }
+
+    pub fn name(&self, host: HostId) -> &str {
+        &self.hosts[host.0 as usize].name
+    }
+
+    fn host(&mut self, host: HostId) -> &mut HostTally {
+        &mut self.hosts[host.0 as usize]
+    }
+
+    pub fn note(&mut self, note: &Notification) {
+        match note {
+            Notification::Joined { host, joined } => {
+                let tally = self.host(*host);
+                tally.state = HostState::Healthy;
+                (tally.has_joined, tally.is_hopeless) = (true, false);
+                tally.sent_bytes += joined.story.sent_bytes.unwrap_or(0);
+            }
+            Notification::Trouble { host, error } => {
+                self.host(*host).trouble = Some((error.reason.clone(), error.hint.clone()));
+            }
+            Notification::Lost { host, reason } => {
+                let host = self.host(*host);
+                // The reason why a host can't be reached says more than that it wasn't heard.
+                let is_known = host.state != HostState::Healthy && host.trouble.is_some();
+                host.state = HostState::Restarting;
+                if !is_known {
+                    host.trouble = Some((reason.clone(), None));
+                }
+            }
+            Notification::Down { host, error } => {
+                let host = self.host(*host);
+                host.state = HostState::Down;
+                host.is_hopeless = !host.has_joined && matches!(error.lasting, Lasting::Permanent | Lasting::Stranger);
+                host.trouble = Some((error.reason.clone(), error.hint.clone()));
+            }
+            Notification::Away { host, reason } => {
+                self.host(*host).state = HostState::Away;
+                self.host(*host).trouble = Some((reason.clone(), None));
+            }
+            Notification::Queued { host, reason } => {
+                self.host(*host).state = HostState::Queued;
+                self.host(*host).trouble = Some((reason.clone(), None));
+            }
+            Notification::Unneeded { host } => self.host(*host).state = HostState::Unused,
+            Notification::Back { host } => self.host(*host).state = HostState::Healthy,
+            Notification::Manager(report) => self.report(report),
+            Notification::Missed(end) => {
+                self.add_missed(end);
+                self.stop_running(end.task, None);
+                self.last_end = Some(Instant::now());
+            }
+            Notification::Stopping(_) | Notification::Cancelling => self.is_stopping = true,
+            Notification::Moved { host, traffic } => self.host(*host).traffic += *traffic,
+            Notification::DeputiesAway { .. }
+            | Notification::UpToDate
+            | Notification::NoMoreTasks { .. }
+            | Notification::Left { .. }
+            | Notification::Remark { .. }
+            | Notification::Said { .. } => {}
+        }
+    }
+
+    fn report(&mut self, report: &Report) {
+        match report {
+            Report::Started { task, host, attempt } | Report::Adopted { task, host, attempt } => {
+                self.on_started(*task, *host, *attempt);
+            }
+            Report::Completed { task, host, compute, process, .. } => {
+                self.on_completed(*task, *host, *compute);
+                // A result of an earlier batch was no work of the host.
+                let has_run = process.is_some() || !compute.is_zero();
+                self.host(*host).done += u64::from(has_run);
+            }
+            Report::AttemptFailed { task, host, attempt, of, .. } => {
+                self.retries += u64::from(attempt < of);
+                self.stop_running(*task, Some(*host));
+            }
+            Report::Unhealthy { host, .. } => self.host(*host).state = HostState::Unhealthy,
+            Report::HealthyAgain { host } => self.host(*host).state = HostState::Healthy,
+            Report::Lost { host, .. } => self.on_lost(*host),
+            Report::TooSmall { host, slot_bytes, task_bytes } => {
+                let size = titan_config::units::human_size;
+                let reason =
+                    format!("each slot has {} of memory, but a task needs {}", size(*slot_bytes), size(*task_bytes));
+                self.host(*host).trouble = Some((reason, None));
+                self.host(*host).is_too_small = true;
+            }
+            Report::HostLacks { task, host, .. } => self.stop_running(*task, Some(*host)),
+            Report::HostFault { host } => self.host(*host).faults += 1,
+            Report::Quarantined { host, faults, reason, .. } => {
+                self.host(*host).is_quarantined = true;
+                self.host(*host).trouble = Some((format!("{faults} consecutive host failures (last: {reason})"), None));
+            }
+            Report::Released { host, .. } => self.host(*host).is_quarantined = false,
+            Report::SetupFailed { task, host, reason } => {
+                self.stop_running(*task, Some(*host));
+                self.host(*host).trouble = Some((reason.clone(), None));
+            }
+            Report::NoneUp { .. }
+            | Report::Ready { .. }
+            | Report::Unready { .. }
+            | Report::Late { .. }
+            | Report::Held { .. }
+            | Report::Speculated { .. }
+            | Report::Crowded { .. } => {}
+        }
+    }
+
+    fn on_started(&mut self, task: TaskId, host: HostId, attempt: AttemptId) {
+        let now = Instant::now();
+        self.first_start.get_or_insert(now);
+        if self.running.insert((task, host), (attempt, now)).is_none() {
+            self.host(host).running += 1;
+        }
+    }
+
+    fn on_completed(&mut self, task: TaskId, host: HostId, compute: Duration) {
+        let now = Instant::now();
+        self.completed += 1;
+        self.last_end = Some(now);
+        self.compute += compute;
+        self.turnaround += self.running.get(&(task, host)).map_or(compute, |(_, since)| now - *since);
+        self.stop_running(task, None);
+    }
+
+    fn on_lost(&mut self, host: HostId) {
+        self.retries += self.host(host).running;
+        self.host(host).running = 0;
+        self.running.retain(|(_, at), _| *at != host);
+    }
+
+    /// Notes that a task doesn't run any more on that host, or on any.
+    fn stop_running(&mut self, task: TaskId, only: Option<HostId>) {
+        let (first, last) = match only {
+            Some(host) => (host, host),
+            None => (HostId(0), HostId(u32::MAX)),
+        };
+        while let Some((&(_, host), _)) = self.running.range((task, first)..=(task, last)).next() {
+            self.running.remove(&(task, host));
+            self.host(host).running -= 1;
+        }
+    }
+
+    /// Counts a task that ended otherwise than COMPLETED.
+    pub fn add_missed(&mut self, end: &TaskEnd) {
+        let is_cancelled = end.state == Lifecycle::Cancelled;
+        // A task without a reason was cancelled with all others, and isn't reported by itself.
+        let Some(reason) = &end.reason else { return };
+        let like = (is_cancelled, kind_of(reason));
+        if let Some(place) = self.kinds.get(&like) {
+            let kind = &mut self.failures[*place];
+            kind.is_varied |= kind.reason != *reason;
+            kind.tasks.push(end.task);
+            kind.hosts.extend(end.host);
+        } else if self.failures.len() < MAX_FAILURE_KINDS {
+            let hosts = end.host.into_iter().collect();
+            let (reason, is_varied, tasks) = (reason.clone(), false, vec![end.task]);
+            self.kinds.insert(like, self.failures.len());
+            self.failures.push(FailureKind { is_cancelled, reason, is_varied, tasks, hosts });
+        }
+    }
+
+    /// Estimates the time until the end. None before some tasks are done, and when only the last ones run, since it
+    /// isn't known how long those take.
+    pub fn remaining(&self, waiting: u64) -> Option<Duration> {
+        const ENOUGH: u64 = 4;
+        if self.completed < ENOUGH || waiting == 0 {
+            return None;
+        }
+        let spent = self.first_start?.elapsed();
+        let running: u64 = self.hosts.iter().map(|host| host.running).sum();
+        let left = waiting as f64 + running as f64 / 2.0;
+        Some(spent.mul_f64(left / self.completed as f64))
+    }
+
+    /// Divides the wall time into its parts.
+    pub fn division(&self, ended: Instant) -> Division {
+        let first = self.first_start.unwrap_or(ended);
+        let last = self.last_end.unwrap_or(first).max(first);
+        let work = last - first;
+        let share = match self.turnaround.as_secs_f64() {
+            0.0 => 1.0,
+            turnaround => (self.compute.as_secs_f64() / turnaround).clamp(0.0, 1.0),
+        };
+        let compute = work.mul_f64(share);
+        Division { start_up: first - self.begun, compute, transfer: work - compute, encoding: ended - last }
+    }
+}
+
+/// Takes the names out of a reason, so that failures of one kind have the same text. Names are text in quotes, the word
+/// after "output", and the number after a "task" at the beginning.
+fn kind_of(reason: &str) -> String {
+    let mut kind: Vec<&str> = Vec::new();
+    let mut in_quotes = false;
+    for word in reason.split(' ') {
+        let bare = word.trim_end_matches([':', ',', ';', '.']);
+        let begins = !in_quotes && word.starts_with('\'');
+        if in_quotes || begins {
+            in_quotes = !bare.ends_with('\'') || (begins && bare.len() == 1);
+            kind.extend(begins.then_some("''"));
+        } else if kind.last() == Some(&"output") || kind == ["task"] {
+            kind.push("''");
+        } else {
+            kind.push(word);
+        }
+    }
+    kind.join(" ")
+}
+
+/// The parts of the wall time; together they are all of it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Division {
+    /// Time until the first task ran.
+    pub start_up: Duration,
+    /// The part of the time from the first start to the last completion that tasks were computed in.
+    pub compute: Duration,
+    /// The rest of that time.
+    pub transfer: Duration,
+    /// Time after the last completion: encoding the rest, flushing, renaming.
+    pub encoding: Duration,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failures_of_one_kind_differ_in_names_only() {
+        for (one, other) in [
+            ("its input 'a b' isn't there", "its input 'c' isn't there"),
+            ("it made no output o/7", "it made no output o/8"),
+            ("cannot write its output a: No space left", "cannot write its output b: No space left"),
+            ("task 1 of a FAILED", "task 22 of a FAILED"),
+        ] {
+            assert_eq!(kind_of(one), kind_of(other));
+        }
+        for (one, other) in
+            [("exit 3", "exit 4"), ("can't open 'a' here", "can't open 'a' there"), ("task 1 of a", "task 1 of b")]
+        {
+            assert_ne!(kind_of(one), kind_of(other));
+        }
+    }
+}

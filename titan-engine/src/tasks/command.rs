@@ -1,0 +1,211 @@
+//! The tasks of a command: words, environment and files, with the values of the task filled in.
+
+use std::ffi::OsStr;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::path::PathBuf;
+
+use titan_proto::command::{CommandTask, Secret, Word};
+use titan_proto::files::BlobId;
+use titan_proto::id::JobId;
+use titan_proto::message::Part;
+
+use super::table::Table;
+use super::{Asked, JobTasks, identity_of};
+use crate::batch::job::words_of;
+use crate::batch::{Array, InputSpec, Job, Run, Stdin, Workdir};
+use crate::files::{Input, Output, TaskFiles};
+use titan_config::pattern::shell;
+
+/// Empty stdin. It exists on every host, and tasks read it by default.
+const NOTHING: &[u8] = b"/dev/null";
+
+#[derive(Debug)]
+pub struct CommandTasks {
+    pub(crate) job: Job,
+    pub(crate) values: TaskValues,
+    /// True if each task runs in a folder of its own.
+    pub(crate) in_scratch: bool,
+    /// True if nothing but its files matters of what a task has done. It needn't run again as long as they are there.
+    pub(crate) leaves_only_files: bool,
+    /// Hash of the services that the tasks use, if there are any.
+    pub(crate) served_by: Option<BlobId>,
+    /// Jobs that the tasks wait for without being given their files.
+    pub(crate) follows: Vec<JobId>,
+    /// Folder that a relative workdir is relative to; None if the host decides that.
+    pub(crate) root: Option<PathBuf>,
+    /// File that is kept as the stdin of all tasks.
+    pub(crate) kept_stdin: PathBuf,
+}
+
+/// Place of the values of tasks.
+#[derive(Debug)]
+pub enum TaskValues {
+    Array(Array),
+    Table(Table),
+    /// The only task has none, and is known by its host.
+    OnHost(String),
+}
+
+impl CommandTasks {
+    /// Returns the number by which the task and people know it, from 1.
+    fn number(&self, index: u32) -> u64 {
+        let position = if let TaskValues::Array(array) = &self.values { array.position(index) } else { index };
+        u64::from(position) + 1
+    }
+
+    /// Returns the values that are filled in, if the task is still under way.
+    fn filled(&self, index: u32) -> Option<Vec<Vec<u8>>> {
+        match &self.values {
+            TaskValues::Array(array) => Some(array.values(index)),
+            TaskValues::Table(table) => table.get(index),
+            TaskValues::OnHost(_) => Some(Vec::new()),
+        }
+    }
+
+    /// Returns the command of a task with these values, so that it can be pasted into sh.
+    pub fn command_line(&self, values: &[Vec<u8>], index: u32) -> Vec<u8> {
+        command_line(&self.job, values, self.number(index))
+    }
+
+    /// Returns the folder on the host in which the task runs, if the job names one.
+    fn folder(&self, values: &[Vec<u8>], number: u64) -> Option<Vec<u8>> {
+        let Workdir::Named(folder) = &self.job.workdir else { return None };
+        let folder = folder.text(values, number);
+        // `~/` is the home on the host where the task runs.
+        let Some(root) = self.root.as_ref().filter(|_| !folder.starts_with(b"~/")) else { return Some(folder) };
+        Some(root.join(OsStr::from_bytes(&folder)).into_os_string().into_vec())
+    }
+
+    /// Returns the path of a task's stdin, as seen from where the task runs. None: it is empty.
+    fn stdin(&self, values: &[Vec<u8>], number: u64) -> Option<Vec<u8>> {
+        let file = match &self.job.stdin {
+            Stdin::Nothing => return None,
+            Stdin::File(file) => Some(file.text(values, number)).filter(|file| file != NOTHING)?,
+            Stdin::Kept => self.kept_stdin.as_os_str().as_bytes().to_vec(),
+        };
+        if !self.in_scratch {
+            return Some(file);
+        }
+        Input::from_anywhere(&file).map(|input| input.own_place().to_vec()).ok()
+    }
+
+    fn files_of(&self, values: &[Vec<u8>], number: u64) -> Result<TaskFiles, String> {
+        let mut files = files(&self.job, values, number, self.in_scratch)?;
+        if self.in_scratch && self.job.stdin == Stdin::Kept {
+            files.inputs.push(Input::from_anywhere(self.kept_stdin.as_os_str().as_bytes())?);
+        }
+        Ok(files)
+    }
+
+    /// Returns the variables that differ from task to task, or all of them.
+    fn env(&self, values: &[Vec<u8>], number: u64, all: bool) -> Vec<(Vec<u8>, Secret<Word>)> {
+        let wanted = self.job.env.iter().filter(|variable| all || variable.value.has_holes());
+        wanted.map(|variable| (variable.name.clone(), Secret(variable.value.whole(values, number)))).collect()
+    }
+}
+
+impl JobTasks for CommandTasks {
+    fn part(&self, index: u32) -> Part {
+        let (filled, number) = (self.filled(index), self.number(index));
+        let values = filled.as_deref().unwrap_or_default();
+        Part::Command(Box::new(CommandTask {
+            words: if filled.is_some() { words(&self.job, values, number) } else { Vec::new() },
+            number,
+            env: self.env(values, number, false),
+            folder: self.folder(values, number),
+            stdin: self.stdin(values, number),
+            inputs: Vec::new(),
+            outputs: Vec::new(),
+        }))
+    }
+
+    fn files(&self, index: u32) -> Result<TaskFiles, String> {
+        self.filled(index).map_or(Ok(TaskFiles::default()), |values| self.files_of(&values, self.number(index)))
+    }
+
+    /// Returns the identity of a task of an array. Later batches know those of other jobs by nothing.
+    fn identity(&self, index: u32) -> Option<BlobId> {
+        let TaskValues::Array(array) = &self.values else { return None };
+        if !self.leaves_only_files {
+            return None;
+        }
+        let (values, number) = (array.values(index), self.number(index));
+        let outputs = self.files(index).map(|files| files.outputs).unwrap_or_default();
+        let outputs: Vec<_> =
+            outputs.iter().map(|output| (&output.pattern, output.folder.as_os_str().as_bytes())).collect();
+        let (words, env) = (words(&self.job, &values, number), self.env(&values, number, true));
+        let (folder, stdin) = (self.folder(&values, number), self.stdin(&values, number));
+        let identity = identity_of(&("command", words, env, folder, stdin, &self.job.setup, outputs));
+        Some(self.served_by.map_or(identity, |services| identity_of(&(identity, services))))
+    }
+
+    fn follows(&self) -> &[JobId] {
+        &self.follows
+    }
+
+    fn base(&self) -> &[Input] {
+        &self.job.base
+    }
+
+    fn values(&self, index: u32) -> Vec<Vec<u8>> {
+        match &self.values {
+            TaskValues::OnHost(host) => vec![host.clone().into_bytes()],
+            _ => self.filled(index).unwrap_or_default(),
+        }
+    }
+
+    fn command(&self, index: u32) -> Option<Vec<u8>> {
+        self.filled(index).map(|values| self.command_line(&values, index))
+    }
+
+    fn conclude(&self, index: u32) -> Asked {
+        let TaskValues::Table(table) = &self.values else {
+            return Asked { values: self.values(index), command: self.command(index).unwrap_or_default() };
+        };
+        let values = table.take(index);
+        Asked { command: self.command_line(&values, index), values }
+    }
+}
+
+/// Returns the program of a task and its arguments.
+pub fn words(job: &Job, values: &[Vec<u8>], number: u64) -> Vec<Word> {
+    words_of(&job.run, values, number)
+}
+
+/// Returns the command of a task, so that it can be pasted into sh.
+pub fn command_line(job: &Job, values: &[Vec<u8>], number: u64) -> Vec<u8> {
+    let words: Vec<Vec<u8>> = words(job, values, number).iter().map(Word::shown).collect();
+    match &job.run {
+        Run::Shell(_) => shell::script_for_paste(words.last().map(Vec::as_slice).unwrap_or_default()),
+        _ => shell::for_paste(&words),
+    }
+}
+
+/// Returns the files of a task, without those that all tasks are given. A task that runs in a folder of its own is also given its stdin.
+/// Fails with a sentence if a value makes an invalid path.
+pub fn files(job: &Job, values: &[Vec<u8>], number: u64, in_scratch: bool) -> Result<TaskFiles, String> {
+    let mut files = TaskFiles::default();
+    for input in &job.inputs {
+        match input {
+            InputSpec::OfJob(other) => files.of_jobs.push(*other),
+            InputSpec::Path(path) => files.inputs.push(Input::new(&path.path(values, number), path.has_glob())?),
+            InputSpec::Mapped { from, to } => {
+                let to = Input::new(&to.text(values, number), false)?.text;
+                let from = Input::from_anywhere(&from.text(values, number))?;
+                files.inputs.push(Input { place: Some(to), ..from });
+            }
+        }
+    }
+    if let Stdin::File(stdin) = &job.stdin
+        && in_scratch
+    {
+        let stdin = stdin.text(values, number);
+        if stdin != NOTHING {
+            files.inputs.push(Input::from_anywhere(&stdin)?);
+        }
+    }
+    for output in &job.outputs {
+        files.outputs.push(Output::new(&output.path(values, number), output.has_glob())?);
+    }
+    Ok(files)
+}

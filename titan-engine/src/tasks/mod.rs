@@ -1,0 +1,89 @@
+//! Makes tasks of the jobs of a batch: what each runs, with its values and files, when it is needed.
+//!
+//! # Layout
+//! - this file: what the driver and the sinks ask of a job.
+//! - [`command`]: the tasks of a command; [`table`]: the values of those under way, where there are too many to compute.
+//! - [`kernels`]: the tasks of an array of kernel runs; [`parts`]: those that a program asks for one by one.
+//! - [`spec`]: the job as the manager and the agents see it.
+//! - [`feed`]: reads values as tasks are needed.
+
+pub mod command;
+pub(crate) mod feed;
+pub mod inputs;
+pub mod kernels;
+pub mod parts;
+pub mod spec;
+pub(crate) mod table;
+
+use serde::Serialize;
+use sha2::{Digest, Sha256};
+use titan_proto::codec;
+use titan_proto::files::BlobId;
+use titan_proto::id::JobId;
+use titan_proto::message::Part;
+
+use crate::files::{Input, TaskFiles};
+
+/// Work of the tasks of one job.
+pub trait JobTasks: Send + Sync {
+    /// Returns the part of the job's work that the task does. For a command, this is everything but its files.
+    fn part(&self, _index: u32) -> Part {
+        Part::OfJob
+    }
+
+    /// Returns the files of the task. An error is a sentence, and fails the task.
+    fn files(&self, _index: u32) -> Result<TaskFiles, String> {
+        Ok(TaskFiles::default())
+    }
+
+    /// Returns a hash that identifies the task, apart from the contents that it is given. None: the identity isn't recorded.
+    fn identity(&self, _index: u32) -> Option<BlobId> {
+        None
+    }
+
+    /// Returns the jobs that the tasks wait for without being given their files.
+    fn follows(&self) -> &[JobId] {
+        &[]
+    }
+
+    /// Returns the inputs that all tasks of the job are given. They never change.
+    fn base(&self) -> &[Input] {
+        &[]
+    }
+
+    /// Returns the values of a task that is under way.
+    fn values(&self, _index: u32) -> Vec<Vec<u8>> {
+        Vec::new()
+    }
+
+    /// Returns the command of a task that is under way, so that it can be pasted into sh. None: it isn't known any more, or it is no
+    /// command.
+    fn command(&self, _index: u32) -> Option<Vec<u8>> {
+        None
+    }
+
+    /// Returns the values and the command of a task whose end is being reported. Called once for each task.
+    fn conclude(&self, index: u32) -> Asked {
+        Asked { values: self.values(index), command: self.command(index).unwrap_or_default() }
+    }
+}
+
+/// Values and command of a task.
+#[derive(Debug, Clone, Default)]
+pub struct Asked {
+    /// Values that the task was made of.
+    pub values: Vec<Vec<u8>>,
+    /// Command of the task, which can be pasted into sh.
+    pub command: Vec<u8>,
+}
+
+/// The tasks of a kernel that are told apart by their numbers alone.
+pub struct Numbered;
+
+impl JobTasks for Numbered {}
+
+/// Returns a hash that stands for all parts of a task.
+fn identity_of(parts: &impl Serialize) -> BlobId {
+    // Encoding fails only if the parts are too long to be sent to an agent, and then the task never runs.
+    BlobId(Sha256::digest(codec::encode_long(parts).unwrap_or_default()).into())
+}
