@@ -22,9 +22,9 @@ use titan_engine::intake::Intake;
 use titan_engine::state::live::{Live, LiveWorker};
 use titan_engine::state::{Store, Stored};
 
-use crate::commands::attach::Shown;
 use crate::exit::{self, Failure};
 use crate::options::{CommonOptions, Managers};
+use crate::output_files::{ELSEWHERE, FileTail, PRINTED, SAID};
 use crate::place::{Place, Surroundings};
 use crate::signals::{self, Signals};
 use crate::tell;
@@ -36,12 +36,6 @@ const WORD: &str = "in-background";
 const LOOK_SPAN: Duration = Duration::from_millis(50);
 /// Time after which the user is told that titan waits for the end of a pipe.
 const PATIENCE: Duration = Duration::from_secs(2);
-
-/// Files in a batch's directory.
-pub(crate) const PRINTED: &str = "printed";
-pub(crate) const SAID: &str = "said";
-/// File that is there if tasks have printed elsewhere too.
-pub(crate) const ELSEWHERE: &str = "printed-elsewhere";
 
 /// Choice of the hosts that a batch is handed over to.
 static HANDED_TO: OnceLock<Members> = OnceLock::new();
@@ -203,7 +197,7 @@ impl Front {
         let Some((said_before, path)) = place else { return self.ended().await };
         let path = PathBuf::from(OsString::from_vec(path[1..].to_vec()));
         let said_before = String::from_utf8_lossy(said_before).parse().unwrap_or(0);
-        let (mut said, since, mut is_told) = (Shown::from(&path.join(SAID), said_before), Instant::now(), false);
+        let (mut said, since, mut is_told) = (FileTail::from(&path.join(SAID), said_before), Instant::now(), false);
         said.pass_on(&mut io::stderr())?;
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         let Ok(batch) = Store::at(path.parent().unwrap_or(&path)).named(&name) else {

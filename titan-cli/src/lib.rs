@@ -13,12 +13,13 @@ mod json;
 mod named_file;
 mod options;
 mod output;
+mod output_files;
 mod place;
 mod progress;
-mod released;
 mod report;
 mod rules;
 mod signals;
+mod snapshot;
 mod tell;
 
 use std::panic;

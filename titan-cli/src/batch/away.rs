@@ -4,12 +4,10 @@ use std::path::Path;
 
 use titan_config::text::printable;
 use titan_engine::deputy::appoint::{Members, stays};
-use titan_engine::deputy::glance::Glance;
 use titan_engine::deputy::home::{self, Away};
 use titan_engine::driver::Ended;
 use titan_engine::ending::Endings;
 use titan_engine::run::Ready;
-use titan_engine::state::{Stored, lock};
 
 use super::Running;
 use super::judge::to_batch;
@@ -121,25 +119,4 @@ pub(crate) async fn send_home(away: &Away, batch: &Path) {
             hosts.join(", ")
         ));
     }
-}
-
-/// If hosts run the batch, asks them what has come of it so far.
-pub(crate) fn glance_at(batch: &Stored) -> Result<Option<Glance>, Failure> {
-    titan_engine::runtime::block_on(glance_async(batch))
-}
-
-/// Does what [`glance_at`] does, on the runtime that runs already.
-pub(crate) async fn glance_async(batch: &Stored) -> Result<Option<Glance>, Failure> {
-    let away = || Away::of(&batch.path).filter(|_| lock::holder(&batch.path).is_none());
-    let Some(asked) = away() else { return Ok(None) };
-    match Glance::take(asked, &batch.path).await {
-        // Somebody has brought it home meanwhile, or does.
-        Err(_) if away().is_none() => Ok(None),
-        taken => Ok(Some(taken?)),
-    }
-}
-
-/// Returns the batch as it was seen.
-pub(crate) fn seen_in(batch: Stored, glance: Option<&Glance>) -> Stored {
-    Stored { path: glance.map_or_else(|| batch.path.clone(), |glance| glance.path.clone()), ..batch }
 }

@@ -1,7 +1,6 @@
 //! `titan attach`: shows a batch that runs without a terminal, as if it ran here.
 
-use std::fs::File;
-use std::io::{self, IsTerminal, Read, Seek, SeekFrom, Write};
+use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 use std::process::Child;
 use std::sync::{Arc, Mutex};
@@ -18,14 +17,15 @@ use titan_engine::state::view::View;
 use titan_engine::state::{Store, Stored};
 use tokio::sync::oneshot;
 
+use super::legacy_format;
 use super::status::tell_that_it_runs;
-use crate::background::{self, ELSEWHERE, PRINTED, SAID};
+use crate::background;
 use crate::batch::Running;
 use crate::exit::{self, Failure};
 use crate::options::StateArgs;
+use crate::output_files::{ELSEWHERE, FileTail, PRINTED, SAID};
 use crate::place::{Place, PlaceOptions};
 use crate::progress::Watched;
-use crate::released;
 use crate::signals::{self, Signals};
 use crate::tell;
 
@@ -59,7 +59,6 @@ without stopping the batch. titan attach exits with the exit code of the batch."
 
 /// Time between two looks for more.
 const LOOK_SPAN: Duration = Duration::from_millis(100);
-const READ_BYTES: usize = 64 << 10;
 /// Longest time between the end of a batch and that of its titan, and between two looks for that.
 const LAST_SPAN: Duration = Duration::from_secs(2);
 const LAST_LOOK_SPAN: Duration = Duration::from_millis(5);
@@ -126,7 +125,7 @@ fn adopt(store: &Store, args: &AttachArgs) -> Result<Stored, Failure> {
 /// Delivers what the hosts of a batch have done and do, as if it ran here, as long as somebody looks.
 fn bring_home(store: &Store, stored: &Stored, batch_dir: Option<&Path>) -> Result<u8, Failure> {
     background::end_with_stdin().map_err(|error| tell::failure(&error))?;
-    let Opened { directory, specification, past } = store.open(stored, &released::convert)?;
+    let Opened { directory, specification, past } = store.open(stored, &legacy_format::convert)?;
     let away = Away::of(&stored.path);
     Running { past, is_resumed: true, away, ..Running::new(&specification.batch, &directory, batch_dir) }.run()
 }
@@ -165,7 +164,7 @@ impl Watch {
     fn follow(&self) -> Result<u8, Failure> {
         let Self { batch, is_quiet, progress, .. } = self;
         let (mut printed, mut said) =
-            (Shown::from(&batch.path.join(PRINTED), 0), Shown::from(&batch.path.join(SAID), 0));
+            (FileTail::from(&batch.path.join(PRINTED), 0), FileTail::from(&batch.path.join(SAID), 0));
         let with = |act: &dyn Fn(&mut Watched)| {
             if let Some(Ok(mut progress)) = progress.as_ref().map(|progress| progress.lock()) {
                 act(&mut progress);
@@ -223,43 +222,5 @@ fn wait_for_last_words(holder: &Holder) {
     let until = Instant::now() + LAST_SPAN;
     while is_here && Instant::now() < until && test_kill_process(pid).is_ok() {
         thread::sleep(LAST_LOOK_SPAN);
-    }
-}
-
-/// A file that a titan in the background writes, as far as it was shown here.
-pub(crate) struct Shown {
-    path: PathBuf,
-    file: Option<File>,
-    bytes: u64,
-}
-
-impl Shown {
-    /// Shows the file from its byte number `bytes` on.
-    pub(crate) fn from(path: &Path, bytes: u64) -> Self {
-        Self { path: path.to_owned(), file: None, bytes }
-    }
-
-    fn has_more(&self) -> bool {
-        std::fs::metadata(&self.path).is_ok_and(|data| data.len() > self.bytes)
-    }
-
-    /// Passes on all that has come since the last time.
-    pub(crate) fn pass_on(&mut self, to: &mut dyn Write) -> Result<(), Failure> {
-        if self.file.is_none() {
-            self.file =
-                File::open(&self.path).and_then(|mut file| file.seek(SeekFrom::Start(self.bytes)).map(|_| file)).ok();
-        }
-        let Some(file) = &mut self.file else { return Ok(()) };
-        let mut buffer = vec![0; READ_BYTES];
-        loop {
-            let length = file.read(&mut buffer).map_err(|error| {
-                Failure::plain(exit::CANNOT_WRITE, format!("cannot read {}: {error}", self.path.display()))
-            })?;
-            if length == 0 {
-                return to.flush().map_err(|error| tell::failure(&error));
-            }
-            self.bytes += length as u64;
-            to.write_all(&buffer[..length]).map_err(|error| tell::failure(&error))?;
-        }
     }
 }

@@ -10,13 +10,13 @@ use titan_manager::{End, Verdict};
 use titan_proto::id::Epoch;
 
 use super::hosts::on_each_host;
+use super::legacy_format;
 use super::status::over_line;
 use crate::background;
 use crate::batch::away;
 use crate::exit::{self, Failure};
 use crate::json;
 use crate::options::StateArgs;
-use crate::released;
 use titan_config::cluster::Host;
 use titan_config::text::printable;
 use titan_engine::deputy::home::{self, Away};
@@ -141,13 +141,13 @@ async fn end_away(store: &Store, batch: &Stored, away: &Away) -> Result<Option<E
     };
     // Logs of services are there too.
     let has_services = || {
-        let specification = batch.specification(&released::convert_hosts);
+        let specification = batch.specification(&legacy_format::convert_hosts);
         specification.is_ok_and(|it| it.batch.jobs.iter().any(|job| job.service.is_some()))
     };
     let is_empty = |end: &mut EndMark| end.verdict.completed + end.verdict.failed == 0 && !has_services();
     let Some(end) = end.take_if(is_empty) else { return Ok(end) };
     away::send_home(away, &batch.path).await;
-    let opened = store.open(batch, &released::convert_hosts)?;
+    let opened = store.open(batch, &legacy_format::convert_hosts)?;
     let (words, EndMark { verdict, exit_code, state, .. }) = (over_line(batch, &end), end);
     let concluded = opened.directory.conclude(Conclusion { verdict, exit_code, is_final: true, state });
     let concluded = concluded.and_then(|()| background::leave_word(&batch.path, &words));
@@ -157,7 +157,7 @@ async fn end_away(store: &Store, batch: &Stored, away: &Away) -> Result<Option<E
 
 /// Ends a batch that no titan process is running: unfinished tasks become CANCELLED, and what still runs on the hosts is stopped.
 fn end_it(store: &Store, batch: &Stored) -> Result<(), Failure> {
-    let opened = store.open(batch, &released::convert_hosts)?;
+    let opened = store.open(batch, &legacy_format::convert_hosts)?;
     if let Err(failure) = send_away(batch, &opened) {
         crate::tell::to_stderr(&failure.message.unwrap_or_default());
     }

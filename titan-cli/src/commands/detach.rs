@@ -12,11 +12,12 @@ use titan_engine::state::ended::EndMark;
 use titan_engine::state::lock::Handover;
 use titan_engine::state::{Store, Stored, lock};
 
+use super::legacy_format;
 use super::status::over_line;
 use crate::batch::Running;
 use crate::exit::{self, Failure};
 use crate::options::{Managers, StateArgs, parse_managers};
-use crate::{background, released, tell};
+use crate::{background, tell};
 
 /// Detach a batch, so that it keeps running on its hosts without the local machine
 #[derive(Debug, Args)]
@@ -68,7 +69,7 @@ pub(super) fn run(args: &DetachArgs) -> Result<u8, Failure> {
         refuse_if_over(&batch)?;
     }
     background::hand_to(args.managers.as_ref());
-    let Opened { directory, specification, past } = store.open(&batch, &released::convert)?;
+    let Opened { directory, specification, past } = store.open(&batch, &legacy_format::convert)?;
     let left = Running { past, is_resumed: true, ..Running::new(&specification.batch, &directory, batch_dir) }.run();
     if left.is_err() {
         tell::to_stderr(&format!(
@@ -93,7 +94,7 @@ fn refuse_if_over(batch: &Stored) -> Result<(), Failure> {
 
 /// Checks that hosts can take the batch over, before it is taken from the titan that runs it.
 fn check(batch: &Stored, managers: Option<&Managers>) -> Result<(), Failure> {
-    let cluster = batch.specification(&released::convert)?.batch.cluster;
+    let cluster = batch.specification(&legacy_format::convert)?.batch.cluster;
     if !cluster.hosts.iter().any(stays) {
         let problem = format!("cannot detach batch {}: all of its hosts depend on the local machine", batch.id);
         let hint =

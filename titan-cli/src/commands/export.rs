@@ -9,12 +9,12 @@ use titan_manager::{Lifecycle, Record, TaskEnd};
 use titan_proto::id::{JobId, TaskId};
 
 use super::status::time;
-use crate::batch::away::{glance_at, seen_in};
 use crate::exit::Failure;
 use crate::json::line;
 use crate::options::StateArgs;
 use crate::output::record::text;
 use crate::output::results::table_row;
+use crate::snapshot::{glance_at, seen_in};
 use titan_engine::state::Store;
 use titan_engine::state::view::{self, label};
 

@@ -3,6 +3,7 @@
 //! # Layout
 //! - this file: the list of commands.
 //! - [`dry_run`]: shows tasks instead of running them, for several commands.
+//! - [`legacy_format`]: opens batches of Titan 0.1.0 by parsing their stored command lines.
 //! - [`short_help`]: the options that `-h` shows.
 //! - `reference` (tests only): generates `docs/reference/cli.md`.
 
@@ -20,6 +21,7 @@ mod explore;
 mod export;
 mod hosts;
 mod init;
+mod legacy_format;
 mod logs;
 mod man;
 pub(crate) mod map;

@@ -6,6 +6,7 @@ use std::time::Duration;
 use clap::Args;
 use titan_engine::state::Store;
 
+use super::legacy_format;
 use crate::exit::{self, Failure};
 use crate::options::StateArgs;
 use crate::{report, tell};
@@ -36,12 +37,14 @@ pub(super) fn run(args: &ReportArgs) -> Result<u8, Failure> {
         Some(word) => store.named(word)?,
         None => store.list().into_iter().next().ok_or_else(|| Failure::plain(exit::USAGE, "no batches found"))?,
     };
+    let recorded = batch.specification(&legacy_format::convert).ok().map(|specification| specification.batch);
+    let page = report::page(&batch, recorded)?;
     if args.output.as_ref().is_some_and(|output| output.as_os_str() == "-") {
-        return tell::print(report::page(&batch)?);
+        return tell::print(page);
     }
     let file = args.output.clone().unwrap_or_else(|| PathBuf::from(format!("titan-{}.html", batch.id)));
     // Whoever has typed this can end it.
-    report::write(&batch, &report::page(&batch)?, &file, Duration::MAX)?;
+    report::write(&batch, &page, &file, Duration::MAX)?;
     tell::to_stderr(&format!("titan: {}", file.display()));
     Ok(exit::SUCCESS)
 }

@@ -21,11 +21,12 @@ use titan_engine::state::{Store, Stored, lock};
 use titan_manager::journal::Past;
 use titan_proto::id::JobId;
 
+use super::legacy_format;
 use crate::batch::Running;
 use crate::exit::{self, Failure};
 use crate::options::{DetachOption, NoiseOptions, StateArgs};
 use crate::place::{Place, PlaceOptions};
-use crate::{released, report};
+use crate::report;
 
 /// Resume an interrupted batch or retry its failed tasks; completed tasks are not rerun
 #[derive(Debug, Args)]
@@ -91,7 +92,7 @@ pub(super) fn run(args: &ResumeArgs) -> Result<u8, Failure> {
     let has_place = cluster.is_some() || !hosts.is_empty() || local.is_some() || slurm.is_some();
     let other_place = has_place.then(|| Place::of(&args.place)).transpose()?;
     let more = args.more.as_deref().map(open_values).transpose()?;
-    let Opened { directory, specification, past } = store.open(&stored, &released::convert)?;
+    let Opened { directory, specification, past } = store.open(&stored, &legacy_format::convert)?;
     let counts = past.counts();
     let may_go_on =
         |end: &EndMark| end.state != BatchState::Cancelled && args.retry_failed && counts.completed < counts.total;

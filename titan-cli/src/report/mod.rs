@@ -31,9 +31,8 @@ use titan_engine::state::specification::refuse;
 use titan_engine::state::view::View;
 use titan_engine::state::{Store, Stored, now_ms};
 
-use crate::batch::away::{glance_at, seen_in};
 use crate::exit::{self, Failure};
-use crate::released;
+use crate::snapshot::{glance_at, seen_in};
 use crate::tell;
 use findings::Findings;
 use metrics::Metrics;
@@ -42,23 +41,21 @@ use story::Story;
 /// Time for which a batch that has ended waits for whoever reads its page from a pipe.
 const READER_SPAN: Duration = Duration::from_secs(10);
 
-/// Makes the page of a batch. If hosts run the batch, they are asked.
-pub(crate) fn page(batch: &Stored) -> Result<String, Failure> {
+/// Makes the page of a batch. If hosts run the batch, they are asked. Without `recorded`, the page shows no commands.
+pub(crate) fn page(batch: &Stored, recorded: Option<Batch>) -> Result<String, Failure> {
     let glance = glance_at(batch)?;
     let seen = seen_in(batch.clone(), glance.as_ref());
     let mut view = View::of(batch)?;
     if let Some(live) = glance.as_ref().and_then(|glance| Live::read(&glance.path)) {
         view.live = live;
     }
-    page_of(batch, &seen.path, &view)
+    page_of(batch, recorded, &seen.path, &view)
 }
 
 /// Makes the page of a batch, of which `directory` tells.
-fn page_of(batch: &Stored, directory: &Path, view: &View) -> Result<String, Failure> {
+fn page_of(batch: &Stored, recorded: Option<Batch>, directory: &Path, view: &View) -> Result<String, Failure> {
     let is_early = batch.specification(&refuse).is_err();
-    // A batch whose record can't be read any more is told of without commands.
-    let specification = batch.specification(&released::convert).ok();
-    let story = Story::read(directory, specification.map(|specification| specification.batch), view)?;
+    let story = Story::read(directory, recorded, view)?;
     let findings = Findings::of(&story, directory);
     Ok(page::write(batch, view, &story, &findings, is_early))
 }
@@ -96,7 +93,9 @@ pub(crate) fn at_end(batch: &Batch, directory: &BatchDir, exit_code: u8) -> Resu
         written.map_err(|error| tell::failure(&error))
     });
     if let Some(file) = report {
-        let page = page_of(&stored, &stored.path, &view)?;
+        // A batch in the legacy format was converted when it was opened.
+        let recorded = stored.specification(&refuse).map_or_else(|_| batch.clone(), |recorded| recorded.batch);
+        let page = page_of(&stored, Some(recorded), &stored.path, &view)?;
         write(&stored, &page, &batch.folder.join(file), READER_SPAN)?;
     }
     figures

@@ -13,8 +13,8 @@ use titan_engine::tasks::inputs;
 use super::BatchArgs;
 use super::earlier::{mark_of, of_name};
 use crate::background;
+use crate::commands::legacy_format;
 use crate::exit::{self, Failure};
-use crate::released;
 use crate::tell::{print, to_stderr};
 
 /// Changes the services of this file, if they run and aren't changed by starting them anew. None: they don't run, or the file has jobs.
@@ -25,7 +25,7 @@ pub(crate) fn change_running(args: &BatchArgs) -> Result<Option<u8>, Failure> {
     let batch = super::batch_to_run(args)?;
     let batch_dir = args.common.state.batch_dir.as_deref();
     let Some(running) = find(&batch, batch_dir)? else { return Ok(None) };
-    let there = running.specification(&released::convert)?.batch;
+    let there = running.specification(&legacy_format::convert)?.batch;
     if there.jobs.iter().chain(&batch.jobs).any(|job| job.service.is_none()) {
         return Ok(None);
     }

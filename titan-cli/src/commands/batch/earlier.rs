@@ -10,8 +10,8 @@ use titan_engine::state::view::Brief;
 use titan_engine::state::{Store, Stored, lock};
 use titan_proto::id::BatchId;
 
+use crate::commands::legacy_format;
 use crate::exit::Failure;
-use crate::released;
 use crate::tell::to_stderr;
 
 /// Returns the results of earlier batches that needn't be made again. If the batch doesn't ask for them there are none, but the user is told
@@ -73,7 +73,7 @@ pub(super) fn mark_of(batch: &Stored, file: &FileMark) -> Option<FileMark> {
         let in_full = |mark: &FileMark| mark.path.canonicalize().ok();
         mark.path == file.path || in_full(mark).is_some_and(|path| in_full(file) == Some(path))
     };
-    batch.file(released::file_mark).filter(is_same)
+    batch.file(legacy_format::file_mark).filter(is_same)
 }
 
 /// Offers to reuse results if the file was edited since its last batch, or if that batch didn't complete.

@@ -18,11 +18,11 @@ use titan_proto::id::{AttemptId, JobId, TaskId};
 
 use self::services::Logs;
 use super::status::{looks_again, time};
-use crate::batch::away::{glance_async, glance_at, seen_in};
 use crate::exit::{self, Failure};
 use crate::json::{self, line};
 use crate::options::StateArgs;
 use crate::signals::Signals;
+use crate::snapshot::{glance_async, glance_at, seen_in};
 use titan_config::text::{counted, printable};
 use titan_config::units::human_duration;
 use titan_engine::deputy::glance::Glance;
