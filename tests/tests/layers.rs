@@ -1,0 +1,293 @@
+//! Checks that the top-level modules of each crate form layers: no module depends on itself
+//! through others.
+//!
+//! The dependencies are read from the `crate::` and `super::` paths in the source, unit tests
+//! included.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::fs;
+use std::path::{Path, PathBuf};
+
+/// For each top-level module, the modules that it uses and the files that use them.
+type Graph = BTreeMap<String, BTreeMap<String, BTreeSet<String>>>;
+
+#[test]
+fn the_modules_of_titan_config_form_no_cycle() {
+    assert_layered("titan-config");
+}
+
+#[test]
+fn the_modules_of_titan_engine_form_no_cycle() {
+    assert_layered("titan-engine");
+}
+
+#[test]
+fn the_modules_of_titan_control_form_no_cycle() {
+    if workspace().join("titan-control").exists() {
+        assert_layered("titan-control");
+    }
+}
+
+#[test]
+fn the_modules_of_titan_form_no_cycle() {
+    assert_layered("titan");
+}
+
+#[test]
+fn the_modules_of_titan_cli_form_no_cycle() {
+    assert_layered("titan-cli");
+}
+
+#[test]
+fn the_public_crate_hides_no_module() {
+    for file in source_files(&workspace().join("titan/src")) {
+        let hidden = hides_module(&tokens(&read(&file)));
+        assert!(!hidden, "{} has a `#[doc(hidden)]` module", file.display());
+    }
+}
+
+#[test]
+fn grouped_and_relative_paths_count_as_dependencies() {
+    let source = "
+        use crate::{a::{x, y}, b};
+        use super::super::{c, d::z};
+        use super::sibling;
+        mod tests { use super::super::sibling; use super::super::super::e; }
+        fn f() { super::super::g::h(); }
+    ";
+    let used = used_names(&tokens(source), 2);
+    assert_eq!(used, ["a", "b", "c", "d", "e", "g"]);
+}
+
+#[test]
+fn comments_and_literals_do_not_count_as_dependencies() {
+    let source = r##"
+        // crate::a
+        /* /* nested */ crate::b */
+        fn f<'a>() { ('"', '\'', "\" crate::c", r#"" crate::d \"#, crate::e) }
+    "##;
+    assert_eq!(used_names(&tokens(source), 1), ["e"]);
+}
+
+#[test]
+fn a_hidden_module_is_told_from_other_hidden_items() {
+    let hides = |source| hides_module(&tokens(source));
+    assert!(hides("#[doc(hidden)] #[cfg(unix)] pub mod a;"));
+    assert!(hides("#![doc(hidden)] use b;"));
+    assert!(!hides("#[doc(hidden)] pub fn a() {} pub mod b;"));
+}
+
+#[test]
+fn a_cycle_is_reported_with_its_modules_in_order() {
+    let mut graph = Graph::new();
+    for (from, to) in [("a", "b"), ("b", "c"), ("c", "b"), ("c", "d")] {
+        let uses = graph.entry(from.to_owned()).or_default();
+        uses.insert(to.to_owned(), BTreeSet::new());
+    }
+    assert_eq!(shortest_cycle(&graph, "a"), None);
+    assert_eq!(shortest_cycle(&graph, "b"), Some(vec!["b", "c", "b"]));
+}
+
+fn assert_layered(package: &str) {
+    let graph = module_graph(&workspace().join(package).join("src"));
+    let mut reported = BTreeSet::new();
+    let mut lines = Vec::new();
+    for module in graph.keys() {
+        let Some(cycle) = shortest_cycle(&graph, module) else {
+            continue;
+        };
+        if !reported.insert(cycle.iter().copied().collect::<BTreeSet<_>>()) {
+            continue;
+        }
+        lines.push(cycle.join(" -> "));
+        for (from, to) in cycle.iter().zip(&cycle[1..]) {
+            lines.push(format!("  {from} uses {to} in {:?}", graph[*from][*to]));
+        }
+    }
+    assert!(lines.is_empty(), "the modules of {package} form a cycle:\n{}", lines.join("\n"));
+}
+
+/// Returns the shortest path from `start` back to itself, including both ends.
+fn shortest_cycle<'a>(graph: &'a Graph, start: &'a str) -> Option<Vec<&'a str>> {
+    let mut visited = BTreeSet::new();
+    let mut paths = VecDeque::from([vec![start]]);
+    while let Some(path) = paths.pop_front() {
+        let uses = graph.get(*path.last()?);
+        for next in uses.into_iter().flat_map(BTreeMap::keys) {
+            let longer = [path.as_slice(), &[next.as_str()]].concat();
+            if next == start {
+                return Some(longer);
+            }
+            if visited.insert(next) {
+                paths.push_back(longer);
+            }
+        }
+    }
+    None
+}
+
+fn module_graph(source: &Path) -> Graph {
+    let mut graph = Graph::new();
+    for file in source_files(source) {
+        let relative = file.strip_prefix(source).expect("the file is in `src`");
+        let relative = relative.display().to_string();
+        let path = relative.trim_end_matches(".rs").trim_end_matches("/mod");
+        if matches!(path, "lib" | "main") {
+            continue;
+        }
+        let module = path.split_once('/').map_or(path, |(first, _)| first);
+        let uses = graph.entry(module.to_owned()).or_default();
+        for name in used_names(&tokens(&read(&file)), path.split('/').count()) {
+            if name != module {
+                uses.entry(name).or_default().insert(relative.clone());
+            }
+        }
+    }
+    assert!(!graph.is_empty(), "{} has no modules", source.display());
+    graph
+}
+
+/// Returns the names in the crate root that are used by a file `file_depth` modules below it.
+fn used_names(tokens: &[String], file_depth: usize) -> Vec<String> {
+    let tokens: Vec<&str> = tokens.iter().map(String::as_str).collect();
+    let mut names = Vec::new();
+    // One entry for each open brace: whether it opens an inline module.
+    let mut braces = Vec::new();
+    for (index, &token) in tokens.iter().enumerate() {
+        let (before, mut rest) = tokens.split_at(index);
+        match token {
+            "{" => braces.push(matches!(before, [.., "mod", _])),
+            "}" => _ = braces.pop(),
+            "crate" => {
+                if let [_, ":", ":", path @ ..] = rest {
+                    names.extend(first_segments(path));
+                }
+            }
+            "super" if !matches!(before, [.., "super", ":", ":"]) => {
+                let mut levels = 0;
+                while let ["super", ":", ":", path @ ..] = rest {
+                    levels += 1;
+                    rest = path;
+                }
+                if levels == file_depth + braces.iter().filter(|&&inline| inline).count() {
+                    names.extend(first_segments(rest));
+                }
+            }
+            _ => {}
+        }
+    }
+    names.into_iter().map(str::to_owned).collect()
+}
+
+/// Returns the first segment of a path, or of each path in a `{...}` group.
+fn first_segments<'a>(path: &[&'a str]) -> Vec<&'a str> {
+    if path.first() != Some(&"{") {
+        return path.first().copied().into_iter().collect();
+    }
+    let mut segments = Vec::new();
+    let mut depth = 0;
+    for (&token, &next) in path.iter().zip(&path[1..]) {
+        match token {
+            "{" => depth += 1,
+            "}" if depth == 1 => break,
+            "}" => depth -= 1,
+            _ => {}
+        }
+        if depth == 1 && matches!(token, "{" | ",") && next != "}" {
+            segments.push(next);
+        }
+    }
+    segments
+}
+
+fn hides_module(tokens: &[String]) -> bool {
+    let code = tokens.join(" ");
+    code.contains("# ! [ doc ( hidden ) ]")
+        || code
+            .split("# [ doc ( hidden ) ]")
+            .skip(1)
+            .any(|item| item.split(' ').take_while(|token| !matches!(*token, ";" | "{")).any(|token| token == "mod"))
+}
+
+/// Splits Rust source into words and punctuation marks, dropping comments and literals.
+fn tokens(source: &str) -> Vec<String> {
+    let mut tokens = Vec::new();
+    let mut rest = source.trim_start();
+    while let Some(first) = rest.chars().next() {
+        let length = comment_length(rest).or_else(|| literal_length(rest)).unwrap_or_else(|| {
+            let word = rest.find(|c: char| !c.is_alphanumeric() && c != '_');
+            let length = word.unwrap_or(rest.len()).max(first.len_utf8());
+            tokens.push(rest[..length].to_owned());
+            length
+        });
+        rest = rest[length..].trim_start();
+    }
+    tokens
+}
+
+/// Returns the length of the comment at the start of `text`, if there is one.
+fn comment_length(text: &str) -> Option<usize> {
+    if text.starts_with("//") {
+        return Some(text.find('\n').unwrap_or(text.len()));
+    }
+    if !text.starts_with("/*") {
+        return None;
+    }
+    let (mut end, mut depth) = (2, 1);
+    while depth > 0 {
+        match text.as_bytes().get(end..end + 2)? {
+            b"/*" => (end, depth) = (end + 2, depth + 1),
+            b"*/" => (end, depth) = (end + 2, depth - 1),
+            _ => end += 1,
+        }
+    }
+    Some(end)
+}
+
+/// Returns the length of the string or character literal at the start of `text`, if there is one.
+fn literal_length(text: &str) -> Option<usize> {
+    let unprefixed = text.strip_prefix(['b', 'c']).unwrap_or(text);
+    if let Some(raw) = unprefixed.strip_prefix('r') {
+        let quoted = raw.trim_start_matches('#');
+        let closing = format!("\"{}", &raw[..raw.len() - quoted.len()]);
+        let (_, after) = quoted.strip_prefix('"')?.split_once(&closing)?;
+        return Some(text.len() - after.len());
+    }
+    let mut chars = unprefixed.chars();
+    let quote = chars.next().filter(|c| matches!(c, '"' | '\''))?;
+    let mut ahead = chars.clone();
+    let is_lifetime = quote == '\'' && ahead.next() != Some('\\') && ahead.next() != Some('\'');
+    if is_lifetime {
+        return None;
+    }
+    loop {
+        match chars.next()? {
+            '\\' => _ = chars.next(),
+            c if c == quote => return Some(text.len() - chars.as_str().len()),
+            _ => {}
+        }
+    }
+}
+
+fn source_files(directory: &Path) -> Vec<PathBuf> {
+    let entries =
+        fs::read_dir(directory).unwrap_or_else(|error| panic!("cannot list {}: {error}", directory.display()));
+    let mut files = Vec::new();
+    for entry in entries {
+        let path = entry.expect("the directory is readable").path();
+        if path.is_dir() {
+            files.extend(source_files(&path));
+        } else if path.extension().is_some_and(|extension| extension == "rs") {
+            files.push(path);
+        }
+    }
+    files
+}
+
+fn read(file: &Path) -> String {
+    fs::read_to_string(file).unwrap_or_else(|error| panic!("cannot read {}: {error}", file.display()))
+}
+
+fn workspace() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
+}
