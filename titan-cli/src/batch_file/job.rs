@@ -47,6 +47,7 @@ const JOB: Rules = Rules {
         "retry_wait",
         "priority",
         "rerun",
+        "idempotent",
         "after",
     ],
     aliases: &[],
@@ -190,11 +191,7 @@ pub(super) fn read<'t>(
     let has_axes = section.problems().count() == before_axes;
     let link = section.boolean("link").unwrap_or(false);
     let shared = Settings::of(&mut section, defaults);
-    let rerun = section.parsed("rerun", |text| match text {
-        "anytime" => Ok(Rerun::Anytime),
-        "lost" => Ok(Rerun::Lost),
-        _ => Err("unknown mode: expected \"anytime\" or \"lost\"".to_owned()),
-    });
+    let (rerun, is_idempotent) = rerun_rule(&mut section);
     let mut reader = Reader { section, others, anchor, axes, own: None };
     if link && has_axes {
         reader.check_lengths();
@@ -237,10 +234,26 @@ pub(super) fn read<'t>(
         retry_wait: shared.retry_wait,
         priority: shared.priority.unwrap_or(0),
         rerun,
+        is_idempotent,
         after,
         ..Job::default()
     };
     Some(Entry { job, places, is_sound: problems.count() == before })
+}
+
+/// Reads `rerun` and `idempotent`. `idempotent = false` also overrides the default of a job with outputs.
+fn rerun_rule(section: &mut Section<'_, '_>) -> (Option<Rerun>, bool) {
+    let rerun = section.parsed("rerun", |text| match text {
+        "anytime" => Ok(Rerun::Anytime),
+        "lost" => Ok(Rerun::Lost),
+        _ => Err("unknown mode: expected \"anytime\" or \"lost\"".to_owned()),
+    });
+    let Some(is_idempotent) = section.boolean("idempotent") else { return (rerun, false) };
+    if rerun.is_some() {
+        let span = section.key_span("idempotent");
+        section.problems().add(span, "a job cannot have both 'rerun' and 'idempotent'", "remove one key");
+    }
+    ((!is_idempotent).then_some(Rerun::Lost), is_idempotent)
 }
 
 fn axes(section: &mut Section<'_, '_>, anchor: Anchor<'_>, sets: &mut Sets) -> Vec<Axis> {

@@ -61,6 +61,7 @@ const SERVICE: Rules = Rules {
         ("retry_wait", "restart"),
         ("volumes", "workdir"),
         ("environment", "env"),
+        ("idempotent", "only jobs can be idempotent; 'replicas' and 'stateful' determine when a replica is replaced"),
         (
             "image",
             "container images are not supported: use a command that starts the container, \

@@ -450,3 +450,21 @@ fn an_error_under_an_old_name_uses_that_name_and_its_location() {
     assert_refused(&service("alive = { every = 'x' }"), "invalid value 'x' for every");
     assert_refused(&service("keep = ['log']"), "have the same output log\n --> b.toml:6:9");
 }
+
+#[test]
+fn a_job_can_declare_whether_it_is_idempotent() {
+    let rule = |line: &str| {
+        let file = read_text_in(folder().path(), &format!("[[job]]\nname = 'a'\nshell = 'true'\n{line}")).unwrap();
+        (file.entries[0].job.is_idempotent, file.entries[0].job.rerun)
+    };
+    assert_eq!(rule(""), (false, None));
+    assert_eq!(rule("idempotent = true"), (true, None));
+    assert_eq!(rule("idempotent = false"), (false, Some(titan_manager::Rerun::Lost)));
+}
+
+#[test]
+fn idempotent_is_refused_beside_rerun_and_for_services() {
+    let keys = "name = 'a'\nshell = 'true'\nidempotent = true\n";
+    assert_refused(&format!("[[job]]\n{keys}rerun = 'lost'"), "cannot have both 'rerun' and 'idempotent'");
+    assert_refused(&format!("[[service]]\n{keys}"), "only jobs can be idempotent");
+}

@@ -57,6 +57,9 @@ pub struct Job {
     pub priority: i32,
     /// Rule for running a task again that may still run elsewhere. None: anytime if it leaves nothing but its outputs.
     pub rerun: Option<Rerun>,
+    /// Whether a task may be rerun at once when its host stops responding, even though it has side effects.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_idempotent: bool,
     /// Jobs that this one waits for, and services that it needs.
     pub after: Vec<Dependency>,
     /// Rules for a service, whose tasks run as long as others need them. None: they run to their end.

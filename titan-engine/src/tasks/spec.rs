@@ -111,6 +111,7 @@ fn spec(job: &Job, scheduler: &Scheduler, work: Work, tasks: u32, retries: u32) 
 fn command_job(batch: &Batch, job: &Job, scheduler: &Scheduler, directory: &Path) -> ReadyJob {
     let workdir = workdir(batch, job);
     let in_scratch = workdir == command::Workdir::Scratch;
+    let is_hermetic = in_scratch && !job.outputs.is_empty();
     let (values, tasks) = match &job.values {
         Values::Array(array) => (TaskValues::Array(array.clone()), Some(array.count() as u32)),
         Values::OnHost(host) => (TaskValues::OnHost(host.clone()), Some(1)),
@@ -143,7 +144,7 @@ fn command_job(batch: &Batch, job: &Job, scheduler: &Scheduler, directory: &Path
     };
     let mut spec = JobSpec {
         closed: tasks.is_some(),
-        rerun: job.rerun.unwrap_or(if in_scratch && !job.outputs.is_empty() { Rerun::Anytime } else { Rerun::Lost }),
+        rerun: job.rerun.unwrap_or(if is_hermetic || job.is_idempotent { Rerun::Anytime } else { Rerun::Lost }),
         ..spec(job, scheduler, Work::Command(command), tasks.unwrap_or(0), 0)
     };
     if let Some(service) = &job.service {
@@ -231,4 +232,24 @@ pub(super) fn timeout_ms(job: &Job) -> u64 {
 
 fn millis(span: Duration) -> u64 {
     u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn rerun_of(stored_job: &str) -> Rerun {
+        let job: Job = serde_json::from_str(stored_job).unwrap();
+        ReadyJob::new(&Batch::default(), &job, Path::new("")).unwrap().spec.rerun
+    }
+
+    #[test]
+    fn an_idempotent_command_is_rerun_without_waiting_for_the_lease() {
+        assert_eq!(rerun_of(r#"{ "name": "a", "is_idempotent": true }"#), Rerun::Anytime);
+    }
+
+    #[test]
+    fn a_command_stored_without_the_idempotent_field_waits_for_the_lease() {
+        assert_eq!(rerun_of(r#"{ "name": "a" }"#), Rerun::Lost);
+    }
 }

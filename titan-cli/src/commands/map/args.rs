@@ -172,6 +172,10 @@ pub(crate) struct ProcessOptions {
     /// Grace period between SIGTERM and SIGKILL when a task is stopped
     #[arg(long, value_name = "TIME", value_parser = parse_duration, default_value = "5s", allow_hyphen_values = true)]
     pub(crate) kill_after: Duration,
+    /// Rerun a task on another host as soon as its host stops responding, without waiting for the lease. Two attempts
+    /// of a task may then overlap
+    #[arg(long)]
+    pub(crate) idempotent: bool,
     /// Stop the batch early, as in --halt now,fail=1. WHEN is now (kill running tasks) or soon (let them finish). IF is
     /// the condition for stopping: fail=N, fail=N%, success=N or done=N
     #[arg(long, alias = "halt-on-error", value_name = "WHEN,IF", value_parser = parse_halt)]

@@ -46,6 +46,7 @@ pub(crate) fn job(
         nice: process.nice.unwrap_or(0),
         is_mute: args.printing.no_output && args.printing.results.is_none(),
         request: request(process),
+        is_idempotent: process.idempotent,
         ..with_files(&args.files, &batch.folder, language)?
     };
     job.workdir = workdir(process, batch, &job)?;
