@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::PathBuf;
 
-use super::{Host, Reach, Trust};
+use super::{Advertise, Host, Reach, Trust};
 use crate::cluster::destination::Destination;
 use crate::cluster::slots::{MOST_SLOTS, Slots};
 use crate::cluster::slurm::{self, Asked, MOST_NODES};
@@ -31,6 +31,7 @@ pub(super) const RULES: Rules = Rules {
         "setup",
         "agent",
         "workdir",
+        "advertise",
     ],
     aliases: &[],
     instead_of: &[
@@ -125,6 +126,7 @@ pub(super) fn read(section: &mut Section<'_, '_>, defaults: &Defaults, trust: Tr
     let labels = labels(section);
     let resources = section.counts("resources", 0..=MOST_RESOURCES).unwrap_or_default();
     let agent = section.path("agent");
+    let advertise = advertise(section);
     let written_name = section.parsed("name", |name| check_name(name).map(|()| name.to_owned()));
     let pool = pool(section);
     let reach = reach(section, pool.as_ref())?;
@@ -156,6 +158,7 @@ pub(super) fn read(section: &mut Section<'_, '_>, defaults: &Defaults, trust: Tr
         setup,
         agent,
         workdir: own.workdir.or_else(|| defaults.workdir.clone()),
+        advertise,
     };
     Some(pool.map_or_else(|| vec![host.clone()], |(asked, nodes)| asked.hosts(&host, nodes)))
 }
@@ -180,6 +183,15 @@ fn explain_login(section: &mut Section<'_, '_>) {
     for key in USER.iter().chain(&["port"]).filter(|key| section.has(key)).collect::<Vec<_>>() {
         section.explain(key, format!("remove this key and use ssh = {}", quoted(&whole)));
     }
+}
+
+fn advertise(section: &mut Section<'_, '_>) -> Option<Advertise> {
+    if section.has("advertise") && section.has("slurm") {
+        let span = section.key_span("advertise");
+        section.problems().add(span, "'advertise' does not apply to Slurm hosts", "remove this key");
+        return None;
+    }
+    section.parsed("advertise", Advertise::parse)
 }
 
 /// Reads what is asked of Slurm, and the number of nodes.

@@ -3,6 +3,7 @@
 //! Create a [`Cluster`] with [`Cluster::local`] or [`Cluster::from_hosts`], or load a cluster file with
 //! [`Cluster::read`]. `cluster.toml.example` documents every key and its default.
 
+mod advertise;
 pub mod destination;
 #[cfg(test)]
 mod example;
@@ -28,6 +29,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
+pub use advertise::Advertise;
 pub use scheduler::{Ports, Scheduler, parse_policy, parse_speculate};
 pub use ssh::{Control, SshOptions};
 pub use state::StateOptions;
@@ -180,6 +182,9 @@ pub struct Host {
     /// Working directory for tasks, as a path on the host.
     #[serde(with = "as_text")]
     pub workdir: Option<PathBuf>,
+    /// Address at which other hosts reach this host during a detached batch. Needed only behind NAT.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub advertise: Option<Advertise>,
 }
 
 impl Host {
@@ -196,6 +201,7 @@ impl Host {
             setup: None,
             agent: None,
             workdir: None,
+            advertise: None,
         }
     }
 
