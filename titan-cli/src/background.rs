@@ -23,9 +23,9 @@ use titan_engine::state::live::{Live, LiveWorker};
 use titan_engine::state::{Store, Stored};
 
 use crate::exit::{self, Failure};
+use crate::host_selection::{HostSelection, Surroundings};
 use crate::options::{CommonOptions, Managers};
 use crate::output_files::{ELSEWHERE, FileTail, PRINTED, SAID};
-use crate::place::{Place, Surroundings};
 use crate::signals::{self, Signals};
 use crate::tell;
 use titan_engine::tally::HostState;
@@ -47,8 +47,8 @@ pub(crate) fn hands_over(options: &CommonOptions) -> bool {
         Some(Managers::Hosts(members)) => members.clone(),
         None => Members::Usual,
     };
-    let place =
-        Surroundings::of_this_process().and_then(|surroundings| Place::resolve(&options.place, &surroundings, true));
+    let place = Surroundings::of_this_process()
+        .and_then(|surroundings| HostSelection::resolve(&options.place, &surroundings, true));
     // What is wrong with the place is told where the batch is made.
     // Nodes of Slurm need this machine, which asks for them.
     let is_elsewhere = place.is_ok_and(|place| {

@@ -9,12 +9,12 @@ mod bug;
 mod commands;
 mod exit;
 mod explore;
+mod host_selection;
 mod json;
 mod named_file;
 mod options;
 mod output;
 mod output_files;
-mod place;
 mod progress;
 mod report;
 mod rules;
@@ -39,7 +39,7 @@ pub fn main() -> ExitCode {
     bug::watch();
     let outcome = panic::catch_unwind(|| match commands::is_version_asked_for() {
         true => commands::version(),
-        false => Cli::try_parse_from(place::slurm::joined(background::words()))
+        false => Cli::try_parse_from(host_selection::slurm::joined(background::words()))
             .map_err(|error| commands::told_by_parser(&error))
             .and_then(Cli::run),
     });

@@ -1,4 +1,5 @@
-//! Options that several commands share, by what they are about, and the batch that they make. Those that say where to run are in `place`.
+//! Options that several commands share, by what they are about, and the batch that they make. Those that say where to run are in
+//! `host_selection`.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -12,14 +13,14 @@ use titan_engine::deputy::appoint::Members;
 use titan_manager::policy::PolicyKind;
 
 use crate::exit::{self, Failure};
-use crate::place::{Place, PlaceOptions, Surroundings};
+use crate::host_selection::{HostOptions, HostSelection, Surroundings};
 use crate::report;
 
 /// Options of every command that runs a batch.
 #[derive(Debug, Args)]
 pub(crate) struct CommonOptions {
     #[command(flatten)]
-    pub(crate) place: PlaceOptions,
+    pub(crate) place: HostOptions,
     #[command(flatten)]
     pub(crate) schedule: ScheduleOptions,
     #[command(flatten)]
@@ -33,7 +34,7 @@ pub(crate) struct CommonOptions {
 impl CommonOptions {
     pub(crate) fn new_batch(&self, name: &str, kind: Kind) -> Result<Batch, Failure> {
         let surroundings = Surroundings::of_this_process()?;
-        let place = Place::resolve(&self.place, &surroundings, true)?;
+        let place = HostSelection::resolve(&self.place, &surroundings, true)?;
         if !self.noise.quiet {
             place.warn_of_twins();
         }
@@ -41,7 +42,13 @@ impl CommonOptions {
     }
 
     /// Makes a batch without jobs that is begun in that folder, on these hosts.
-    pub(crate) fn batch_in(&self, place: Place, name: &str, kind: Kind, folder: PathBuf) -> Result<Batch, Failure> {
+    pub(crate) fn batch_in(
+        &self,
+        place: HostSelection,
+        name: &str,
+        kind: Kind,
+        folder: PathBuf,
+    ) -> Result<Batch, Failure> {
         let Self { schedule, noise, .. } = self;
         let rules = Rules {
             policy: schedule.policy,

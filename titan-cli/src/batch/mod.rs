@@ -170,7 +170,7 @@ fn place(batch: &Batch) -> Option<String> {
         // For a command the hosts aren't named if nobody is looking, or if they are the default.
         (place, Kind::Command) => place.clone().filter(|_| is_looked_at),
         (Some(place), _) => Some(place.clone()),
-        (None, _) => Some(crate::place::DEFAULT.to_owned()),
+        (None, _) => Some(crate::host_selection::DEFAULT.to_owned()),
     }
 }
 

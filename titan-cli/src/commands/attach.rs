@@ -22,9 +22,9 @@ use super::status::tell_that_it_runs;
 use crate::background;
 use crate::batch::Running;
 use crate::exit::{self, Failure};
+use crate::host_selection::{HostOptions, HostSelection};
 use crate::options::StateArgs;
 use crate::output_files::{ELSEWHERE, FileTail, PRINTED, SAID};
-use crate::place::{Place, PlaceOptions};
 use crate::progress::Watched;
 use crate::signals::{self, Signals};
 use crate::tell;
@@ -105,8 +105,8 @@ pub(super) fn run(args: &AttachArgs) -> Result<u8, Failure> {
 
 /// Makes a directory for a batch that another machine has begun.
 fn adopt(store: &Store, args: &AttachArgs) -> Result<Stored, Failure> {
-    let options = PlaceOptions { hosts: args.hosts.clone(), ..PlaceOptions::default() };
-    let cluster = Place::of(&options)?.cluster;
+    let options = HostOptions { hosts: args.hosts.clone(), ..HostOptions::default() };
+    let cluster = HostSelection::of(&options)?.cluster;
     let word = args.batch.as_deref().unwrap_or_default();
     let Found { id, mut specification, journal, away } =
         titan_engine::runtime::block_on(async { Ok::<_, Failure>(home::find(&cluster, word).await?) })?;

@@ -7,8 +7,8 @@ use clap::Args;
 use titan_bench::{Bench, Options, Place, Section};
 
 use crate::exit::{self, Failure};
+use crate::host_selection::{HostOptions, HostSelection};
 use crate::json;
-use crate::place::{self, PlaceOptions};
 use crate::signals::{Signals, exit_code};
 use crate::tell::{print, to_stderr};
 
@@ -89,8 +89,8 @@ fn clear_when_ended(clear: impl FnOnce() + Send + 'static) {
 fn place(args: &BenchArgs) -> Result<Option<Place>, Failure> {
     if args.cluster.is_some() || !args.hosts.is_empty() {
         let (cluster, hosts) = (args.cluster.clone(), args.hosts.clone());
-        let place::Place { cluster, choice, .. } =
-            place::Place::of(&PlaceOptions { cluster, hosts, ..PlaceOptions::default() })?;
+        let HostSelection { cluster, choice, .. } =
+            HostSelection::of(&HostOptions { cluster, hosts, ..HostOptions::default() })?;
         return Ok(Some(Place {
             cluster,
             file: choice.file.map(std::path::absolute).transpose().map_err(titan_config::Error::from)?,

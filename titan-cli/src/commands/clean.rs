@@ -8,9 +8,9 @@ use serde_json::{Value, json};
 
 use super::hosts::ask_each_host;
 use crate::exit::{self, Failure};
+use crate::host_selection::{HostOptions, HostSelection, Surroundings};
 use crate::json;
 use crate::options::StateArgs;
-use crate::place::{Place, PlaceOptions, Surroundings};
 use crate::tell::{print, to_stderr};
 use titan_config::text::printable;
 use titan_config::units::human_size;
@@ -24,7 +24,7 @@ use titan_engine::state::{Store, Stored, lock};
 #[command(after_help = CLEAN_EXAMPLES)]
 pub(crate) struct CleanArgs {
     #[command(flatten)]
-    place: PlaceOptions,
+    place: HostOptions,
     /// Show what would be removed, without removing anything
     #[arg(long, help_heading = "Output")]
     dry_run: bool,
@@ -53,7 +53,7 @@ type Caches = (String, Result<Vec<(String, u64)>, LaunchError>);
 
 pub(super) fn run(args: &CleanArgs) -> Result<u8, Failure> {
     let store = Store::existing(args.state.batch_dir.as_deref())?;
-    let place = Place::resolve(&args.place, &Surroundings::of_this_process()?, false)?;
+    let place = HostSelection::resolve(&args.place, &Surroundings::of_this_process()?, false)?;
     place.warn_of_twins();
     let removes = !args.dry_run;
     if removes {

@@ -21,7 +21,7 @@ pub(super) const MAX_LOOKED_AT: u64 = 10_000;
 
 /// Shows where a batch would run, and a line for each host.
 pub(super) fn show_place(batch: &Batch) {
-    to_stderr(&format!("titan: {}", batch.place.as_deref().unwrap_or(crate::place::DEFAULT)));
+    to_stderr(&format!("titan: {}", batch.place.as_deref().unwrap_or(crate::host_selection::DEFAULT)));
     for host in &batch.cluster.hosts {
         let slots = match host.slots {
             Slots::Cores => "one slot per core".to_owned(),

@@ -7,7 +7,7 @@ use titan_config::units::parse_duration;
 
 use crate::exit::Failure;
 use crate::explore::{self, Options};
-use crate::place::{DEFAULT, Place, PlaceOptions};
+use crate::host_selection::{DEFAULT, HostOptions, HostSelection};
 use crate::tell::to_stderr;
 
 /// Explore the Mandelbrot set in a browser while your hosts render it
@@ -16,7 +16,7 @@ use crate::tell::to_stderr;
                   titan explore --hosts render1,render2  Render on two remote hosts")]
 pub(crate) struct ExploreArgs {
     #[command(flatten)]
-    place: PlaceOptions,
+    place: HostOptions,
     /// Print the URL without opening a browser
     #[arg(long, help_heading = None)]
     no_open: bool,
@@ -27,7 +27,7 @@ pub(crate) struct ExploreArgs {
 }
 
 pub(super) fn run(args: &ExploreArgs) -> Result<u8, Failure> {
-    let Place { source, cluster, .. } = Place::of(&args.place)?;
+    let HostSelection { source, cluster, .. } = HostSelection::of(&args.place)?;
     to_stderr(&format!("titan: {}", source.as_deref().unwrap_or(DEFAULT)));
     explore::run(Options { cluster, place: args.place.words(), opens: !args.no_open, stays: args.idle_timeout })
 }

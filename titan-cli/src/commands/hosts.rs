@@ -11,8 +11,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::task::JoinSet;
 
 use crate::exit::{self, Failure};
+use crate::host_selection::{DEFAULT, HostOptions, HostSelection};
 use crate::json;
-use crate::place::{DEFAULT, Place, PlaceOptions};
 use crate::signals::{Signals, exit_code};
 use crate::tell::print;
 use titan_config::cluster::{Cluster, Host, Reach};
@@ -28,7 +28,7 @@ use titan_engine::launch::{Lasting, LaunchError, Launching, Shell, launcher_for}
 #[command(after_help = HOSTS_EXAMPLES)]
 pub(crate) struct HostsArgs {
     #[command(flatten)]
-    place: PlaceOptions,
+    place: HostOptions,
     /// Also check which hosts can reach each other, and which would manage a detached batch
     #[arg(long, help_heading = "Output")]
     detach: bool,
@@ -70,7 +70,7 @@ impl Seen {
 type Answer<T> = (String, Result<T, LaunchError>);
 
 pub(super) fn run(args: &HostsArgs) -> Result<u8, Failure> {
-    let Place { source, cluster, .. } = Place::of(&args.place)?;
+    let HostSelection { source, cluster, .. } = HostSelection::of(&args.place)?;
     if !args.json {
         crate::tell::to_stderr(&format!("titan: {}", source.as_deref().unwrap_or(DEFAULT)));
     }

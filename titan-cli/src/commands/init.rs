@@ -8,7 +8,7 @@ use clap::Args;
 
 use super::hosts::look_and_print;
 use crate::exit::{self, Failure};
-use crate::place::THIS_MACHINE;
+use crate::host_selection::THIS_MACHINE;
 use titan_config::cluster::destination::Destination;
 use titan_config::cluster::{Cluster, Trust};
 

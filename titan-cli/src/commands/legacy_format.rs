@@ -26,8 +26,8 @@ use crate::commands::map::args::MapArgs;
 use crate::commands::map::{self, job, lists, sources};
 use crate::commands::{Cli, Command, batch, run};
 use crate::exit::{self, Failure};
+use crate::host_selection::{self, HostSelection};
 use crate::options::CommonOptions;
-use crate::place::{self, Place};
 
 /// File in a batch's directory that says that its values are read by the present rules. Builds after 0.1.0 made it.
 const MARK: &str = "tables";
@@ -111,12 +111,12 @@ impl Recorded {
         let found = self.cluster.as_ref();
         let found = found.map(|(path, origin)| (PathBuf::from(OsStr::from_bytes(path)), *origin));
         let folder = self.folder().to_owned();
-        let facts = place::Surroundings {
+        let facts = host_selection::Surroundings {
             current_dir: folder.clone(),
             found_before: Some(found),
-            ..place::Surroundings::of_this_process()?
+            ..host_selection::Surroundings::of_this_process()?
         };
-        let place = Place::resolve(&common.place, &facts, true)?;
+        let place = HostSelection::resolve(&common.place, &facts, true)?;
         common.batch_in(place, &self.heading.name, kind, folder)
     }
 

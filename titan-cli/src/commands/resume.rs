@@ -24,8 +24,8 @@ use titan_proto::id::JobId;
 use super::legacy_format;
 use crate::batch::Running;
 use crate::exit::{self, Failure};
+use crate::host_selection::{HostOptions, HostSelection};
 use crate::options::{DetachOption, NoiseOptions, StateArgs};
-use crate::place::{Place, PlaceOptions};
 use crate::report;
 
 /// Resume an interrupted batch or retry its failed tasks; completed tasks are not rerun
@@ -45,7 +45,7 @@ pub(crate) struct ResumeArgs {
     #[arg(long, value_name = "TIME", value_parser = parse_duration, allow_hyphen_values = true)]
     wait_for_hosts: Option<Duration>,
     #[command(flatten)]
-    place: PlaceOptions,
+    place: HostOptions,
     #[command(flatten)]
     pub(super) noise: NoiseOptions,
     #[command(flatten)]
@@ -88,9 +88,9 @@ pub(super) fn run(args: &ResumeArgs) -> Result<u8, Failure> {
             format!("attach to download its results: {}", stored.command("attach")),
         ));
     }
-    let PlaceOptions { cluster, hosts, local, slurm, .. } = &args.place;
+    let HostOptions { cluster, hosts, local, slurm, .. } = &args.place;
     let has_place = cluster.is_some() || !hosts.is_empty() || local.is_some() || slurm.is_some();
-    let other_place = has_place.then(|| Place::of(&args.place)).transpose()?;
+    let other_place = has_place.then(|| HostSelection::of(&args.place)).transpose()?;
     let more = args.more.as_deref().map(open_values).transpose()?;
     let Opened { directory, specification, past } = store.open(&stored, &legacy_format::convert)?;
     let counts = past.counts();
@@ -114,7 +114,7 @@ pub(super) fn run(args: &ResumeArgs) -> Result<u8, Failure> {
     check_folder(&batch, &directory)?;
     let place = match other_place {
         Some(place) => Some(place),
-        None => Place::again(&batch, args.place.jobs, args.noise.quiet)?,
+        None => HostSelection::again(&batch, args.place.jobs, args.noise.quiet)?,
     };
     adapt(&mut batch, place, args);
     report::check(&batch.printing, &batch.folder)?;
@@ -214,7 +214,7 @@ fn over(batch: &Stored, end: &EndMark) -> Result<u8, Failure> {
 }
 
 /// Applies the options that `titan resume` may change.
-fn adapt(batch: &mut Batch, place: Option<Place>, args: &ResumeArgs) {
+fn adapt(batch: &mut Batch, place: Option<HostSelection>, args: &ResumeArgs) {
     match place {
         Some(place) => (batch.place, batch.cluster) = (place.source, place.cluster),
         None => {

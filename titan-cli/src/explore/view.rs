@@ -20,7 +20,7 @@ pub(super) struct View {
     #[serde(default)]
     pub(super) turn: u64,
     /// The sheet that the tiles belong to.
-    pub(super) sheet: Place,
+    pub(super) sheet: SheetGeometry,
     /// The first column and row of the sheet that are seen.
     pub(super) at: (u32, u32),
     /// Pixels across and down.
@@ -38,10 +38,10 @@ pub(super) struct View {
     pub(super) samples: u32,
 }
 
-/// A place and a scale: the centre of a picture with so many columns, and its width.
+/// The location and scale of a sheet: its center, and the width that `columns` pixels cover.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Place {
+pub(super) struct SheetGeometry {
     pub(super) center: String,
     pub(super) width: String,
     pub(super) columns: u32,

@@ -5,7 +5,7 @@
 //! - [`mod@file`]: finds the cluster file.
 //! - [`list`]: the hosts of `--hosts`. [`slurm`]: those of `--slurm`.
 //!
-//! Everything that isn't an argument of titan comes in as [`Surroundings`]: the same input gives the same place.
+//! Everything that isn't an argument of titan comes in as [`Surroundings`]: the same input gives the same selection.
 
 mod file;
 mod list;
@@ -38,7 +38,7 @@ const HOSTS_HELP: &str = "Comma-separated list of hosts. Write each host as [SLO
 /// Where to run; the same for every command.
 #[derive(Debug, Clone, Default, Args)]
 #[command(next_help_heading = "Where to run")]
-pub(crate) struct PlaceOptions {
+pub(crate) struct HostOptions {
     /// Cluster file [default: $TITAN_CLUSTER, ./cluster.toml, then ~/.config/titan/cluster.toml]
     #[arg(long, value_name = "FILE", global = true)]
     pub(crate) cluster: Option<PathBuf>,
@@ -68,7 +68,7 @@ pub(crate) struct PlaceOptions {
     pub(crate) jobs: Option<Jobs>,
 }
 
-impl PlaceOptions {
+impl HostOptions {
     /// Returns the words that choose the same place, without what is found by itself.
     pub(crate) fn words(&self) -> Vec<String> {
         let cluster =
@@ -136,7 +136,7 @@ impl Surroundings {
 
 /// The hosts that a command runs on, and the settings for them.
 #[derive(Debug)]
-pub(crate) struct Place {
+pub(crate) struct HostSelection {
     /// First line on stderr, such as `hosts: ./cluster.toml (3 hosts)`. `None` if nobody named a host, so that it is this machine.
     pub(crate) source: Option<String>,
     /// The hosts, and the settings of the cluster file.
@@ -144,9 +144,9 @@ pub(crate) struct Place {
     pub(crate) choice: Choice,
 }
 
-impl Place {
+impl HostSelection {
     /// Decides where a command of this process runs, and warns about a likely mistake.
-    pub(crate) fn of(options: &PlaceOptions) -> Result<Self, Failure> {
+    pub(crate) fn of(options: &HostOptions) -> Result<Self, Failure> {
         let place = Self::resolve(options, &Surroundings::of_this_process()?, true)?;
         place.warn_of_twins();
         Ok(place)
@@ -155,7 +155,7 @@ impl Place {
     /// Decides where to run. Reads at most one cluster file, and contacts no host. A cluster file without hosts is refused if `needs_host` is
     /// true.
     pub(crate) fn resolve(
-        options: &PlaceOptions,
+        options: &HostOptions,
         surroundings: &Surroundings,
         needs_host: bool,
     ) -> Result<Self, Failure> {
@@ -219,7 +219,7 @@ impl Place {
             ));
             return Ok(None);
         }
-        let options = PlaceOptions {
+        let options = HostOptions {
             cluster: choice.file.clone().filter(|_| choice.origin == Some(Origin::Argument)),
             hosts: choice.hosts,
             local: choice.local.map(|count| (count > 0).then_some(count)),
@@ -267,7 +267,7 @@ fn agents(count: Option<u32>, jobs: Option<Jobs>, cores: u32) -> Vec<Host> {
 }
 
 /// Says what decided where the command runs. `hosts` are those of the file or the list.
-fn source(options: &PlaceOptions, hosts: &[Host], file: Option<&ClusterFile>) -> Option<String> {
+fn source(options: &HostOptions, hosts: &[Host], file: Option<&ClusterFile>) -> Option<String> {
     let count = counted(hosts.len() as u64, "host");
     let agents = options.local.map(|agents| counted(agents.unwrap_or(1).into(), "local agent"));
     let lent = options.slurm.as_ref().map(|asked| match asked {

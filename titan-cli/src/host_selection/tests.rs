@@ -8,7 +8,7 @@ use clap::Parser;
 use proptest::prelude::*;
 use tempfile::TempDir;
 
-use super::{DEFAULT, Place, PlaceOptions, Surroundings, parse_local};
+use super::{DEFAULT, HostOptions, HostSelection, Surroundings, parse_local};
 use titan_config::cluster::Reach;
 use titan_config::cluster::slots::{Jobs, Slots};
 use titan_manager::policy::PolicyKind as Policy;
@@ -45,12 +45,16 @@ impl Machine {
         self
     }
 
-    fn place(&self, typed: &[&str]) -> Place {
-        Place::resolve(&options(typed), &self.surroundings, true).unwrap_or_else(|error| panic!("{typed:?}: {error:?}"))
+    fn place(&self, typed: &[&str]) -> HostSelection {
+        HostSelection::resolve(&options(typed), &self.surroundings, true)
+            .unwrap_or_else(|error| panic!("{typed:?}: {error:?}"))
     }
 
     fn refusal(&self, typed: &[&str]) -> String {
-        Place::resolve(&options(typed), &self.surroundings, true).expect_err("refused").message.expect("it says why")
+        HostSelection::resolve(&options(typed), &self.surroundings, true)
+            .expect_err("refused")
+            .message
+            .expect("it says why")
     }
 
     /// Returns the first line on stderr, and each host with its slots.
@@ -63,11 +67,11 @@ impl Machine {
 }
 
 /// Reads the options as they are typed.
-fn options(typed: &[&str]) -> PlaceOptions {
+fn options(typed: &[&str]) -> HostOptions {
     #[derive(Parser)]
     struct Typed {
         #[command(flatten)]
-        place: PlaceOptions,
+        place: HostOptions,
     }
     Typed::parse_from([&["titan"], typed].concat()).place
 }
@@ -258,8 +262,8 @@ proptest! {
     ) {
         let mut machine = Machine::new().with("here/cluster.toml", FOUND);
         machine.surroundings.cores = cores;
-        let options = PlaceOptions { cluster: None, hosts, local, slurm: None, jobs: jobs.map(Jobs::Count) };
-        if let Ok(place) = Place::resolve(&options, &machine.surroundings, true) {
+        let options = HostOptions { cluster: None, hosts, local, slurm: None, jobs: jobs.map(Jobs::Count) };
+        if let Ok(place) = HostSelection::resolve(&options, &machine.surroundings, true) {
             let mut names: Vec<_> = place.cluster.names().collect();
             prop_assert!(!names.is_empty());
             names.sort_unstable();
