@@ -26,6 +26,17 @@ pub(crate) const BROKEN_PIPE: u8 = 141;
 /// Base of the exit codes for signals: the signal's number is added to it.
 pub(crate) const SIGNAL: u8 = 128;
 
+/// The table of exit codes in the `--help` of commands that run a batch.
+pub(crate) const CODES_HELP: &str = "\
+Exit codes:
+  0              All tasks completed
+  1              Some tasks failed
+  2              Usage error
+  3              No usable worker
+  4              Local write error
+  129, 130, 143  Stopped by a signal
+  141            Broken pipe (stdout was closed)";
+
 /// Ends titan by the signal that this exit code stands for, if that has come: a script around titan ends too then, as it does around
 /// any other program. Otherwise nothing happens.
 pub(crate) fn end_by_signal(code: u8) {

@@ -30,7 +30,7 @@ use crate::options::CommonOptions;
 
 /// Run the jobs in a batch file: commands, kernels and services with dependencies
 #[derive(Debug, Args)]
-#[command(after_help = BATCH_EXAMPLES, after_long_help = format!("{BATCH_EXAMPLES}\n\n{BATCH_EXIT_CODES}"))]
+#[command(after_help = BATCH_EXAMPLES, after_long_help = format!("{BATCH_EXAMPLES}\n\n{}", exit::CODES_HELP))]
 pub(crate) struct BatchArgs {
     /// Batch file (TOML)
     #[arg(value_name = "FILE")]
@@ -75,15 +75,6 @@ Example batch file (see docs/reference/batch-file.md for all keys):
   shell = \"gzip -9 < {file} > {file}.gz\"
   inputs = [\"{file}\"]
   outputs = [\"{file}.gz\"]";
-
-const BATCH_EXIT_CODES: &str = "\
-Exit codes:
-  0              All tasks completed
-  1              Some tasks failed
-  2              Usage error
-  3              No usable worker
-  4              Local write error
-  129, 130, 143  Stopped by a signal";
 
 pub(crate) fn run(args: &BatchArgs) -> Result<u8, Failure> {
     if (args.check || args.dry_run) && args.common.noise.json {

@@ -9,6 +9,7 @@ use titan_config::units::{parse_duration, parse_memory, parse_size, parse_timeou
 use titan_manager::{Halt, LoadLimit};
 
 use super::gnu::GnuOptions;
+use crate::exit;
 use crate::options::CommonOptions;
 use crate::rules::{Wanted, parse_halt, parse_load, parse_resource, parse_where};
 
@@ -20,7 +21,7 @@ use crate::rules::{Wanted, parse_halt, parse_load, parse_resource, parse_where};
          stdin.\nWith several sources, Titan runs every combination of their values. To pair the values of \
          two\nsources one-to-one instead, start the second source with :::+ or ::::+.",
     after_help = MAP_EXAMPLES,
-    after_long_help = format!("{MAP_EXAMPLES}\n\n{MAP_DETAILS}")
+    after_long_help = format!("{MAP_EXAMPLES}\n\n{MAP_DETAILS}\n\n{}", exit::CODES_HELP)
 )]
 pub(crate) struct MapArgs {
     /// Command, its arguments and the sources of values; Titan's options must come before the command
@@ -62,16 +63,7 @@ Use 'titan resume' to continue an interrupted batch.";
 const MAP_DETAILS: &str = "\
 More examples:
   titan map -i {} -o {.}.count -s 'sort {} | uniq -c > {.}.count' ::: *.txt
-  titan map --base run --csv --header : ./run {model} {seed} :::: table.csv ::: seed 1 2
-
-Exit codes:
-  0              All tasks completed
-  1              Some tasks failed
-  2              Usage error
-  3              No usable worker
-  4              Local write error
-  129, 130, 143  Stopped by a signal
-  141            Broken pipe (stdout was closed)";
+  titan map --base run --csv --header : ./run {model} {seed} :::: table.csv ::: seed 1 2";
 
 /// Where values come from and how they become arguments.
 #[derive(Debug, Args)]
