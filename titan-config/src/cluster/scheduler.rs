@@ -193,6 +193,7 @@ pub(super) fn read(section: &mut Section<'_, '_>) -> Scheduler {
 }
 
 /// An inclusive range of TCP ports.
+#[doc(hidden)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ports {
     /// The lowest port.

@@ -183,6 +183,7 @@ fn number(name: &str, text: &str) -> Result<u32, String> {
 }
 
 /// Reads a time as Slurm does (`90`: minutes, `1:30:00`, `2-12`), or with a unit as titan does.
+#[doc(hidden)]
 pub fn time(text: &str) -> Option<Duration> {
     if text.contains(|c: char| c.is_ascii_alphabetic()) {
         return parse_duration(text).ok().filter(|time| !time.is_zero());
