@@ -1,6 +1,6 @@
 //! Events that the manager handles, and the jobs and hosts that they describe.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -224,4 +224,7 @@ pub enum Event {
     Change { job: JobId, spec: Box<JobSpec> },
     /// Time has passed.
     Tick,
+    /// Replaces the set of draining hosts; the empty set ends draining. These hosts get no new attempts, their queued attempts are
+    /// recalled, and their replicas move to other hosts once no running task uses them. Replicas of stateful services stay.
+    Drain { hosts: BTreeSet<HostId> },
 }

@@ -14,6 +14,7 @@
 //!     `absence`: when no host is up; `quarantine`: hosts that get no tasks for a while.
 //!   - `jobs`: jobs that come, grow and wait for others; `requests`: requests that no host can meet; `stop`: cancel, halt, verdict.
 //!   - `services`: tasks that run as long as others need them; `loans`: workers that an engine such as Slurm lends for a while.
+//!   - `updates`: rolling updates of services; `replacement`: replicas on unreachable hosts; `drain`: hosts that are being vacated.
 //!   - `stragglers`: second attempts at the tail.
 //!   - `view`: questions that the manager answers; `check`: checks of every cross-reference, for tests.
 //!   - `commit`: files that a task has left; `resume`: tasks and attempts of an earlier manager.
@@ -39,7 +40,7 @@ mod worker;
 pub use config::{Config, Halt, HaltWhy, LoadLimit};
 pub use effect::{Effect, End, Kept, Record, Report, TaskEnd, Verdict};
 pub use event::{Capacity, Condition, Dependency, Event, HostId, JobSpec, Loan, Request, Rerun, Serves, WorkerId};
-pub use manager::{Counts, Manager, ReplicaView, WorkerView};
+pub use manager::{Counts, LeaseWait, Manager, ReplicaView, WorkerView};
 pub use pace::MAX_DEPTH;
 pub use task::Lifecycle;
 pub use worker::Health;

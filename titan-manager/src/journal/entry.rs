@@ -19,8 +19,7 @@ pub enum Entry {
     /// A manager begins to work on the batch.
     Began {
         epoch: Epoch,
-        /// Name that the system gives to the boot of the manager's machine; empty: unknown.
-        boot: String,
+        boot: Boot,
         /// Names of all hosts that the batch has ever had. A host's id is its place here.
         hosts: Vec<String>,
         jobs: Vec<JobName>,
@@ -51,8 +50,8 @@ pub enum Entry {
         is_final: bool,
         at_ms: u64,
     },
-    /// Parts of the record that deputies keep are home: results up to the position `from`, entries up to `until`.
-    Brought { from: u64, until: u64 },
+    /// Part of the replicated log has been downloaded: results up to position `from`, entries up to `until`.
+    Downloaded { from: u64, until: u64 },
     /// More jobs of the [`Entry::Began`] before this entry, where one frame couldn't hold all. It exists only in the
     /// file: readers get these jobs as part of [`Entry::Began`].
     Jobs(Vec<JobName>),
@@ -60,6 +59,54 @@ pub enum Entry {
     Changed { job: JobId, service: Vec<u8> },
     /// Something on which no decision rests. Only reports read it.
     Aside { aside: Aside, at_ms: u64 },
+    /// The user has asked to cancel the batch.
+    CancelRequested,
+    /// The input files of a service have this digest from now on.
+    ServiceFiles { job: JobId, digest: BlobId },
+}
+
+/// The boot during which a manager wrote its entries. Entries that were not synced survive only within one boot.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "String", into = "String")]
+pub enum Boot {
+    /// The operating system provides no boot id.
+    #[default]
+    Unknown,
+    /// The boot id of the manager's machine.
+    Machine(String),
+    /// The journal is replicated, so a reboot loses nothing.
+    Replicated,
+}
+
+impl Boot {
+    /// The stored form of [`Boot::Replicated`]. It is part of the journal format.
+    const REPLICATED: &str = "deputies";
+}
+
+impl From<&str> for Boot {
+    fn from(stored: &str) -> Self {
+        match stored {
+            "" => Self::Unknown,
+            Self::REPLICATED => Self::Replicated,
+            id => Self::Machine(id.to_owned()),
+        }
+    }
+}
+
+impl From<String> for Boot {
+    fn from(stored: String) -> Self {
+        stored.as_str().into()
+    }
+}
+
+impl From<Boot> for String {
+    fn from(boot: Boot) -> Self {
+        match boot {
+            Boot::Unknown => Self::new(),
+            Boot::Machine(id) => id,
+            Boot::Replicated => Boot::REPLICATED.to_owned(),
+        }
+    }
 }
 
 /// Something that is worth telling of a batch, and that the other entries don't say.

@@ -19,7 +19,7 @@ use std::io;
 
 use titan_proto::codec::{self, CodecError};
 
-pub use entry::{Aside, Entry, Identity, JobName, PlacedContent, PlacedFile, Traffic, Why};
+pub use entry::{Aside, Boot, Entry, Identity, JobName, PlacedContent, PlacedFile, Traffic, Why};
 pub use frame::Damage;
 pub use gate::Gate;
 pub use past::Past;

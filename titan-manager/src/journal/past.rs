@@ -7,15 +7,11 @@ use titan_proto::files::BlobId;
 use titan_proto::id::{AttemptId, Epoch, JobId, TaskId};
 use titan_proto::message::ResultSummary;
 
-use super::entry::{Entry, JobName, PlacedFile};
+use super::entry::{Boot, Entry, JobName, PlacedFile};
 use crate::effect::{End, Kept, Record, TaskEnd, Verdict};
 use crate::event::HostId;
 use crate::manager::Counts;
 use crate::task::Lifecycle;
-
-/// Stands for the boot of a machine in the journal of a batch that deputies run. They take over a journal that lacks nothing, and lose nothing
-/// when one of their machines stops.
-pub const BOOT_OF_DEPUTIES: &str = "deputies";
 
 /// First of the exit codes that say which signal has ended titan.
 const SIGNAL: u8 = 128;
@@ -31,18 +27,26 @@ pub struct Past {
     pub names: Vec<JobName>,
     /// Time at which its first manager began, for people: ms since 1970.
     pub began_ms: u64,
-    /// Name that the system gives to the boot of its last manager's machine.
-    pub boot: String,
+    /// The boot during which its last manager ran.
+    pub boot: Boot,
     /// True if starts of attempts may be missing, because that machine has stopped and starts aren't synced.
     pub may_lack: bool,
     /// End of its last manager, if that has come to an end.
     pub ended: Option<PastEnd>,
     /// True if the manager before the last one may have left agents that nobody has told goodbye.
     pub may_have_agents: bool,
-    /// Positions up to which results and entries of the deputies' record are home.
-    pub brought: (u64, u64),
+    /// Positions up to which results and entries of the replicated log have been downloaded.
+    pub downloaded: (u64, u64),
     /// Services that run otherwise than the batch said at first.
     pub changed: BTreeMap<JobId, Vec<u8>>,
+    /// True if the user has ever asked to cancel the batch.
+    pub is_cancel_requested: bool,
+    /// The latest digest of each service's input files.
+    pub service_files: BTreeMap<JobId, BlobId>,
+    /// The latest rolling update of each service.
+    pub(crate) updates: BTreeMap<JobId, PastUpdate>,
+    /// The newest attempt that was given to a host.
+    last_given: Option<AttemptId>,
     plan: Option<BlobId>,
     jobs: BTreeMap<JobId, PastJob>,
     pub(crate) tasks: BTreeMap<TaskId, PastTask>,
@@ -55,6 +59,15 @@ pub struct Past {
     /// Marks of all values that the tasks of each job were made of.
     marks: BTreeMap<JobId, Vec<ValuesMark>>,
     placed: BTreeMap<TaskId, Vec<PlacedFile>>,
+}
+
+/// A rolling update of a service, which may or may not have finished.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct PastUpdate {
+    /// Attempts up to and including this one run an older version. Attempt ids only grow, also across managers.
+    pub(crate) last_outdated: AttemptId,
+    /// Why the new version last failed, by replica.
+    pub(crate) failures: BTreeMap<u32, String>,
 }
 
 /// End of a manager.
@@ -157,8 +170,8 @@ impl Past {
                 if is_first {
                     self.began_ms = at_ms;
                 }
-                let is_safe = is_first || boot == BOOT_OF_DEPUTIES;
-                self.may_lack |= !is_safe && (boot != self.boot || boot.is_empty());
+                let is_safe = is_first || boot == Boot::Replicated;
+                self.may_lack |= !is_safe && (boot != self.boot || boot == Boot::Unknown);
                 let has_parted = self.ended.is_some_and(|ended| ended.verdict.end != End::NoWorkers);
                 // A manager on a host may have had a higher epoch than this machine's next one.
                 self.epoch = self.epoch.max(epoch);
@@ -178,8 +191,15 @@ impl Past {
                 marks.push(ValuesMark::of(&values));
                 self.values.insert(task, values);
             }
-            Entry::Brought { from, until } => self.brought = (from, until),
-            Entry::Changed { job, service } => drop(self.changed.insert(job, service)),
+            Entry::Downloaded { from, until } => self.downloaded = (from, until),
+            Entry::Changed { job, service } => {
+                self.changed.insert(job, service);
+                if let Some(last_outdated) = self.last_given {
+                    self.updates.insert(job, PastUpdate { last_outdated, failures: BTreeMap::new() });
+                }
+            }
+            Entry::CancelRequested => self.is_cancel_requested = true,
+            Entry::ServiceFiles { job, digest } => drop(self.service_files.insert(job, digest)),
             Entry::Identified { .. } | Entry::Jobs(_) | Entry::Aside { .. } => {}
             Entry::Reopened { task } => self.reopen(task),
             Entry::Placed { task, files } => self.placed.entry(task).or_default().extend(files),
@@ -213,7 +233,10 @@ impl Past {
         match record {
             Record::Grown { job, tasks } => self.job(job).tasks = self.job(job).tasks.max(tasks),
             Record::Closed { job } => self.job(job).is_closed = true,
-            Record::Given { task, attempt, host } => drop(self.given.insert(attempt, (task, host))),
+            Record::Given { task, attempt, host } => {
+                self.given.insert(attempt, (task, host));
+                self.last_given = self.last_given.max(Some(attempt));
+            }
             Record::HostFault { .. } => {}
             Record::Over { attempt } => drop(self.noted.insert(attempt)),
             Record::Kept(kept) => {
@@ -222,7 +245,10 @@ impl Past {
                 task.tried += 1;
                 (task.state, task.is_sure) = (PastState::Kept(Box::new(kept)), is_sure);
             }
-            Record::AttemptFailed { task, attempt, is_its_own, .. } => {
+            Record::AttemptFailed { task, attempt, is_its_own, reason, .. } => {
+                if let Some(update) = self.updates.get_mut(&task.job).filter(|update| attempt > update.last_outdated) {
+                    update.failures.insert(task.index, reason);
+                }
                 self.noted.insert(attempt);
                 let task = self.task(task);
                 task.failures += u32::from(is_its_own);
@@ -431,129 +457,4 @@ impl PastTask {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::journal::tests::began;
-
-    const TASK: TaskId = TaskId { job: JobId(0), index: 0 };
-
-    fn record(record: Record) -> Entry {
-        Entry::Manager { record, at_ms: 0 }
-    }
-
-    fn ended(state: Lifecycle) -> Entry {
-        let end = TaskEnd {
-            task: TASK,
-            state,
-            attempt: None,
-            attempts: 1,
-            host: None,
-            has_result: false,
-            process: None,
-            reason: None,
-        };
-        record(Record::Ended { end, summary: None })
-    }
-
-    fn kept() -> Kept {
-        let summary = ResultSummary { bytes: 1, crc: 2, compute_us: 3 };
-        let attempt = AttemptId { epoch: Epoch(1), number: 1 };
-        Kept { task: TASK, attempt, host: HostId(0), process: None, summary }
-    }
-
-    /// The first manager has come to its end.
-    fn over(end: End, exit_code: u8, is_final: bool) -> Entry {
-        let verdict = Verdict { end, completed: 1, failed: 0, cancelled: 0 };
-        Entry::Ended { verdict, exit_code, is_final, at_ms: 5 }
-    }
-
-    fn past_of(entries: &[Entry]) -> Past {
-        Past::of([began(1, false)].into_iter().chain(entries.iter().cloned()))
-    }
-
-    fn state_after(entries: &[Entry]) -> PastState {
-        past_of(entries).tasks[&TASK].state.clone()
-    }
-
-    #[test]
-    fn what_is_completed_stays_and_what_was_stopped_waits_again() {
-        let told = Entry::Told { task: TASK };
-        let completed = [ended(Lifecycle::Completed), told.clone(), began(2, true)];
-        assert_eq!(state_after(&completed), PastState::Settled);
-        assert_eq!(state_after(&[ended(Lifecycle::Cancelled), told.clone(), began(2, false)]), PastState::Open);
-        let failed = [ended(Lifecycle::Failed), told];
-        let is_failed = |state| matches!(state, PastState::Ended(end) if end.is_told);
-        assert!(is_failed(state_after(&failed)));
-        assert_eq!(state_after(&[&failed[..], &[began(2, true)]].concat()), PastState::Open);
-        assert!(is_failed(state_after(&[&failed[..], &[began(2, false)]].concat())));
-    }
-
-    #[test]
-    fn a_result_that_is_kept_is_put_in_its_place_by_the_next_manager() {
-        let kept_state = PastState::Kept(Box::new(kept()));
-        let noted = record(Record::Kept(kept()));
-        assert_eq!(state_after(&[noted.clone(), began(2, false)]), kept_state);
-        assert_eq!(state_after(&[noted, ended(Lifecycle::Cancelled), began(2, false)]), kept_state);
-    }
-
-    #[test]
-    fn a_result_of_another_batch_counts_only_when_its_files_are_noted() {
-        let nothing = ResultSummary { bytes: 0, crc: 0, compute_us: 0 };
-        let reused = record(Record::Kept(Kept { summary: nothing, ..kept() }));
-        assert_eq!(past_of(std::slice::from_ref(&reused)).half_reused(), [TASK]);
-        assert_eq!(past_of(&[reused, ended(Lifecycle::Completed)]).half_reused(), []);
-        assert_eq!(past_of(&[record(Record::Kept(kept()))]).half_reused(), []);
-    }
-
-    #[test]
-    fn what_may_still_run_is_known_by_its_attempt() {
-        let attempt = |number| AttemptId { epoch: Epoch(1), number };
-        let given = |number| record(Record::Given { task: TASK, attempt: attempt(number), host: HostId(0) });
-        let past = Past::of([given(1), given(2), record(Record::Over { attempt: attempt(1) })]);
-        assert_eq!(past.given.keys().copied().collect::<Vec<_>>(), [attempt(2)]);
-    }
-
-    #[test]
-    fn an_agent_that_heard_no_goodbye_is_waited_for() {
-        let attempt = AttemptId { epoch: Epoch(1), number: 1 };
-        let given = record(Record::Given { task: TASK, attempt, host: HostId(0) });
-        let over_by = |end| over(end, 130, false);
-        let may_have_agents = |entries: &[Entry]| past_of(entries).may_have_agents;
-        let resumed = || began(2, false);
-        assert!(!may_have_agents(&[]), "it is the first manager");
-        assert!(may_have_agents(&[resumed()]), "the first one has crashed");
-        assert!(may_have_agents(&[over_by(End::NoWorkers), resumed()]));
-        assert!(!may_have_agents(&[over_by(End::Cancelled), resumed()]));
-        assert!(may_have_agents(&[given.clone(), over_by(End::Cancelled), resumed()]), "its host was out of reach");
-        let ended_there = record(Record::Over { attempt });
-        assert!(!may_have_agents(&[given.clone(), ended_there, over_by(End::Cancelled), resumed()]));
-        let elsewhere = [given, ended(Lifecycle::Completed), over_by(End::Cancelled), resumed()];
-        assert!(!may_have_agents(&elsewhere), "another attempt has brought its task to its end");
-    }
-
-    #[test]
-    fn totals_are_told_again_without_harm_and_values_stay_until_their_task_is_told_of() {
-        let grown = || record(Record::Grown { job: JobId(0), tasks: 2 });
-        let taken = |index| Entry::Taken { task: TaskId { index, ..TASK }, values: vec![vec![1]] };
-        let entries = [began(1, false), taken(0), grown(), began(2, false), taken(1), taken(2), grown()];
-        let entries = entries.into_iter().chain([ended(Lifecycle::Completed), Entry::Told { task: TASK }]);
-        let mut past = Past::of(entries);
-        assert_eq!((past.counts().total, past.marks(JobId(0)).len()), (2, 3));
-        assert_eq!((past.values(TASK), past.values(TaskId { index: 2, ..TASK })), (None, Some(vec![vec![1]])));
-        past.add(over(End::Done, 0, true), true);
-        assert!(past.ended.is_some_and(|ended| ended.is_final));
-        let counts = past.counts();
-        assert_eq!((counts.completed, counts.cancelled), (1, 1), "what was never tried is CANCELLED when all is over");
-    }
-
-    #[test]
-    fn values_are_read_again_only_where_some_could_not_be() {
-        let is_closed_after = |exit_code| {
-            let taken = Entry::Taken { task: TASK, values: vec![vec![1]] };
-            let closed = record(Record::Closed { job: JobId(0) });
-            past_of(&[taken, closed, over(End::Done, exit_code, false)]).is_closed(JobId(0))
-        };
-        assert!(!is_closed_after(2), "an older titan has closed a list that it couldn't read");
-        assert!(is_closed_after(143), "all had run, and whoever reads the output was waited for");
-    }
-}
+mod tests;

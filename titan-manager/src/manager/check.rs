@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use titan_proto::id::{AttemptId, JobId, TaskId};
 
 use super::{Ended, Manager};
-use crate::event::Rerun;
 use crate::pace::MAX_DEPTH;
 use crate::room::Used;
 use crate::task::TaskState;
@@ -30,6 +29,8 @@ impl Manager {
             assert!(!self.is_needed(*host), "{host:?} is in quarantine, and nobody else can do what waits");
         }
         self.check_counters();
+        self.check_services();
+        self.check_drain();
         assert!(self.just_ended.is_empty(), "nobody has looked at what ended");
         assert_eq!(self.ended, ended, "the counters of final states");
     }
@@ -47,6 +48,34 @@ impl Manager {
             assert_eq!(*jobs, failing, "jobs whose setup fails on {host:?}");
         }
         assert!(self.delayed.iter().all(|(_, task)| self.is_delayed(*task)), "a task waits that needn't");
+    }
+
+    fn check_services(&self) {
+        for (&job, service) in &self.services.all {
+            for attempt in service.ready.values().map(|ready| &ready.attempt).chain(&service.leaving) {
+                assert!(self.is_live(*attempt), "{attempt} is ready or leaving, but not live");
+                assert_eq!(self.attempts[attempt].task.job, job, "the service of {attempt}");
+            }
+            for task in self.replicas_of(job) {
+                let staying = self.task(task).state.live().filter(|attempt| self.is_staying(*attempt)).count();
+                assert!(staying <= 1, "{task} has a surplus copy on a healthy worker");
+            }
+        }
+        for (task, _) in self.suspended() {
+            assert!(!self.task(task).state.is_over(), "{task} is suspended and over");
+            assert!(!self.queue.contains(task) && !self.is_delayed(task), "{task} is suspended and waits to start");
+        }
+    }
+
+    fn check_drain(&self) {
+        for (id, held) in &self.attempts {
+            let is_queued = held.phase == Phase::Scheduled && !self.is_service(held.task.job);
+            assert!(
+                !is_queued || !self.is_draining(self.workers[&held.worker].host),
+                "{id} is queued on a draining host"
+            );
+            assert!(!is_queued || !self.uses_moving_service(held.task.job), "{id} is queued while its service moves");
+        }
     }
 
     fn check_attempts(&self) {
@@ -141,7 +170,7 @@ impl Manager {
     /// others. The last means a lost agent's end, another task, or both.
     fn check_pending(&self, task: TaskId, waits: bool) {
         let held = self.is_held(task);
-        assert!(!held || self.job(task.job).spec.rerun == Rerun::Lost, "{task} needn't be held");
+        assert!(!held || self.is_journaled(task), "{task} needn't be held");
         let waits_for_others = !self.may_begin(task);
         let is_delayed = self.is_delayed(task);
         assert!(!is_delayed || !held, "{task} waits in two places");

@@ -35,6 +35,8 @@ impl Manager {
             Fault::Host => self.exclude(tried, reason),
             Fault::Setup => self.exclude_from_job(tried, reason),
         };
+        self.note_update_failure(task, attempt, reason);
+        let end = end.filter(|reason| !self.suspend(task, reason));
         let kept = end.as_ref().map(|_| tried).filter(|_| has_result);
         self.effects.push(match kept {
             Some(_) => Effect::Keep { attempt, task, is_empty: false },
@@ -150,6 +152,9 @@ impl Manager {
             true => LOST_BEFORE_KEPT.to_owned(),
             false => format!("the task lost its agent on {losses} {attempts}"),
         };
+        if self.suspend(held.task, &reason) {
+            return None;
+        }
         self.note_service_failed(held.task, &reason);
         self.fail_task(held.task, reason, None);
         None
@@ -182,7 +187,7 @@ impl Manager {
             self.workers.get(worker).is_some_and(|worker| worker.health == Health::Unhealthy)
         };
         let is_alone = self.task(task).state.live().count() == 1 && self.task(task).state.live().all(silent);
-        if is_alone && self.may_be_helped(task) && !self.is_stopping() {
+        if is_alone && self.may_run_beside_silent(task) && !self.is_stopping() {
             self.queue_again(task);
         }
     }

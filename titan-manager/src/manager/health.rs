@@ -23,6 +23,7 @@ impl Manager {
             self.lose(worker, false);
         }
         self.hosts.set(host, HostState::Down);
+        self.release_held(Holder::Reconnect(host));
         self.away.remove(&host);
         self.recheck = true;
     }
@@ -54,11 +55,13 @@ impl Manager {
         }
         let heard = &self.workers[&worker];
         self.effects.push(Effect::Report(Report::HealthyAgain { host: heard.host }));
+        self.stop_replacements_of(worker);
         self.tell_serving_of(worker);
         let heard = &self.workers[&worker];
         for held in heard.attempts.iter().map(|attempt| self.attempts[attempt]).collect::<Vec<_>>() {
             if held.phase.is_live() {
                 self.withdraw(held.task);
+                self.unsuspend(held.task);
             }
         }
     }
@@ -101,12 +104,13 @@ impl Manager {
     /// Marks a worker as UNHEALTHY, and queues those of its tasks for other workers that may run twice. Returns how many.
     fn give_to_others(&mut self, worker: WorkerId) -> u32 {
         self.workers.change(worker, |silent| silent.health = Health::Unhealthy);
+        self.stop_silent_replacements(worker);
         self.tell_serving_of(worker);
         let mut given = 0;
         for attempt in self.workers[&worker].attempts.clone() {
             let held = self.attempts[&attempt];
             let has_one_attempt = self.task(held.task).state.live().count() == 1;
-            if held.phase.is_live() && has_one_attempt && self.may_be_helped(held.task) && !self.is_stopping() {
+            if held.phase.is_live() && has_one_attempt && self.may_run_beside_silent(held.task) && !self.is_stopping() {
                 self.queue_again(held.task);
                 given += 1;
             }
@@ -117,6 +121,11 @@ impl Manager {
     /// Returns true if another attempt may be started at a task that has one.
     pub(super) fn may_be_helped(&self, task: TaskId) -> bool {
         self.may_run_twice(task) && self.may_begin(task) && !self.is_service(task.job)
+    }
+
+    /// Returns true if another attempt may start while the only attempt of a task is on a silent worker.
+    pub(super) fn may_run_beside_silent(&self, task: TaskId) -> bool {
+        self.may_be_helped(task) || self.may_be_replaced(task)
     }
 
     pub(super) fn may_run_twice(&self, task: TaskId) -> bool {
@@ -186,9 +195,10 @@ impl Manager {
     }
 
     /// Returns the hosts that may still end a task. A host on which all setups fail counts as long as it holds
-    /// attempts, because it still reports for each of them that it can't run there.
+    /// attempts, because it still reports their outcomes, and replicas from before an update keep running there.
     fn usable_hosts(&self) -> impl Iterator<Item = HostId> {
-        let holds_some = |state: HostState| matches!(state, HostState::Up(worker) if self.workers[&worker].held() > 0);
+        let holds_some =
+            |state: HostState| matches!(state, HostState::Up(worker) if !self.workers[&worker].attempts.is_empty());
         let is_left = move |(host, state): &(&HostId, &HostState)| {
             self.is_usable(**state) && (holds_some(**state) || !self.fails_all_setups(**host))
         };

@@ -10,6 +10,7 @@ use super::Manager;
 use crate::effect::{Effect, Report};
 use crate::event::{HostId, WorkerId};
 use crate::task::TaskState;
+use crate::worker::{Health, Worker};
 
 /// Time that an agent may need beyond its lease, which begins when it has sent what its manager has heard last. The manager may have heard of
 /// that a little later, the agent looks at its clock only now and then, and it ends what it runs within 10 s.
@@ -25,13 +26,27 @@ pub(super) enum Holder {
     Worker(WorkerId),
     /// Any agent that an earlier manager had on that host.
     Past(HostId),
+    /// The agent on that host, which probably still runs replicas of an earlier manager. They may run twice, so this is not a wait for
+    /// a lease: it only gives the agent time to reconnect.
+    Reconnect(HostId),
+}
+
+/// Tasks that may not run twice and wait for a lease to expire.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LeaseWait {
+    /// The hosts on which they may still be running, in ascending order.
+    pub hosts: Vec<HostId>,
+    /// The number of tasks.
+    pub tasks: u64,
+    /// The time from the manager's latest event until the last of them can be rescheduled.
+    pub remaining: Duration,
 }
 
 /// Tasks that wait for the end of a lost agent.
 #[derive(Debug)]
 pub(super) struct Hold {
     /// Host of that agent.
-    host: HostId,
+    pub(super) host: HostId,
     pub(super) until: Timestamp,
     pub(super) tasks: BTreeSet<TaskId>,
     /// Time at which the wait is reported; None: it has been. A resumed batch reports it later, because most hosts are
@@ -40,6 +55,37 @@ pub(super) struct Hold {
 }
 
 impl Manager {
+    /// Returns the tasks that wait for the lease of a silent or lost agent, if there are any.
+    pub fn lease_wait(&self) -> Option<LeaseWait> {
+        let (mut hosts, mut tasks, mut until) = (BTreeSet::new(), BTreeSet::new(), self.now);
+        for (holder, hold) in &self.held {
+            if hold.told_at.is_none() && !matches!(holder, Holder::Reconnect(_)) {
+                hosts.insert(hold.host);
+                tasks.extend(&hold.tasks);
+                until = until.max(hold.until);
+            }
+        }
+        for worker in self.workers.values().filter(|worker| worker.health == Health::Unhealthy) {
+            let live =
+                worker.attempts.iter().map(|attempt| &self.attempts[attempt]).filter(|held| held.phase.is_live());
+            for held in live.filter(|held| !self.may_run_twice(held.task)) {
+                hosts.insert(worker.host);
+                tasks.insert(held.task);
+                until = until.max(self.session_end(worker) + BEYOND_LEASE);
+            }
+        }
+        let (hosts, tasks) = (hosts.into_iter().collect(), tasks.len() as u64);
+        (tasks > 0).then(|| LeaseWait { hosts, tasks, remaining: until.since(self.now) })
+    }
+
+    /// Returns when the session of a worker ends if it stays silent: at the first tick after the silence limit.
+    fn session_end(&self, worker: &Worker) -> Timestamp {
+        let last_tick = self.last_tick.unwrap_or(self.now);
+        let left = (worker.last_heard + self.config.silence_limit()).since(last_tick);
+        let ticks = left.as_nanos().div_ceil(self.config.tick.as_nanos().max(1));
+        last_tick + self.config.tick.saturating_mul(u32::try_from(ticks).unwrap_or(u32::MAX))
+    }
+
     /// Returns true if a task has to be held, because an attempt that was lost may still run. A service that isn't needed any more doesn't
     /// come again.
     pub(super) fn must_hold(&self, task: TaskId) -> bool {
@@ -63,6 +109,10 @@ impl Manager {
             Holder::Past(_) => {
                 span += self.config.late_span;
                 Some(self.now + TOLD_AFTER)
+            }
+            Holder::Reconnect(_) => {
+                span = self.config.unhealthy_after;
+                None
             }
         };
         let hold = self.held.entry(holder);
@@ -121,12 +171,13 @@ impl Manager {
             !hold.tasks.is_empty()
         });
         self.past_given.remove(&task);
+        self.unsuspend(task);
         self.leftovers.retain(|(of, _)| *of != task);
     }
 
-    /// Returns true if a task waits for the end of an agent, or of an attempt that is being stopped.
+    /// Returns true if a task waits for the end of an agent, for the end of an attempt that is being stopped, or for a fix to its service.
     pub(super) fn is_held(&self, task: TaskId) -> bool {
-        self.waits_for_agent(task) || self.leftovers.iter().any(|(of, _)| *of == task)
+        self.waits_for_agent(task) || self.is_suspended(task) || self.leftovers.iter().any(|(of, _)| *of == task)
     }
 
     /// Gives back a task that waited for the end of this attempt.

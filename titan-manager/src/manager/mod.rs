@@ -4,6 +4,7 @@
 mod absence;
 mod check;
 mod commit;
+mod drain;
 mod failure;
 mod follow;
 mod health;
@@ -13,12 +14,14 @@ mod loans;
 mod outcome;
 mod placement;
 mod quarantine;
+mod replacement;
 mod requests;
 mod resume;
 mod retries;
 mod services;
 mod stop;
 mod stragglers;
+mod updates;
 mod view;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,12 +38,14 @@ use crate::roster::Roster;
 use crate::task::{Job, Task, Trouble, Turn};
 use crate::worker::{Attempt, Hosts, Phase};
 use absence::Away;
+use drain::Drain;
 use hold::{Hold, Holder};
 use placement::Reservation;
 use quarantine::HostFaults;
 use services::Services;
 use stop::Stop;
 
+pub use hold::LeaseWait;
 pub use view::{Counts, ReplicaView, WorkerView};
 
 /// Decides which worker runs which task. Events come in by [`Manager::handle`], and anybody may read the state.
@@ -101,6 +106,7 @@ pub struct Manager {
     delayed_until: Option<Timestamp>,
     reservation: Option<Reservation>,
     services: Services,
+    drain: Drain,
     /// Hosts that are lent when tasks wait.
     lent: BTreeSet<HostId>,
     /// Hosts that aren't there at the moment. They were there before, or are waited for from the beginning.
@@ -146,7 +152,8 @@ impl Manager {
         self.follow();
         self.halt_if_due();
         self.retire_unneeded();
-        self.replace_outdated();
+        self.advance_updates();
+        self.advance_drain();
         self.review_quarantines();
         self.place();
         if is_tick {
@@ -175,6 +182,7 @@ impl Manager {
                     self.release_host(host);
                 }
                 held.into_iter().for_each(|held| self.adopt(worker, held));
+                self.release_held(Holder::Reconnect(host));
             }
             Event::Message { worker, message } => {
                 self.on_heard(worker);
@@ -191,13 +199,14 @@ impl Manager {
             Event::Abandon => self.on_abandon(),
             Event::Change { job, spec } => self.on_change(job, *spec),
             Event::Tick => self.on_tick(),
+            Event::Drain { hosts } => self.on_drain(hosts),
         }
     }
 
     /// Follows up what an event means for tasks that wait for others, or for a host that can take them. Repeats this until nothing changes.
     fn follow(&mut self) {
         self.follow_dependencies();
-        while self.fail_unmeetable() || self.fail_emptied() {
+        while self.fail_unmeetable() || self.fail_emptied() || self.fail_suspended() {
             self.follow_dependencies();
         }
         self.over += self.jobs[self.over..].iter().take_while(|job| job.is_over()).count();

@@ -99,6 +99,7 @@ impl Manager {
     fn on_finished(&mut self, worker: WorkerId, attempt: AttemptId, outcome: Outcome, process: Option<ProcessEnd>) {
         let host = self.workers[&worker].host;
         let held = self.held_mut(worker, attempt).map(|held| *held);
+        let was_leaving = held.is_some_and(|held| self.is_leaving(held.task.job, attempt));
         if held.is_some() {
             self.release(attempt);
         }
@@ -111,7 +112,13 @@ impl Manager {
             }
             // A replica is stopped only when nothing needs it, or when another one takes its place.
             let was_stopped = self.is_stopping() || phase == Phase::Stopping || self.is_service(task.job);
-            self.on_live_outcome(Tried { task, attempt, host, process }, outcome, was_stopped);
+            let tried = Tried { task, attempt, host, process };
+            if was_leaving && !self.is_retired(task.job) {
+                // The exit status of a replica that was told to make way is not a failure of the service.
+                self.give_back(tried);
+            } else {
+                self.on_live_outcome(tried, outcome, was_stopped);
+            }
         } else {
             if let Some(Attempt { task, since: None, .. }) = held
                 && outcome == Outcome::Cancelled
@@ -235,6 +242,7 @@ impl Manager {
             self.set_phase(attempt, Phase::Cancelling);
             let worker = self.attempts[&attempt].worker;
             self.effects.push(Effect::Send { worker, message: ToAgent::Cancel { attempt } });
+            self.note_unready(task, attempt);
         }
     }
 
@@ -264,9 +272,14 @@ impl Manager {
 
     /// Notes that an attempt is over, so that a manager that resumes the batch needn't wait for it.
     pub(super) fn note_over(&mut self, task: TaskId, attempt: AttemptId) {
-        if !self.may_run_twice(task) {
+        if self.is_journaled(task) {
             self.effects.push(Effect::Record(Record::Over { attempt }));
         }
+    }
+
+    /// Returns true if the journal tracks where the attempts of a task run, because the next manager has to wait for them.
+    pub(super) fn is_journaled(&self, task: TaskId) -> bool {
+        !self.may_run_twice(task) || self.is_service(task.job)
     }
 
     pub(super) fn detach(&mut self, task: TaskId, attempt: AttemptId) {

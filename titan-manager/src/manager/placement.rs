@@ -13,7 +13,7 @@ use titan_proto::message::{Part, ToAgent};
 
 use super::Manager;
 use crate::effect::{Effect, Record};
-use crate::event::{HostId, Rerun, WorkerId};
+use crate::event::{HostId, WorkerId};
 use crate::task::TaskState;
 use crate::worker::{Attempt, Health, Phase, Worker};
 
@@ -150,9 +150,9 @@ impl Manager {
             || lacks.get(&host).is_some_and(|&times| times >= LACKS_TO_AVOID)
     }
 
-    /// Returns true if a worker is HEALTHY and its host isn't in quarantine.
+    /// Returns true if a worker is HEALTHY and its host is neither quarantined nor draining.
     pub(super) fn gets_tasks(&self, worker: &Worker) -> bool {
-        worker.health == Health::Healthy && !self.is_quarantined(worker.host)
+        worker.health == Health::Healthy && !self.is_quarantined(worker.host) && !self.is_draining(worker.host)
     }
 
     /// Returns true if that worker gets tasks, holds neither this one nor one that must not run beside it, and could take it
@@ -211,8 +211,7 @@ impl Manager {
             let work = self.job(task.job).spec.work.clone();
             self.effects.push(Effect::Send { worker, message: ToAgent::Job { job: task.job, work } });
         }
-        let spec = &self.job(task.job).spec;
-        if spec.rerun == Rerun::Lost || spec.service.is_some() {
+        if self.is_journaled(task) {
             self.effects.push(Effect::Record(Record::Given { task, attempt, host }));
         }
         self.effects.push(Effect::Send { worker, message: ToAgent::Start { attempt, task, tried, part: Part::OfJob } });

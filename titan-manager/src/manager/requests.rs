@@ -23,7 +23,9 @@ impl Manager {
         for &head in &heads {
             let reason = self.unmet_reason(head);
             for task in self.queue.take_alike(head) {
-                self.fail_task(task, reason.clone(), None);
+                if !self.suspend(task, &reason) {
+                    self.fail_task(task, reason.clone(), None);
+                }
             }
         }
         !heads.is_empty()

@@ -8,6 +8,7 @@ use titan_proto::message::{Held, HeldState, ToAgent};
 
 use super::Manager;
 use super::hold::Holder;
+use super::services::Services;
 use crate::config::Config;
 use crate::effect::{Effect, Record, Report};
 use crate::event::{HostId, WorkerId};
@@ -26,12 +27,14 @@ impl Manager {
             past.given.clear();
         }
         let places = if past.may_lack { 0..past.hosts.len() as u32 } else { 0..0 };
+        let services = Services::resumed(past.updates, &past.given);
         let past_given = past.given.into_values().collect();
         Self {
             past: past.tasks,
             past_noted: past.noted,
             past_given,
             past_places: places.map(HostId).collect(),
+            services,
             is_resumed: true,
             ..Self::new(config)
         }
@@ -51,6 +54,8 @@ impl Manager {
         for (task, host) in self.past_given.extract_if(of_range, |_, _| true).collect::<Vec<_>>() {
             if self.must_hold(task) {
                 held.entry(host).or_default().insert(task);
+            } else {
+                self.await_reconnect(task, host);
             }
         }
         for &host in &self.past_places {
@@ -83,6 +88,7 @@ impl Manager {
             // No manager gives a host two attempts at one task, so the second one doesn't go on.
             TaskState::Live(_) if self.is_stopping() || runs_here => false,
             TaskState::Live(live) if live.second.is_some() => false,
+            TaskState::Live(live) if self.is_service(task.job) && self.is_staying(live.first) => false,
             // A task may also have two attempts if the first has ended: a journal that has lost its end doesn't know
             // that another one came after it.
             TaskState::Live(live) => self.may_run_twice(task) || self.attempts[&live.first].has_ended,
@@ -110,6 +116,9 @@ impl Manager {
             }
             return self.effects.push(Effect::Send { worker, message: ToAgent::Cancel { attempt } });
         }
+        if state == HeldState::Stops {
+            self.note_leaving(task.job, attempt);
+        }
         if phase == Phase::Running && self.is_retired(task.job) {
             self.effects.push(Effect::Send { worker, message: ToAgent::Retire { attempt } });
         }
@@ -117,6 +126,7 @@ impl Manager {
         self.begun = true;
         self.withdraw(task);
         self.queue.remove(task);
+        self.unsuspend(task);
         if !has_ended {
             self.release_from_holds(task);
         }
@@ -127,7 +137,7 @@ impl Manager {
         if let Some(trouble) = self.troubles.get_mut(&task) {
             trouble.lacks.remove(&host);
         }
-        if !self.may_run_twice(task) {
+        if self.is_journaled(task) {
             self.effects.push(Effect::Record(Record::Given { task, attempt, host }));
         }
         if phase == Phase::Running {

@@ -10,13 +10,15 @@ use titan_proto::service::Endpoint;
 use titan_proto::time::Timestamp;
 
 use super::Manager;
+use super::updates::Update;
 use crate::effect::{Effect, Report};
-use crate::event::{HostId, JobSpec, WorkerId};
+use crate::event::{HostId, WorkerId};
+use crate::journal::past::PastUpdate;
 use crate::task::{Gate, TaskState};
 use crate::worker::{Attempt, Health, HostState, Worker};
 
 /// Time for which a replica has to be ready so that its failures before that are forgotten.
-const STEADY_SPAN: Duration = Duration::from_secs(60);
+pub(super) const STEADY_SPAN: Duration = Duration::from_secs(60);
 /// Reason why a replica fails that nothing needs any more, but whose files count.
 pub(super) const LOST_BEFORE_KEPT: &str = "the host was lost before the service's outputs were downloaded";
 /// Reason for a failed replica of a stateful service that tasks have used.
@@ -26,30 +28,39 @@ pub(super) const EMPTIED: &str =
 /// All services of a batch, and what else there is.
 #[derive(Debug, Default)]
 pub(super) struct Services {
-    all: BTreeMap<JobId, Service>,
+    pub(super) all: BTreeMap<JobId, Service>,
+    /// Updates from earlier managers, until their services are submitted.
+    past_updates: BTreeMap<JobId, Update>,
     /// Number of other jobs, and of those that aren't over.
     jobs: usize,
     open_jobs: usize,
 }
 
+impl Services {
+    /// Restores the updates of earlier managers. `given` holds the attempts that may still run.
+    pub(super) fn resumed(updates: BTreeMap<JobId, PastUpdate>, given: &BTreeMap<AttemptId, (TaskId, HostId)>) -> Self {
+        let past_updates = updates.into_iter().map(|(job, past)| (job, Update::resumed(job, past, given))).collect();
+        Self { past_updates, ..Self::default() }
+    }
+}
+
 /// What the manager knows of a service beyond its job.
 #[derive(Debug, Default)]
-struct Service {
+pub(super) struct Service {
     /// Replicas that are ready.
-    ready: BTreeMap<u32, Ready>,
+    pub(super) ready: BTreeMap<u32, Ready>,
     /// Number of jobs that name it, and of those that aren't over.
     named_by: usize,
     needed_by: usize,
     /// True if its replicas were told to end for good.
-    is_ending: bool,
+    pub(super) is_ending: bool,
     /// True if nothing needs it any more, and not if it ends only because the batch stops.
     is_retired: bool,
     /// Reason why a replica can't be kept up.
-    failure: Option<String>,
-    /// Attempts that run the service as it was before a change.
-    outdated: BTreeSet<AttemptId>,
-    /// The one of them that was told to end.
-    leaving: Option<AttemptId>,
+    pub(super) failure: Option<String>,
+    /// Attempts that were told to stop so that another attempt can take their place.
+    pub(super) leaving: BTreeSet<AttemptId>,
+    pub(super) update: Update,
     /// Place where each replica was ready last.
     last: BTreeMap<u32, Endpoint>,
     /// Reason of each replica's last failure.
@@ -57,17 +68,18 @@ struct Service {
 }
 
 #[derive(Debug)]
-struct Ready {
-    attempt: AttemptId,
+pub(super) struct Ready {
+    pub(super) attempt: AttemptId,
     endpoint: Endpoint,
-    since: Timestamp,
+    pub(super) since: Timestamp,
 }
 
 impl Manager {
     /// Notes a job that was just submitted.
     pub(super) fn note_job(&mut self, job: JobId) {
         if self.job(job).spec.service.is_some() {
-            self.services.all.insert(job, Service::default());
+            let update = self.services.past_updates.remove(&job).unwrap_or_default();
+            self.services.all.insert(job, Service { update, ..Service::default() });
         } else {
             self.services.jobs += 1;
             self.services.open_jobs += 1;
@@ -108,6 +120,19 @@ impl Manager {
         Some(&self.services.all.get(&task.job)?.ready.get(&task.index)?.endpoint)
     }
 
+    /// Returns the attempt that has reported a replica as ready.
+    pub(super) fn ready_attempt(&self, task: TaskId) -> Option<AttemptId> {
+        Some(self.services.all.get(&task.job)?.ready.get(&task.index)?.attempt)
+    }
+
+    pub(super) fn replicas_of(&self, job: JobId) -> impl Iterator<Item = TaskId> + use<> {
+        (0..self.job(job).tasks.len() as u32).map(move |index| TaskId { job, index })
+    }
+
+    pub(super) fn is_stateful(&self, job: JobId) -> bool {
+        self.job(job).spec.service.as_ref().is_some_and(|serves| serves.is_stateful)
+    }
+
     /// Returns true if nothing needs a service any more, so that its replicas are COMPLETED when they end.
     pub(super) fn is_retired(&self, job: JobId) -> bool {
         self.services.all.get(&job).is_some_and(|service| service.is_retired)
@@ -119,10 +144,11 @@ impl Manager {
         self.services.all.get(&service).is_some_and(|service| service.ready.len() >= enough as usize)
     }
 
-    /// Returns true if every service that a job needs is up at the moment.
+    /// Returns true if every service that a job needs is up at the moment, and none is about to move off a draining host.
     pub(super) fn is_served(&self, job: JobId) -> bool {
+        let is_up = |other: JobId| !self.is_service(other) || self.is_up(other);
         self.services.all.is_empty()
-            || self.job(job).spec.after.iter().all(|after| !self.is_service(after.job) || self.is_up(after.job))
+            || (self.job(job).spec.after.iter().all(|after| is_up(after.job)) && !self.uses_moving_service(job))
     }
 
     /// Returns the task that has spoiled a job for those that wait for it. A service is spoiled when too few replicas can be kept up.
@@ -136,6 +162,9 @@ impl Manager {
     pub(super) fn on_ready(&mut self, worker: WorkerId, attempt: AttemptId, endpoint: Endpoint) {
         let held = self.attempts.get(&attempt).filter(|held| held.worker == worker && held.phase.is_live());
         let Some(task) = held.map(|held| held.task) else { return };
+        if !self.keep_ready_copy(task, attempt) {
+            return;
+        }
         let (since, host) = (self.now, self.workers[&worker].host);
         let Some(service) = self.services.all.get_mut(&task.job) else { return };
         let ready = Ready { attempt, endpoint: endpoint.clone(), since };
@@ -156,64 +185,11 @@ impl Manager {
         }
     }
 
-    /// Lets a service run otherwise from now on.
-    pub(super) fn on_change(&mut self, job: JobId, spec: JobSpec) {
-        let Some(service) = self.services.all.get_mut(&job).filter(|service| !service.is_ending) else { return };
-        service.outdated = self.attempts.iter().filter(|(_, held)| held.task.job == job).map(|(id, _)| *id).collect();
-        (service.leaving, service.failure) = (None, None);
-        let known = &mut self.jobs[job.0 as usize].spec;
-        (known.work, known.service) = (spec.work, spec.service);
-        (known.retries, known.retry_wait) = (spec.retries, spec.retry_wait);
-        // Each worker gets its description anew, with the next replica.
-        for worker in self.workers.which(|worker| worker.jobs.contains(&job)) {
-            self.workers.change(worker, |worker| worker.jobs.remove(&job));
-        }
-        // What failed before says nothing of the service as it is now.
-        for task in (0..self.job(job).tasks.len() as u32).map(|index| TaskId { job, index }) {
-            if !self.task(task).state.is_final() {
-                self.task_mut(task).failures = 0;
-            }
-            if self.is_delayed(task) {
-                self.withdraw(task);
-                self.troubles.entry(task).or_default().retried_at = None;
-                self.wait_again(task);
-            }
-        }
-    }
-
-    /// Has the replicas of other services replaced that know where this one was: all, or only those that an earlier manager has started.
-    fn outdate_those_who_name(&mut self, moved: JobId, only_earlier: bool) {
-        let epoch = self.config.epoch;
-        let may_know = |id: &AttemptId| !only_earlier || id.epoch < epoch;
-        let jobs = &self.jobs;
-        let names = |job: JobId| jobs[job.0 as usize].spec.service.as_ref().is_some_and(|it| it.names.contains(&moved));
-        for (job, service) in self.services.all.iter_mut().filter(|(job, service)| names(**job) && !service.is_ending) {
-            let of_job = self.attempts.iter().filter(|(id, held)| held.task.job == *job && may_know(id));
-            service.outdated.extend(of_job.map(|(id, _)| *id));
-        }
-    }
-
-    /// Replaces replicas of changed services, one after another: the next one when all others are ready.
-    pub(super) fn replace_outdated(&mut self) {
-        let next = |(job, service): (&JobId, &Service)| {
-            let first = service.outdated.first().copied().filter(|_| service.leaving.is_none())?;
-            let serves = service.ready.values().any(|ready| ready.attempt == first);
-            let all = self.job(*job).tasks.iter().filter(|task| !task.state.is_final()).count();
-            (!serves || service.ready.len() >= all).then_some((*job, first))
-        };
-        for (job, attempt) in self.services.all.iter().filter_map(next).collect::<Vec<_>>() {
-            self.services.all.get_mut(&job).expect("it is one").leaving = Some(attempt);
-            let worker = self.attempts[&attempt].worker;
-            self.effects.push(Effect::Send { worker, message: ToAgent::Retire { attempt } });
-        }
-    }
-
     /// Notes that an attempt isn't there any more. If it was a ready replica, those who need it are told.
     pub(super) fn note_unready(&mut self, task: TaskId, attempt: AttemptId) {
         let now = self.now;
         let Some(service) = self.services.all.get_mut(&task.job) else { return };
-        service.outdated.remove(&attempt);
-        service.leaving.take_if(|leaving| *leaving == attempt);
+        service.leaving.remove(&attempt);
         if service.ready.get(&task.index).is_none_or(|ready| ready.attempt != attempt) {
             return;
         }
@@ -287,10 +263,7 @@ impl Manager {
             return None;
         }
         let may_begin = |job: JobId| self.is_service(job) && self.is_served(job) && !self.is_retired(job);
-        let replicas = self.queue.heads().filter(|task| may_begin(task.job));
-        replicas
-            .filter(|task| self.task(*task).state == TaskState::Pending)
-            .find_map(|task| Some((task, self.find_home(task)?)))
+        self.queue.heads().filter(|task| may_begin(task.job)).find_map(|task| Some((task, self.find_home(task)?)))
     }
 
     /// Returns the worker that is to run a replica: the one that runs fewest of the same service, and then of all services. At the beginning a
@@ -335,7 +308,8 @@ impl Manager {
         let is_retired = !self.is_stopping() || self.job(job).spec.commits;
         let service = self.services.all.get_mut(&job).expect("it is one");
         (service.is_ending, service.is_retired) = (true, is_retired);
-        for task in (0..self.job(job).tasks.len() as u32).map(|index| TaskId { job, index }) {
+        for task in self.replicas_of(job) {
+            self.unsuspend(task);
             match self.task(task).state {
                 // It may still run, with files that are to come home.
                 TaskState::Pending if self.is_held(task) && self.job(job).spec.commits => {}
@@ -344,6 +318,8 @@ impl Manager {
                     self.end_unrun(task);
                 }
                 state => {
+                    // It may be waiting for a replacement.
+                    self.withdraw(task);
                     for attempt in state.live() {
                         let worker = self.attempts[&attempt].worker;
                         self.effects.push(Effect::Send { worker, message: ToAgent::Retire { attempt } });
@@ -375,8 +351,7 @@ impl Manager {
 
     /// True if tasks have put something into a service that goes with its replica, and is still needed.
     pub(super) fn loses_work(&self, service: JobId) -> bool {
-        let is_stateful = self.job(service).spec.service.as_ref().is_some_and(|serves| serves.is_stateful);
-        is_stateful && !self.is_retired(service) && self.was_used(service)
+        self.is_stateful(service) && !self.is_retired(service) && self.was_used(service)
     }
 
     /// True if tasks that need a service have run, or do so.

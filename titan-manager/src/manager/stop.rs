@@ -106,6 +106,7 @@ impl Manager {
         waiting.extend(std::mem::take(&mut self.held).into_values().flat_map(|hold| hold.tasks));
         waiting.extend(std::mem::take(&mut self.delayed).into_iter().map(|(_, task)| task));
         waiting.extend(self.leftovers.iter().map(|(task, _)| *task));
+        waiting.extend(self.suspended().map(|(task, _)| task));
         // Tasks that wait for others are in no queue.
         for (number, job) in self.jobs.iter().enumerate().filter(|(_, job)| !job.spec.after.is_empty()) {
             waiting.extend((0..job.tasks.len() as u32).map(|index| TaskId { job: JobId(number as u32), index }));

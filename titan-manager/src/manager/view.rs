@@ -71,14 +71,15 @@ impl Manager {
     /// Returns all replicas of services.
     pub fn replicas(&self) -> Vec<ReplicaView> {
         let replica = |task: TaskId| {
-            let live = self.task(task).state.live().next();
+            // A replacement is shown instead of the copy on the silent host.
+            let live = self.task(task).state.live().max_by_key(|attempt| self.is_staying(*attempt));
             let worker = live.map(|attempt| &self.workers[&self.attempts[&attempt].worker]);
             let is_silent = worker.is_some_and(|worker| worker.health != Health::Healthy);
             ReplicaView {
                 task,
                 state: self.lifecycle(task),
                 host: worker.map(|worker| worker.host),
-                endpoint: self.endpoint(task).filter(|_| !is_silent).cloned(),
+                endpoint: self.endpoint(task).filter(|_| !is_silent && self.ready_attempt(task) == live).cloned(),
                 restarts: self.task(task).tried.saturating_sub(1),
                 failure: if is_silent { Some("no heartbeat from the replica's host") } else { self.last_failure(task) }
                     .map(str::to_owned),
@@ -139,10 +140,12 @@ impl Manager {
         counts
     }
 
-    /// Returns the reasons why tasks wait that could otherwise run, a clause for each: other jobs, requests, hosts.
+    /// Returns the reasons why tasks wait that could otherwise run, a clause for each: other jobs, requests, hosts. Waits for a
+    /// lease are reported by [`Manager::lease_wait`] instead.
     pub fn waits(&self) -> Vec<String> {
         let mut waits = self.waits_for_jobs();
         self.add_waits_for_room(&mut waits);
+        waits.extend(self.stopped_updates().take(MOST_NAMED));
         self.add_waits_for_time(&mut waits);
         self.add_waits_for_hosts(&mut waits);
         waits
@@ -202,7 +205,7 @@ impl Manager {
         }
     }
 
-    /// Adds what has failed and is tried again later, or may still run somewhere.
+    /// Adds the tasks and replicas that have failed and wait to be retried.
     fn add_waits_for_time(&self, waits: &mut Vec<String>) {
         let is_delayed = |view: &ReplicaView| self.is_delayed(view.task);
         let replicas: Vec<JobId> =
@@ -216,22 +219,6 @@ impl Manager {
             let tasks = if delayed == 1 { "task is" } else { "tasks are" };
             waits.push(format!("{delayed} failed {tasks} waiting to be retried (--retry-wait)"));
         }
-        if !self.held.is_empty() {
-            waits
-                .push("tasks from a lost host will be rescheduled once they are guaranteed to have stopped".to_owned());
-        }
-        let is_bound = |attempt: &AttemptId| {
-            let task = self.attempts[attempt].task;
-            !self.may_run_twice(task) && !self.is_service(task.job)
-        };
-        let mut silent = self.workers.values().filter(|worker| worker.health != Health::Healthy);
-        if silent.any(|worker| worker.attempts.iter().any(is_bound)) {
-            waits.push(
-                "tasks on an unresponsive host may still be running; waiting until the host responds or its lease \
-                 expires (--lease)"
-                    .to_owned(),
-            );
-        }
     }
 
     fn add_waits_for_hosts(&self, waits: &mut Vec<String>) {
@@ -242,6 +229,8 @@ impl Manager {
         let is_starting = !self.begun && self.hosts.values().any(|host| *host == HostState::Starting);
         if up().next().is_none() {
             waits.extend((!is_starting).then(|| "no host is up; waiting for one to connect".to_owned()));
+        } else if up().all(|worker| self.is_draining(worker.host)) {
+            waits.push("every host is being drained".to_owned());
         } else if up().all(|worker| worker.is_throttled(&self.config)) {
             waits.push("every host is either overloaded or low on memory".to_owned());
         } else if up().all(|worker| self.queue.heads().all(|task| !self.has_time(task.job, worker))) {

@@ -65,11 +65,8 @@ fn a_silent_worker_keeps_what_may_not_run_twice() {
     cluster.on(commands(1)).join(1, 1).begins(1, 1).later(15).join(2, 1).later(20);
     assert_eq!(cluster.manager.workers().next().unwrap().health, Health::Unhealthy);
     assert_eq!(cluster.starts(), []);
-    let waits = cluster.manager.waits();
-    assert!(
-        waits.len() == 1 && waits[0].starts_with("tasks on an unresponsive host may still be running"),
-        "{waits:?}"
-    );
+    assert_eq!(cluster.manager.waits(), [""; 0]);
+    assert_eq!(cluster.manager.lease_wait().map(|wait| wait.hosts), Some(vec![HostId(1)]));
 }
 
 #[test]

@@ -1,0 +1,241 @@
+//! Rolling updates: replacing the outdated replicas of a service one at a time.
+//!
+//! A replica is outdated if its service has changed since it started, or if a service whose address it was given has moved. An update
+//! stops when the new version fails, and continues after the next change or once the failed replica has been ready for a while.
+//!
+//! FAILED is final: it is delivered, counted and journaled. So while replicas of the old version still run, a replica that has used up its
+//! restarts is *suspended* instead. It stays PENDING until the next change restarts it, and fails when no old replica is left.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use titan_proto::id::{AttemptId, JobId, TaskId};
+use titan_proto::message::ToAgent;
+
+use super::Manager;
+use super::services::STEADY_SPAN;
+use crate::effect::Effect;
+use crate::event::{HostId, JobSpec};
+use crate::journal::past::PastUpdate;
+
+/// The update state of a service. Attempt ids only grow, so one id separates the outdated attempts from the rest, including attempts on
+/// agents that have not reconnected yet.
+#[derive(Debug, Default)]
+pub(super) struct Update {
+    /// Attempts up to and including this one run an older version of the service.
+    last_before_change: Option<AttemptId>,
+    /// Attempts up to and including this one were given an address that is no longer valid.
+    last_before_move: Option<AttemptId>,
+    /// Replicas that may run an older version on an agent that is not connected.
+    unreached: BTreeSet<TaskId>,
+    /// Why the new version last failed, by replica. Any entry stops the update.
+    failures: BTreeMap<u32, String>,
+    /// Suspended replicas, each with the reason that it fails with if no change comes.
+    suspended: BTreeMap<u32, String>,
+}
+
+impl Update {
+    /// Restores the update of an earlier manager. `given` holds the attempts that may still run.
+    pub(super) fn resumed(job: JobId, past: PastUpdate, given: &BTreeMap<AttemptId, (TaskId, HostId)>) -> Self {
+        let outdated = given.range(..=past.last_outdated).map(|(_, (task, _))| *task);
+        Self {
+            last_before_change: Some(past.last_outdated),
+            unreached: outdated.filter(|task| task.job == job).collect(),
+            failures: past.failures,
+            ..Self::default()
+        }
+    }
+
+    fn is_old_version(&self, attempt: AttemptId) -> bool {
+        Some(attempt) <= self.last_before_change
+    }
+
+    fn is_outdated(&self, attempt: AttemptId) -> bool {
+        Some(attempt) <= self.last_before_change.max(self.last_before_move)
+    }
+}
+
+impl Manager {
+    /// Starts a rolling update, which supersedes any update in progress.
+    pub(super) fn on_change(&mut self, job: JobId, spec: JobSpec) {
+        if self.services.all.get(&job).is_none_or(|service| service.is_ending) {
+            return;
+        }
+        let update = Update {
+            last_before_change: Some(AttemptId { epoch: self.config.epoch, number: self.started }),
+            unreached: self.replicas_of(job).filter(|task| self.waits_for_agent(*task)).collect(),
+            ..Update::default()
+        };
+        let service = self.services.all.get_mut(&job).expect("the job is a service");
+        let suspended = std::mem::replace(&mut service.update, update).suspended;
+        service.failure = None;
+        let known = &mut self.jobs[job.0 as usize].spec;
+        (known.work, known.service) = (spec.work, spec.service);
+        (known.retries, known.retry_wait) = (spec.retries, spec.retry_wait);
+        // Each worker gets the new description with its next replica.
+        for worker in self.workers.which(|worker| worker.jobs.contains(&job)) {
+            self.workers.change(worker, |worker| worker.jobs.remove(&job));
+        }
+        // Failures of the previous version say nothing about this one.
+        self.jobs[job.0 as usize].lacks.clear();
+        for host in std::mem::take(&mut self.jobs[job.0 as usize].unusable).into_keys() {
+            self.failed_setups.entry(host).and_modify(|jobs| *jobs -= 1);
+        }
+        for task in self.replicas_of(job) {
+            if self.task(task).state.is_final() {
+                continue;
+            }
+            let restarts = self.is_delayed(task) || suspended.contains_key(&task.index);
+            if restarts {
+                self.withdraw(task);
+            }
+            self.troubles.remove(&task);
+            let replica = self.task_mut(task);
+            (replica.failures, replica.losses) = (0, 0);
+            if restarts {
+                self.wait_again(task);
+            }
+        }
+    }
+
+    /// Outdates the replicas that were given the address of a service that has moved: all, or only those of earlier managers.
+    pub(super) fn outdate_those_who_name(&mut self, moved: JobId, only_earlier: bool) {
+        let last = AttemptId { epoch: self.config.epoch, number: if only_earlier { 0 } else { self.started } };
+        for (job, service) in &mut self.services.all {
+            if self.jobs[job.0 as usize].spec.service.as_ref().is_some_and(|serves| serves.names.contains(&moved)) {
+                service.update.last_before_move = service.update.last_before_move.max(Some(last));
+            }
+        }
+    }
+
+    /// Retires the outdated replicas whose turn has come.
+    pub(super) fn advance_updates(&mut self) {
+        let may_be_outdated = |update: &Update| update.last_before_change.or(update.last_before_move).is_some();
+        let services = self.services.all.iter().filter(|(_, it)| !it.is_ending && may_be_outdated(&it.update));
+        for job in services.map(|(job, _)| *job).collect::<Vec<_>>() {
+            self.forget_past_failures(job);
+            let outdated: Vec<AttemptId> = self.outdated(job).filter(|attempt| self.is_staying(*attempt)).collect();
+            for &attempt in &outdated {
+                // A replica that is still starting serves nobody. An adopted one may be ready without having reported it yet.
+                if attempt.epoch == self.config.epoch && !self.is_serving(self.attempts[&attempt].task) {
+                    self.make_way(attempt);
+                }
+            }
+            let may_continue = self.services.all[&job].update.failures.is_empty();
+            if let Some(&next) = outdated.first().filter(|_| may_continue && self.are_all_serving(job)) {
+                self.make_way(next);
+            }
+        }
+    }
+
+    /// Tells a replica to stop, so that it is started again. Its exit does not count as a failure.
+    pub(super) fn make_way(&mut self, attempt: AttemptId) {
+        let held = self.attempts[&attempt];
+        if self.note_leaving(held.task.job, attempt) {
+            self.effects.push(Effect::Send { worker: held.worker, message: ToAgent::Retire { attempt } });
+        }
+    }
+
+    /// Records that a replica has been told to stop. Returns true if that is new.
+    pub(super) fn note_leaving(&mut self, job: JobId, attempt: AttemptId) -> bool {
+        self.services.all.get_mut(&job).is_some_and(|service| service.leaving.insert(attempt))
+    }
+
+    pub(super) fn is_leaving(&self, job: JobId, attempt: AttemptId) -> bool {
+        self.services.all.get(&job).is_some_and(|service| service.leaving.contains(&attempt))
+    }
+
+    /// Returns true if all replicas of a service are ready and up to date.
+    pub(super) fn is_settled(&self, job: JobId) -> bool {
+        self.are_all_serving(job) && self.outdated(job).next().is_none()
+    }
+
+    /// Stops the update of a service if the attempt that failed ran the new version.
+    pub(super) fn note_update_failure(&mut self, task: TaskId, attempt: AttemptId, reason: &str) {
+        if self.has_old_version(task.job) && !self.update_mut(task.job).is_old_version(attempt) {
+            self.update_mut(task.job).failures.insert(task.index, reason.to_owned());
+        }
+    }
+
+    /// Suspends a replica that is about to fail permanently during an update. Returns false if the task has to fail.
+    pub(super) fn suspend(&mut self, task: TaskId, reason: &str) -> bool {
+        if !self.has_old_version(task.job) || self.is_stopping() || self.loses_work(task.job) {
+            return false;
+        }
+        self.withdraw(task);
+        self.note_replica_failed(task, reason);
+        let update = self.update_mut(task.job);
+        update.failures.entry(task.index).or_insert_with(|| reason.to_owned());
+        update.suspended.insert(task.index, reason.to_owned());
+        true
+    }
+
+    pub(super) fn unsuspend(&mut self, task: TaskId) {
+        if let Some(service) = self.services.all.get_mut(&task.job) {
+            service.update.suspended.remove(&task.index);
+        }
+    }
+
+    pub(super) fn is_suspended(&self, task: TaskId) -> bool {
+        self.services.all.get(&task.job).is_some_and(|service| service.update.suspended.contains_key(&task.index))
+    }
+
+    /// Returns the suspended replicas, each with the reason for its failure.
+    pub(super) fn suspended(&self) -> impl Iterator<Item = (TaskId, &str)> {
+        self.services.all.iter().flat_map(|(&job, service)| {
+            service.update.suspended.iter().map(move |(&index, reason)| (TaskId { job, index }, reason.as_str()))
+        })
+    }
+
+    /// Fails one suspended replica whose service has no old replica left. Returns true if there was one.
+    pub(super) fn fail_suspended(&mut self) -> bool {
+        let due = self.suspended().find(|(task, _)| !self.has_old_version(task.job));
+        let Some((task, reason)) = due.map(|(task, reason)| (task, reason.to_owned())) else { return false };
+        self.note_service_failed(task, &reason);
+        self.fail_task(task, reason, None);
+        true
+    }
+
+    /// Describes each update that has stopped, and why.
+    pub(super) fn stopped_updates(&self) -> impl Iterator<Item = String> {
+        self.services.all.iter().filter_map(|(&job, service)| {
+            let (index, reason) = service.update.failures.first_key_value().filter(|_| self.has_old_version(job))?;
+            let (name, number) = (&self.job(job).spec.name, u64::from(*index) + 1);
+            Some(format!("the update of {name} is stopped because replica {number} failed: {reason}"))
+        })
+    }
+
+    /// Forgets the failures of replicas that have recovered, and all failures once no old replica is left to protect.
+    fn forget_past_failures(&mut self, job: JobId) {
+        let mut failures = std::mem::take(&mut self.update_mut(job).failures);
+        let has_recovered = |index: u32| {
+            let ready = self.services.all[&job].ready.get(&index);
+            ready.is_some_and(|ready| self.is_staying(ready.attempt) && self.now.since(ready.since) >= STEADY_SPAN)
+        };
+        failures.retain(|index, _| !has_recovered(*index) && self.has_old_version(job));
+        self.update_mut(job).failures = failures;
+    }
+
+    /// Returns true if a replica from before the last change is running, or may be.
+    fn has_old_version(&self, job: JobId) -> bool {
+        let Some(service) = self.services.all.get(&job).filter(|service| !service.is_ending) else { return false };
+        self.outdated(job).any(|attempt| service.update.is_old_version(attempt))
+            || service.update.unreached.iter().any(|task| self.waits_for_agent(*task))
+    }
+
+    fn outdated(&self, job: JobId) -> impl Iterator<Item = AttemptId> {
+        let update = &self.services.all[&job].update;
+        self.job(job).tasks.iter().flat_map(|task| task.state.live()).filter(|attempt| update.is_outdated(*attempt))
+    }
+
+    fn are_all_serving(&self, job: JobId) -> bool {
+        self.replicas_of(job).all(|task| self.task(task).state.is_final() || self.is_serving(task))
+    }
+
+    fn is_serving(&self, task: TaskId) -> bool {
+        self.ready_attempt(task).is_some_and(|attempt| self.is_staying(attempt))
+    }
+
+    fn update_mut(&mut self, job: JobId) -> &mut Update {
+        &mut self.services.all.get_mut(&job).expect("the job is a service").update
+    }
+}
