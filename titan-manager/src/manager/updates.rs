@@ -3,8 +3,8 @@
 //! A replica is outdated if its service has changed since it started, or if a service whose address it was given has moved. An update
 //! stops when the new version fails, and continues after the next change or once the failed replica has been ready for a while.
 //!
-//! FAILED is final: it is delivered, counted and journaled. So while replicas of the old version still run, a replica that has used up its
-//! restarts is *suspended* instead. It stays PENDING until the next change restarts it, and fails when no old replica is left.
+//! FAILED is final: it is delivered, counted and journaled. So during an update, a replica that has used up its restarts is *suspended*
+//! instead. It stays PENDING until the next change restarts it, and fails only when no other replicas keep the service alive.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,6 +27,8 @@ pub(super) struct Update {
     last_before_move: Option<AttemptId>,
     /// Replicas that may run an older version on an agent that is not connected.
     unreached: BTreeSet<TaskId>,
+    /// True from a change until all replicas are ready with the new version.
+    is_unfinished: bool,
     /// Why the new version last failed, by replica. Any entry stops the update.
     failures: BTreeMap<u32, String>,
     /// Suspended replicas, each with the reason that it fails with if no change comes.
@@ -37,9 +39,11 @@ impl Update {
     /// Restores the update of an earlier manager. `given` holds the attempts that may still run.
     pub(super) fn resumed(job: JobId, past: PastUpdate, given: &BTreeMap<AttemptId, (TaskId, HostId)>) -> Self {
         let outdated = given.range(..=past.last_outdated).map(|(_, (task, _))| *task);
+        let unreached: BTreeSet<TaskId> = outdated.filter(|task| task.job == job).collect();
         Self {
             last_before_change: Some(past.last_outdated),
-            unreached: outdated.filter(|task| task.job == job).collect(),
+            is_unfinished: !unreached.is_empty(),
+            unreached,
             failures: past.failures,
             ..Self::default()
         }
@@ -63,6 +67,7 @@ impl Manager {
         let update = Update {
             last_before_change: Some(AttemptId { epoch: self.config.epoch, number: self.started }),
             unreached: self.replicas_of(job).filter(|task| self.waits_for_agent(*task)).collect(),
+            is_unfinished: true,
             ..Update::default()
         };
         let service = self.services.all.get_mut(&job).expect("the job is a service");
@@ -112,6 +117,9 @@ impl Manager {
         let may_be_outdated = |update: &Update| update.last_before_change.or(update.last_before_move).is_some();
         let services = self.services.all.iter().filter(|(_, it)| !it.is_ending && may_be_outdated(&it.update));
         for job in services.map(|(job, _)| *job).collect::<Vec<_>>() {
+            if self.services.all[&job].update.is_unfinished && self.is_settled(job) {
+                self.update_mut(job).is_unfinished = false;
+            }
             self.forget_past_failures(job);
             let outdated: Vec<AttemptId> = self.outdated(job).filter(|attempt| self.is_staying(*attempt)).collect();
             for &attempt in &outdated {
@@ -151,14 +159,14 @@ impl Manager {
 
     /// Stops the update of a service if the attempt that failed ran the new version.
     pub(super) fn note_update_failure(&mut self, task: TaskId, attempt: AttemptId, reason: &str) {
-        if self.has_old_version(task.job) && !self.update_mut(task.job).is_old_version(attempt) {
+        if self.is_updating(task.job) && !self.update_mut(task.job).is_old_version(attempt) {
             self.update_mut(task.job).failures.insert(task.index, reason.to_owned());
         }
     }
 
     /// Suspends a replica that is about to fail permanently during an update. Returns false if the task has to fail.
     pub(super) fn suspend(&mut self, task: TaskId, reason: &str) -> bool {
-        if !self.has_old_version(task.job) || self.is_stopping() || self.loses_work(task.job) {
+        if !self.is_updating(task.job) || self.is_stopping() || self.loses_work(task.job) {
             return false;
         }
         self.withdraw(task);
@@ -186,9 +194,9 @@ impl Manager {
         })
     }
 
-    /// Fails one suspended replica whose service has no old replica left. Returns true if there was one.
+    /// Fails one suspended replica whose update can no longer be fixed. Returns true if there was one.
     pub(super) fn fail_suspended(&mut self) -> bool {
-        let due = self.suspended().find(|(task, _)| !self.has_old_version(task.job));
+        let due = self.suspended().find(|(task, _)| !self.is_updating(task.job));
         let Some((task, reason)) = due.map(|(task, reason)| (task, reason.to_owned())) else { return false };
         self.note_service_failed(task, &reason);
         self.fail_task(task, reason, None);
@@ -198,27 +206,30 @@ impl Manager {
     /// Describes each update that has stopped, and why.
     pub(super) fn stopped_updates(&self) -> impl Iterator<Item = String> {
         self.services.all.iter().filter_map(|(&job, service)| {
-            let (index, reason) = service.update.failures.first_key_value().filter(|_| self.has_old_version(job))?;
+            let (index, reason) = service.update.failures.first_key_value().filter(|_| self.is_updating(job))?;
             let (name, number) = (&self.job(job).spec.name, u64::from(*index) + 1);
             Some(format!("the update of {name} is stopped because replica {number} failed: {reason}"))
         })
     }
 
-    /// Forgets the failures of replicas that have recovered, and all failures once no old replica is left to protect.
+    /// Forgets the failures of replicas that have recovered, and all failures once the update is over.
     fn forget_past_failures(&mut self, job: JobId) {
         let mut failures = std::mem::take(&mut self.update_mut(job).failures);
         let has_recovered = |index: u32| {
             let ready = self.services.all[&job].ready.get(&index);
             ready.is_some_and(|ready| self.is_staying(ready.attempt) && self.now.since(ready.since) >= STEADY_SPAN)
         };
-        failures.retain(|index, _| !has_recovered(*index) && self.has_old_version(job));
+        failures.retain(|index, _| !has_recovered(*index) && self.is_updating(job));
         self.update_mut(job).failures = failures;
     }
 
-    /// Returns true if a replica from before the last change is running, or may be.
-    fn has_old_version(&self, job: JobId) -> bool {
+    /// Returns true if an update is unfinished and the service is still alive: an old replica may be running, or enough new ones are.
+    fn is_updating(&self, job: JobId) -> bool {
         let Some(service) = self.services.all.get(&job).filter(|service| !service.is_ending) else { return false };
-        self.outdated(job).any(|attempt| service.update.is_old_version(attempt))
+        let enough = self.job(job).spec.service.as_ref().map_or(1, |serves| serves.enough.max(1)) as usize;
+        let running = || self.job(job).tasks.iter().filter(|task| task.state.live().next().is_some()).count();
+        (service.update.is_unfinished && running() >= enough)
+            || self.outdated(job).any(|attempt| service.update.is_old_version(attempt))
             || service.update.unreached.iter().any(|task| self.waits_for_agent(*task))
     }
 

@@ -124,3 +124,22 @@ fn values_are_read_again_only_where_some_could_not_be() {
     assert!(!is_closed_after(2), "an older titan has closed a list that it couldn't read");
     assert!(is_closed_after(143), "all had run, and whoever reads the output was waited for");
 }
+
+#[test]
+fn a_cancel_request_outlasts_managers_and_the_last_service_files_win() {
+    let files = |byte| Entry::ServiceFiles { job: JobId(0), digest: BlobId([byte; 32]) };
+    assert!(!past_of(&[]).is_cancel_requested);
+    let past = past_of(&[files(1), Entry::CancelRequested, files(2), over(End::Cancelled, 130, false), began(2, true)]);
+    assert!(past.is_cancel_requested);
+    assert_eq!(past.service_files, BTreeMap::from([(JobId(0), BlobId([2; 32]))]));
+}
+
+#[test]
+fn a_boot_is_stored_as_a_string() {
+    use titan_proto::codec::{decode, encode};
+    for (boot, stored) in [(Boot::Unknown, ""), (Boot::Machine("id".into()), "id"), (Boot::Replicated, "deputies")] {
+        let bytes = encode(&stored.to_owned()).unwrap();
+        assert_eq!(encode(&boot).unwrap(), bytes);
+        assert_eq!(decode::<Boot>(&bytes).unwrap(), boot);
+    }
+}

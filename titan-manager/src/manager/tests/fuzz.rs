@@ -32,6 +32,10 @@ fn message(chance: &mut Chance) -> ToManager {
     }
 }
 
+fn drain(chance: &mut Chance) -> Event {
+    Event::Drain { hosts: (1..=WORKERS).filter(|_| chance.once_in(3)).map(HostId).collect() }
+}
+
 fn event(chance: &mut Chance, workers: &mut u32) -> Event {
     let worker = WorkerId(chance.below(*workers as usize + 1) as u32);
     match chance.below(20) {
@@ -54,6 +58,7 @@ fn event(chance: &mut Chance, workers: &mut u32) -> Event {
             Event::CancelTask { task: TaskId { job: JobId(chance.below(2) as u32), index: chance.below(10) as u32 } }
         }
         3..6 => Event::Tick,
+        6 => drain(chance),
         _ => Event::Message { worker, message: message(chance) },
     }
 }
@@ -86,6 +91,72 @@ fn strange_workers() {
                 let event = event(&mut chance, &mut workers);
                 cluster.on(event);
                 cluster.now = cluster.now + Duration::from_millis(chance.below(20_000) as u64);
+            }
+        },
+    );
+}
+
+/// Returns a plausible event in the life of a service, so that cases get deep into updates and replacements.
+fn service_event(chance: &mut Chance, cluster: &Cluster, web: &JobSpec) -> Event {
+    let attempts = &cluster.manager.attempts;
+    let Some((&attempt, held)) = attempts.iter().nth(chance.below(attempts.len().max(1))) else { return drain(chance) };
+    let says = |message| Event::Message { worker: held.worker, message };
+    match chance.below(24) {
+        0 => drain(chance),
+        1 | 2 => Event::Change { job: JobId(0), spec: Box::new(web.clone()) },
+        3 => Event::SessionLost { worker: held.worker, is_dead: chance.once_in(2) },
+        4 if chance.once_in(10) => Event::Cancel,
+        4..7 => says(ToManager::Finished { attempt, outcome: completed(), process: None }),
+        7..10 => says(ToManager::Finished { attempt, outcome: arbitrary::value(chance), process: None }),
+        10 => says(ToManager::Started { attempt }),
+        11 => says(ToManager::Recalled { attempt }),
+        12..17 => Event::Tick,
+        _ => says(ToManager::Ready { attempt, endpoint: services::endpoint(chance.below(3) as u16) }),
+    }
+}
+
+#[test]
+fn services_stay_consistent_through_updates_drains_and_a_failover() {
+    run(
+        "turbulent services",
+        Chance::fork,
+        |_| BOUND_BYTES,
+        |mut chance| {
+            let web = services::service("web", 1 + chance.below(3) as u32, 1, vec![]);
+            let web = JobSpec { retries: chance.below(3) as u32, ..web };
+            let mut jobs = vec![web.clone()];
+            jobs.extend(chance.once_in(2).then(|| services::needing(6, 0)));
+            let mut cluster = Cluster::new();
+            let mut survivors: BTreeMap<HostId, Vec<Held>> = BTreeMap::new();
+            // Most cases are short, to keep the default run quick.
+            let steps = if chance.once_in(12) { 80 } else { chance.below(15) };
+            let mut workers = 0;
+            for is_resumed in [false, true] {
+                if is_resumed {
+                    for (&attempt, held) in &cluster.manager.attempts {
+                        let host = cluster.manager.workers[&held.worker].host;
+                        let state = if chance.once_in(4) { arbitrary::value(&mut chance) } else { HeldState::Runs };
+                        survivors.entry(host).or_default().push(Held { attempt, task: held.task, state, from: 0 });
+                    }
+                    cluster = cluster.dies(false);
+                }
+                cluster.submit_all(jobs.clone());
+                for _ in 0..steps {
+                    let host = HostId(1 + chance.below(WORKERS as usize) as u32);
+                    let is_up = cluster.manager.workers().any(|worker| worker.host == host);
+                    let event = if !is_up && chance.once_in(2) {
+                        workers += 1;
+                        joins(host.0, workers, capacity(2), false, survivors.remove(&host).unwrap_or_default())
+                    } else {
+                        service_event(&mut chance, &cluster, &web)
+                    };
+                    if matches!(event, Event::Change { .. }) {
+                        cluster.journal.push(Entry::Changed { job: JobId(0), service: Vec::new() });
+                    }
+                    cluster.on(event);
+                    let _ = (cluster.manager.waits(), cluster.manager.replicas(), cluster.manager.lease_wait());
+                    cluster.now = cluster.now + Duration::from_millis(chance.below(4_000) as u64);
+                }
             }
         },
     );

@@ -82,3 +82,46 @@ fn a_batch_does_not_end_while_tasks_are_held_unless_nobody_is_left_or_it_is_canc
     assert_eq!(cluster.verdict(), verdict(End::Cancelled, 0, 0, 1));
     assert_eq!(cluster.manager.next_wake(), None);
 }
+
+#[test]
+fn the_lease_wait_counts_down_to_the_moment_of_rescheduling() {
+    let mut cluster = Cluster::new();
+    cluster.on(commands(1)).join(1, 1).begins(1, 1).join(2, 1).later_hearing(&[2], 25);
+    assert_eq!(cluster.manager.lease_wait(), None);
+    // The worker is UNHEALTHY after 30 s and lost after 60 s.
+    for seconds in (5..=40).rev().step_by(5) {
+        cluster.later_hearing(&[2], 5);
+        let wait = LeaseWait { hosts: vec![HostId(1)], tasks: 1, remaining: Duration::from_secs(seconds) };
+        assert_eq!(cluster.manager.lease_wait(), Some(wait));
+    }
+    assert_eq!(cluster.later_hearing(&[2], 5).starts(), [(2, 2, 0)]);
+    assert_eq!(cluster.manager.lease_wait(), None);
+}
+
+#[test]
+fn after_a_failover_the_lease_wait_appears_once_the_hold_is_reported() {
+    let mut cluster = Cluster::new();
+    cluster.on(commands(2)).join(1, 2);
+    let mut cluster = cluster.dies(false);
+    cluster.on(commands(2)).join(2, 1).later_hearing(&[2], 5);
+    assert_eq!(cluster.manager.lease_wait(), None);
+    cluster.later_hearing(&[2], 5);
+    let wait = LeaseWait { hosts: vec![HostId(1)], tasks: 2, remaining: Duration::from_secs(60) };
+    assert_eq!(cluster.manager.lease_wait(), Some(wait));
+}
+
+#[test]
+fn an_idempotent_task_never_waits_for_a_lease() {
+    let running = || {
+        let mut cluster = Cluster::new();
+        cluster.submit(1).join(1, 1).begins(1, 1).join(2, 1);
+        cluster
+    };
+    let (mut silent, mut lost, mut resumed) = (running(), running(), running().dies(false));
+    silent.later_hearing(&[2], 30);
+    lost.loses(1, false);
+    resumed.submit(1).join(2, 1);
+    for cluster in [silent, lost, resumed] {
+        assert_eq!((cluster.tasks_started(), cluster.manager.lease_wait()), (vec![(0, 0)], None));
+    }
+}

@@ -17,12 +17,14 @@ use crate::worker::Health;
 
 mod commits;
 mod dependencies;
+mod drains;
 mod fuzz;
 mod holds;
 mod hosts;
 mod lacks;
 mod loans;
 mod quarantines;
+mod replacements;
 mod requests;
 mod resumes;
 mod retries;
@@ -30,6 +32,7 @@ mod services;
 mod stops;
 mod stragglers;
 mod tasks;
+mod updates;
 
 /// The lease of these cases is a minute.
 fn config() -> Config {

@@ -5,7 +5,7 @@ use crate::journal::Past;
 
 impl Cluster {
     /// Ends the manager, and lets another one go on with what was noted.
-    fn dies(self, retries_failed: bool) -> Self {
+    pub(super) fn dies(self, retries_failed: bool) -> Self {
         let mut journal = self.journal;
         journal.push(began(2, retries_failed));
         let mut past = Past::of(journal.clone());
@@ -15,7 +15,7 @@ impl Cluster {
     }
 
     /// Ends an attempt that the second manager has started.
-    fn ends_in_second_life(&mut self, worker: u32, number: u32, outcome: Outcome) -> &mut Self {
+    pub(super) fn ends_in_second_life(&mut self, worker: u32, number: u32, outcome: Outcome) -> &mut Self {
         let attempt = AttemptId { epoch: Epoch(2), number };
         self.says(worker, ToManager::Finished { attempt, outcome, process: None })
     }
@@ -33,7 +33,7 @@ fn with(change: impl FnOnce(&mut JobSpec)) -> Event {
 }
 
 /// An attempt of the earlier manager that its agent still runs.
-fn runs(number: u32, task: TaskId) -> Held {
+pub(super) fn runs(number: u32, task: TaskId) -> Held {
     Held { attempt: attempt(number), task, state: HeldState::Runs, from: 0 }
 }
 

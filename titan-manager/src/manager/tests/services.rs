@@ -6,7 +6,7 @@ use super::*;
 use crate::event::Serves;
 
 /// A service with that many replicas, of which `enough` have to be ready.
-fn service(name: &str, replicas: u32, enough: u32, after: Vec<Dependency>) -> JobSpec {
+pub(super) fn service(name: &str, replicas: u32, enough: u32, after: Vec<Dependency>) -> JobSpec {
     JobSpec {
         name: name.to_owned(),
         service: Some(Serves { enough, ..Serves::default() }),
@@ -19,25 +19,25 @@ fn service(name: &str, replicas: u32, enough: u32, after: Vec<Dependency>) -> Jo
     }
 }
 
-fn endpoint(port: u16) -> Endpoint {
+pub(super) fn endpoint(port: u16) -> Endpoint {
     Endpoint { address: [10, 0, 0, 1].into(), ports: vec![("sql".to_owned(), port)] }
 }
 
-fn serving(service: &str, ports: &[u16]) -> ToAgent {
+pub(super) fn serving(service: &str, ports: &[u16]) -> ToAgent {
     ToAgent::Serving { service: service.to_owned(), endpoints: ports.iter().map(|port| endpoint(*port)).collect() }
 }
 
 impl Cluster {
-    fn ready(&mut self, worker: u32, number: u32, port: u16) -> &mut Self {
+    pub(super) fn ready(&mut self, worker: u32, number: u32, port: u16) -> &mut Self {
         self.says(worker, ToManager::Ready { attempt: attempt(number), endpoint: endpoint(port) })
     }
 
-    fn submit_all(&mut self, jobs: Vec<JobSpec>) -> &mut Self {
+    pub(super) fn submit_all(&mut self, jobs: Vec<JobSpec>) -> &mut Self {
         self.on(Event::Submit(jobs))
     }
 }
 
-fn needing(tasks: u32, service: u32) -> JobSpec {
+pub(super) fn needing(tasks: u32, service: u32) -> JobSpec {
     JobSpec { after: after(service, false, false), retries: 0, ..spec(tasks) }
 }
 
