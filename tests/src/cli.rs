@@ -3,6 +3,7 @@
 //! # Layout
 //! - this file: the [`Desk`], and what a titan that ran there has [`Left`] behind.
 //! - [`batches`]: batches that are killed, interrupted and resumed.
+//! - [`hosts`]: a cluster of shells, its daemons and its viewers.
 //! - [`running`]: a running titan, and how it ended.
 //! - [`terminal`]: a pseudo terminal, and what a person sees on it.
 //! - [`picture`]: pictures and escape counts, and the expected ones.
@@ -13,6 +14,7 @@
 
 pub mod batches;
 pub mod contract;
+pub mod hosts;
 pub mod other_user;
 pub mod picture;
 pub mod running;

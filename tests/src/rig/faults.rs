@@ -17,6 +17,9 @@ const PORT_FORWARDING: &str = "3";
 /// instruction.
 const DROP_ALL: &str = "1,6 0 0 2";
 
+/// The worker's state directory, relative to the home.
+const STATE: &str = ".local/state";
+
 impl Host {
     /// Cuts the host off: packets vanish in both directions, and nobody is told.
     pub fn cut(&self) {
@@ -128,6 +131,27 @@ impl Host {
 
     fn memory_group(&self) -> String {
         format!("titan-test-{}-{}", std::process::id(), self.address())
+    }
+
+    /// Gives the worker's state directory a small file system of its own. Unlike the home, it is lost on power-off.
+    pub fn mount_state_disk(&self) {
+        self.run(&format!(
+            "cd {home} && mkdir -p {STATE} && mount -t tmpfs -o size=16m,mode=700 tmpfs {STATE} && chown -R {user}: .local",
+            home = self.home().display(),
+            user = etc::WORKER
+        ));
+    }
+
+    /// Fills the file system of [`mount_state_disk`](Self::mount_state_disk).
+    pub fn fill_state_disk(&self) {
+        let disk = self.home().join(STATE);
+        // Without the mount, this would fill the disk of the machine that runs the tests.
+        self.run(&format!("mountpoint -q {0} && ! cat /dev/zero >{0}/ballast", disk.display()));
+    }
+
+    /// Reverts [`fill_state_disk`](Self::fill_state_disk).
+    pub fn free_state_disk(&self) {
+        self.run(&format!("rm {}/ballast", self.home().join(STATE).display()));
     }
 
     /// Limits each direction to that many kilobits per second.

@@ -69,6 +69,11 @@ impl Host {
         Path::new("/home").join(etc::WORKER)
     }
 
+    /// The directory that is mounted as the worker's home, as tests see it. A full or small home is only a copy of it.
+    pub fn home_source(&self) -> &Path {
+        &self.home_dir
+    }
+
     /// True if the host is switched on.
     pub fn is_up(&self) -> bool {
         self.power().running.is_some()

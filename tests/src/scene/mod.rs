@@ -6,10 +6,12 @@
 //! # Layout
 //! - this file: the [`Scene`], a rig with its laptop's cluster files, and what may stay after a run.
 //! - [`cluster`]: the text of cluster files.
+//! - [`daemons`]: the host daemons of a detached batch, and their leader.
 //! - [`run`]: a running titan, and its result. [`events`]: the events that it has reported so far.
 //! - [`picture`]: the picture, as this machine alone makes it.
 
 pub mod cluster;
+pub mod daemons;
 pub mod events;
 pub mod picture;
 pub mod run;

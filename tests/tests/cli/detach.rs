@@ -135,7 +135,7 @@ fn output_that_went_elsewhere_is_told_and_no_success() {
 }
 
 /// Hosts that are this machine, each with a home of the desk's own.
-pub(super) const HOSTS: &str = "[scheduler]\nheartbeat = \"500ms\"\n[[host]]\nname = \"a\"\ncommand = [\"sh\"]\nslots = 1\n[[host]]\nname = \"b\"\ncommand = [\"sh\"]\nslots = 1\n[[host]]\nname = \"c\"\ncommand = [\"sh\"]\nslots = 1\n";
+const HOSTS: &str = "[scheduler]\nheartbeat = \"500ms\"\n[[host]]\nname = \"a\"\ncommand = [\"sh\"]\nslots = 1\n[[host]]\nname = \"b\"\ncommand = [\"sh\"]\nslots = 1\n[[host]]\nname = \"c\"\ncommand = [\"sh\"]\nslots = 1\n";
 
 #[test]
 fn what_hosts_have_done_can_be_read_before_it_is_home() {

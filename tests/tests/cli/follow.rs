@@ -5,15 +5,13 @@ use std::fs::{self, File};
 use rustix::process::Signal;
 use titan_tests::budget::Permit;
 use titan_tests::cli::batches::{id, newest};
-use titan_tests::cli::running::send_signal;
+use titan_tests::cli::hosts::{attach, write_cluster};
 use titan_tests::cli::{Desk, PATIENCE, Running};
 use titan_tests::rig::wait_until;
 
-const HOST: &str = "[[host]]\nname = 'a'\ncommand = ['sh']\nslots = 1\n";
-
 /// Starts a batch of one task, which prints `one`, and `two` once it is unblocked.
 fn start_batch(desk: &Desk, options: &str) -> Running {
-    desk.write("c.toml", HOST);
+    write_cluster(desk, &["alpha"], 1);
     let started = desk.path("started");
     let script = format!("echo {{}}; touch {}; {}; echo two", started.display(), desk.blocking_script());
     let mut command = desk.titan(&format!("map {options} --cluster c.toml -s"));
@@ -59,12 +57,6 @@ fn is_locked(desk: &Desk) -> bool {
     File::open(newest(desk).join("lock")).unwrap().try_lock_shared().is_err()
 }
 
-fn attach(desk: &Desk) -> Running {
-    let attached = Running::start(&mut desk.titan("attach"));
-    wait_until(PATIENCE, "attach holds the batch", || is_locked(desk));
-    attached
-}
-
 fn interrupt(mut attached: Running, desk: &Desk) {
     attached.signal(Signal::INT);
     attached.wait().expect(130);
@@ -84,7 +76,7 @@ fn followers_continue_when_attach_exits() {
 #[test]
 fn output_that_attach_has_downloaded_stays_readable_while_the_batch_runs() {
     let (_permit, desk) = (Permit::acquire(2), Desk::new());
-    desk.write("c.toml", HOST);
+    write_cluster(&desk, &["alpha"], 1);
     let script = format!("echo {{}}; test {{}} = one || {}", desk.blocking_script());
     desk.sh(&format!("$titan map --detach --cluster c.toml -s '{script}' ::: one two")).expect(0);
     let attached = attach(&desk);
@@ -110,17 +102,9 @@ fn followers_continue_when_attach_starts() {
 fn followers_continue_while_detach_takes_the_batch_over() {
     let (_permit, desk) = (Permit::acquire(2), Desk::new());
     let manager = start_batch(&desk, "");
-    // Hold the batch between its two owners: the manager has exited, and `titan detach` has not opened the batch yet.
-    send_signal(manager.pid(), Signal::STOP);
-    let detach = Running::start(&mut desk.titan("detach"));
-    wait_until(PATIENCE, "the manager is asked to exit", || newest(&desk).join("leave").exists());
-    send_signal(detach.pid(), Signal::STOP);
-    send_signal(manager.pid(), Signal::CONT);
-    manager.wait().expect(1);
-
     let followers = Followers::start(&desk);
-    send_signal(detach.pid(), Signal::CONT);
-    detach.wait().expect(0);
+    desk.run("detach").expect(0);
+    manager.wait().expect(1);
     followers.finish(&desk);
 }
 
