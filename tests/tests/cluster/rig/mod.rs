@@ -1,11 +1,12 @@
 //! The real program over real sshd, on hosts in network namespaces of their own.
 
+mod advertise;
 mod batch;
 mod cleanup;
 mod control;
-mod deputies;
 mod detach;
 mod explore;
+mod failover;
 mod faults;
 mod files;
 mod harness;
@@ -16,6 +17,7 @@ mod logins;
 mod loopback;
 mod manual;
 mod map;
+mod quorum;
 mod run;
 mod services;
 mod ssh_configs;
