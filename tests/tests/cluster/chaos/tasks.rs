@@ -1,0 +1,74 @@
+//! The tasks of a run, and the files that they share with the test.
+//!
+//! Those files are in each host's /etc/ssh, which no fault affects and which the test can use while the host is off.
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
+use std::time::Duration;
+
+use titan_tests::rig::Rig;
+
+use super::oracle::{Record, parse_uptime};
+
+/// The file to which tasks append their starts and ends.
+const RECORDS: &str = "chaos-records";
+/// The file with the highest value whose task may end. It keeps the batch from outrunning the schedule.
+const LIMIT: &str = "chaos-limit";
+/// Width of the padding in each task's output. Results must take up space, or a full disk would go unnoticed.
+const PADDING: usize = 2_000;
+
+/// Creates the shared files.
+pub(super) fn prepare(rig: &Rig) {
+    for host in rig.hosts() {
+        let records = host.etc_ssh().join(RECORDS);
+        fs::write(&records, "").unwrap();
+        fs::set_permissions(&records, Permissions::from_mode(0o666)).unwrap();
+    }
+}
+
+/// The script for `titan map -s`. It uses shell builtins where it can, to save CPU time.
+pub(super) fn script(durations: &[Duration]) -> String {
+    let seconds: Vec<String> = durations.iter().map(|duration| format!("{:.3}", duration.as_secs_f64())).collect();
+    let record =
+        |event: &str| format!("read now idle </proc/uptime; echo {event} {{}} $host $$ $now >>/etc/ssh/{RECORDS}");
+    format!(
+        "read host </proc/sys/kernel/hostname; {}; set -- 0 {}; shift {{}}; sleep $1; \
+         until read limit </etc/ssh/{LIMIT} && test {{}} -le $limit; do sleep 0.1; done; \
+         printf 'task %s %0{PADDING}d\\n' {{}} 0; {}",
+        record("start"),
+        seconds.join(" "),
+        record("end")
+    )
+}
+
+/// Lets the tasks up to that value end.
+pub(super) fn set_limit(rig: &Rig, limit: usize) {
+    rig.hosts().iter().for_each(|host| fs::write(host.etc_ssh().join(LIMIT), format!("{limit}\n")).unwrap());
+}
+
+/// The records of all hosts, in order of time.
+pub(super) fn records(rig: &Rig) -> Vec<Record> {
+    let mut records = Vec::new();
+    for host in rig.hosts() {
+        let text = fs::read_to_string(host.etc_ssh().join(RECORDS)).unwrap();
+        // A task may be writing the last line.
+        let lines = text.split_inclusive('\n').filter(|line| line.ends_with('\n'));
+        records.extend(lines.map(|line| Record::parse(line).unwrap_or_else(|| panic!("invalid record: {line}"))));
+    }
+    records.sort_by_key(|record| record.time);
+    records
+}
+
+/// The values of the tasks whose whole line is in this output.
+pub(super) fn printed(output: &str) -> impl Iterator<Item = usize> {
+    output.lines().filter_map(|line| {
+        let (value, padding) = line.strip_prefix("task ")?.split_once(' ')?;
+        value.parse().ok().filter(|_| padding == "0".repeat(PADDING))
+    })
+}
+
+/// The time on the clock that the tasks use. All hosts share it.
+pub(super) fn now() -> Duration {
+    let text = fs::read_to_string("/proc/uptime").unwrap();
+    text.split(' ').next().and_then(parse_uptime).expect("/proc/uptime starts with a number of seconds")
+}
