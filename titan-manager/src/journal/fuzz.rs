@@ -18,9 +18,9 @@ fn groups(chance: &mut Chance) -> Vec<Vec<Entry>> {
 
 /// Makes a file in which some frames were synced before the next was written.
 fn file(chance: &mut Chance, payloads: &[Vec<u8>]) -> Vec<u8> {
-    let (mut file, mut synced) = (frame::header().to_vec(), 0);
+    let (mut file, mut synced) = (FORMAT.header().to_vec(), 0);
     for payload in payloads {
-        file.extend(frame::frame(file.len() as u64, synced, payload));
+        FORMAT.encode(file.len() as u64, synced, payload, &mut file);
         synced = if chance.once_in(2) { file.len() as u64 } else { synced };
     }
     file
