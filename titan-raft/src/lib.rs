@@ -1,0 +1,32 @@
+//! A Raft group with fixed membership: a replicated log, leader election and a leader lease.
+//!
+//! [`start`] returns a [`Raft`] handle and two [`Tasks`] for the caller to run. Files, the clock and connections come
+//! from an [`Environment`], and randomness from [`Config::seed`], so a simulator can run this code deterministically.
+//!
+//! A replica whose disk fails, or whose leader resigns, *withdraws*: it takes no part in the group, and rejoins by
+//! itself once it can write again.
+//!
+//! # Layout
+//! - `handle`, `leadership`, `environment`: the API.
+//! - `replica`: the storage task, which withdraws and rejoins. `node` drives raft-rs for it.
+//! - `network`: connections and ticks. `wire` is the message format.
+//! - `shared`, `queue`, `signal`: what the handles and tasks share.
+//! - `log`: the files.
+
+mod environment;
+mod handle;
+mod leadership;
+mod log;
+mod network;
+mod node;
+mod queue;
+mod replica;
+mod shared;
+mod signal;
+mod wire;
+
+pub use environment::{BoxFuture, Config, Duplex, Environment, ReplicaId, Stream};
+pub use handle::{Raft, Tasks, start};
+pub use leadership::{LEASE, Leadership};
+pub use log::{MAX_RECORD_BYTES, Record, Stored};
+pub use shared::State;
