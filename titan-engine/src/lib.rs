@@ -8,17 +8,18 @@
 )]
 
 pub mod batch;
-pub mod deputy;
 pub mod driver;
 pub mod ending;
 pub mod faults;
 pub mod files;
 pub mod intake;
 pub mod launch;
+pub mod request;
 pub mod reuse;
 pub mod run;
 pub mod runtime;
 pub mod sinks;
 pub mod state;
+pub mod system;
 pub mod tally;
 pub mod tasks;

@@ -149,13 +149,15 @@ impl Made {
                 self.completed.remove(&task);
                 self.placed.remove(&task);
             }
-            Entry::Brought { .. }
+            Entry::Downloaded { .. }
             | Entry::Manager { .. }
             | Entry::Taken { .. }
             | Entry::Told { .. }
             | Entry::Ended { .. }
             | Entry::Jobs(_)
             | Entry::Changed { .. }
+            | Entry::CancelRequested
+            | Entry::ServiceFiles { .. }
             | Entry::Aside { .. } => {}
         }
     }

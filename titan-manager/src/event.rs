@@ -118,6 +118,8 @@ pub struct JobSpec {
     pub request: Request,
     /// Rule for running a task again while its old attempt may still run.
     pub rerun: Rerun,
+    /// True if a slow task that may run twice gets a second attempt although its worker is healthy.
+    pub speculates: bool,
     /// Priority of its tasks. Those with a higher one go first.
     pub priority: i32,
     /// Number of tasks that belong together as a group; at least 1. A job that waits for this one task by task waits for whole groups.
@@ -154,6 +156,7 @@ impl JobSpec {
             slot_memory_bytes: 0,
             request: Request::default(),
             rerun: Rerun::Anytime,
+            speculates: true,
             priority: 0,
             group: 1,
             after: Vec::new(),

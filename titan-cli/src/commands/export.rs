@@ -98,7 +98,7 @@ impl Table {
                 self.rows.insert(task, Row { values, ..Row::default() });
             }
             Entry::Ended { at_ms, .. } => self.ended_ms = Some(at_ms),
-            Entry::Brought { .. }
+            Entry::Downloaded { .. }
             | Entry::Manager { .. }
             | Entry::Identified { .. }
             | Entry::Told { .. }

@@ -66,7 +66,7 @@ pub(super) fn event(note: &Notification, tally: &Tally) -> Option<String> {
         Notification::Moved { .. }
         | Notification::Stopping(_)
         | Notification::Cancelling
-        | Notification::DeputiesAway { .. }
+        | Notification::ManagersUnreachable { .. }
         | Notification::UpToDate
         | Notification::NoMoreTasks { .. }
         | Notification::Left { .. }

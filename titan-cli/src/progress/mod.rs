@@ -231,7 +231,7 @@ impl Progress {
                 name(host),
                 cut(&printable(names), MAX_COMMAND_CHARS)
             )),
-            Notification::DeputiesAway { problem } if self.told.insert(Once::Deputies) => {
+            Notification::ManagersUnreachable { problem } if self.told.insert(Once::Deputies) => {
                 Some(format!("cannot reach any host that manages the batch: {}; retrying", printable(problem)))
             }
             Notification::Stopping(_) => Some("stopping; press Ctrl-C again to stop immediately".to_owned()),

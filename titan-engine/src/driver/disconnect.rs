@@ -2,12 +2,15 @@
 //!
 //! An agent that is not reached by then exits when its lease expires.
 
+use std::convert::Infallible;
 use std::time::Duration;
 
+use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::{Driver, unwound};
+use super::messages::HostEvent;
+use super::{Driver, resume_panic};
 use crate::ending::{Ending, Endings};
 
 /// Time to reach the hosts, counted from the request to stop, or from the end of the batch if there was none.
@@ -23,6 +26,12 @@ pub(super) fn deadline(now: Instant, stop_requested_at: Option<Instant>) -> Inst
     (stop_requested_at.unwrap_or(now) + TIMEOUT).max(now + MIN_TIMEOUT)
 }
 
+/// Empties the channel on which host tasks would otherwise block.
+pub(super) async fn discard_events(events: &mut mpsc::Receiver<HostEvent>) -> Infallible {
+    while events.recv().await.is_some() {}
+    std::future::pending().await
+}
+
 impl Driver<'_> {
     /// Waits until all host tasks have finished or the deadline has passed. A second signal, before (`is_hurried`) or during
     /// the wait, shortens it.
@@ -33,16 +42,15 @@ impl Driver<'_> {
         is_hurried: bool,
         endings: &mut Endings,
     ) {
-        let is_interrupted = self.ended.ending.is_some();
+        let is_interrupted = self.recorder.ended.ending.is_some();
         let hurry = async {
             // A terminal that is closed may send SIGHUP twice.
             while !is_hurried && endings.next().await == Ending::Hangup {}
             sleep(HURRIED_TIMEOUT).await;
         };
         tokio::select! {
-            () = async { while hosts.join_next().await.map(unwound).is_some() {} } => {}
-            // Host tasks block while this channel is full.
-            () = async { while self.inlets.events.recv().await.is_some() {} } => {}
+            () = async { while hosts.join_next().await.map(resume_panic).is_some() {} } => {}
+            never = discard_events(&mut self.inputs.hosts) => match never {},
             () = hurry, if is_interrupted => {}
             () = sleep_until(deadline) => {}
         }

@@ -17,9 +17,9 @@ pub struct Ended {
     pub ending: Option<Ending>,
     /// True if somebody has cancelled the batch for good.
     pub is_cancelled: bool,
-    /// True if the deputies that ran the batch have nothing of it any more.
+    /// True if a download found that the hosts no longer have the batch.
     pub is_lost: bool,
-    /// True if this titan has left the batch to others. What runs goes on.
+    /// True if the batch keeps running on its hosts: it was detached, or the download was interrupted.
     pub is_left: bool,
     /// Write error on this machine that ended the batch.
     pub write_error: Option<io::Error>,

@@ -1,34 +1,42 @@
-//! Turns the hosts' news and newly made tasks into events, and lets the manager decide about them.
+//! Turns host events, new tasks and the progress of the log into events for the manager.
 
 use std::io;
 
 use titan_agent::descriptors;
-use titan_manager::journal::{Entry, Traffic};
-use titan_manager::{End, Event, Kept, Record, Report, TaskEnd, WorkerId};
+use titan_manager::journal::Traffic;
+use titan_manager::{Event, WorkerId};
 use titan_proto::message::ToManager;
 use titan_proto::time::Timestamp;
 
 use super::messages::HostEvent;
 use super::notification::Notification;
+use super::recorder::Progress;
 use super::{Connected, Driver};
-use crate::deputy::home::Fetched;
+use crate::sinks::SinkEvent;
 use crate::tasks::feed::Fed;
 
-/// Number of results, one after another, that can't be kept here before no more tasks begin: they would run in vain.
-const MOST_UNKEPT: u32 = 3;
+/// After this many consecutive results that cannot be stored, no more tasks start.
+const MAX_UNSTORED: u32 = 3;
 
 impl Driver<'_> {
-    /// Handles all news that has come from hosts, with one timestamp.
-    pub(super) fn on_all_news(&mut self) {
-        let now = self.clock.now();
-        let mut unheard = std::mem::take(&mut self.unheard_news);
-        for event in unheard.drain(..) {
-            // News that comes after the batch's end is dropped.
+    /// Handles a group of host events with one timestamp. Those that follow the end of the batch are dropped.
+    pub(super) fn on_host_events(&mut self, events: &mut Vec<HostEvent>) {
+        let now = self.recorder.clock.now();
+        for event in events.drain(..) {
             if !self.is_over() {
                 self.on_host_event(now, event);
             }
         }
-        self.unheard_news = unheard;
+    }
+
+    pub(super) fn on_progress(&mut self, progress: Progress) {
+        let is_full = matches!(progress, Progress::Sink(SinkEvent::Committed { is_full: true, .. }));
+        self.recorder.on_progress(progress);
+        self.acknowledge_committed();
+        self.carry_out_due(self.recorder.clock.now());
+        if is_full {
+            self.count_unstored();
+        }
     }
 
     fn on_host_event(&mut self, now: Timestamp, event: HostEvent) {
@@ -40,8 +48,8 @@ impl Driver<'_> {
                 // descriptors.
                 let slots = self.connections.values().map(|connected| u64::from(connected.slots)).sum();
                 descriptors::make_room(slots, u64::from(titan_manager::MAX_DEPTH));
-                let asides = self.timeline.as_mut().map(|timeline| timeline.join(host, capacity.slots));
-                self.note_asides(asides.unwrap_or_default());
+                let asides = self.timeline.join(host, capacity.slots);
+                self.append_asides(asides);
                 let remarks = joined.remarks.clone();
                 self.notify(&Notification::Joined { host, joined });
                 remarks.into_iter().for_each(|remark| self.notify(&Notification::Remark { host, remark }));
@@ -56,11 +64,11 @@ impl Driver<'_> {
                     if self.is_over() {
                         return;
                     }
-                    self.tell_said(worker, false, &message);
+                    self.notify_message(worker, false, &message);
                     match (message, self.connections.get(&worker)) {
                         (ToManager::Wrote { task, text, missing }, _) => {
-                            if let Err(error) = self.logs.write(task, &text, missing) {
-                                self.ended.unwritten.get_or_insert(error);
+                            if let Err(error) = self.service_logs.write(task, &text, missing) {
+                                self.recorder.ended.unwritten.get_or_insert(error);
                             }
                         }
                         (ToManager::Left { task, names }, Some(connected)) => {
@@ -95,82 +103,34 @@ impl Driver<'_> {
                 self.allocations.give_up(host);
                 self.handle_at(now, Event::HostDown { host });
             }
-            HostEvent::CannotKeep { error } => self.on_unkept(error),
+            HostEvent::CannotKeep { error } => self.on_unstored(error),
         }
     }
 
-    fn on_unkept(&mut self, error: io::Error) {
-        if self.is_one {
-            self.ended.write_error = Some(error);
-            return;
+    fn on_unstored(&mut self, error: io::Error) {
+        if self.settings.has_single_output {
+            return self.recorder.fail(error);
         }
-        self.ended.unwritten.get_or_insert(error);
-        self.count_unkept();
+        self.recorder.ended.unwritten.get_or_insert(error);
+        self.count_unstored();
     }
 
-    pub(super) fn count_unkept(&mut self) {
-        self.unkept += 1;
-        if self.unkept == MOST_UNKEPT {
+    fn count_unstored(&mut self) {
+        self.unstored += 1;
+        if self.unstored == MAX_UNSTORED {
             self.handle(Event::Halt);
         }
     }
 
     fn count(&mut self, worker: WorkerId, traffic: Traffic) {
-        if let (Some(timeline), Some(connected)) = (&mut self.timeline, self.connections.get(&worker)) {
-            timeline.count(connected.host, traffic);
-        }
-    }
-
-    /// Takes over what another titan has noted of the batch.
-    pub(super) fn on_fetched(&mut self, fetched: Fetched) {
-        match fetched {
-            Fetched::Entries { entries, brought } => {
-                for entry in entries {
-                    match entry {
-                        Entry::Manager { record, at_ms } => {
-                            if let Record::Kept(Kept { task, .. }) | Record::Ended { end: TaskEnd { task, .. }, .. } =
-                                &record
-                            {
-                                self.times.ended.insert(*task, at_ms);
-                            }
-                            self.times.of_record = Some(at_ms);
-                            self.handle(Event::Noted(record));
-                            self.times.of_record = None;
-                        }
-                        Entry::Ended { verdict, .. } => {
-                            self.ended.is_cancelled |= verdict.end == End::Cancelled;
-                            self.handle(Event::Followed(verdict.end));
-                        }
-                        Entry::Began { .. } | Entry::Jobs(_) | Entry::Changed { .. } | Entry::Aside { .. } => {
-                            self.journal.note_soon([entry], None);
-                        }
-                        // Files are put in their places here, and people are told here.
-                        _ => {}
-                    }
-                }
-                self.journal.note_soon([Entry::Brought { from: brought.from, until: brought.until }], None);
-            }
-            Fetched::Note(note) => {
-                if let Notification::Manager(
-                    Report::Started { task, attempt, .. } | Report::Adopted { task, attempt, .. },
-                ) = &note
-                {
-                    self.sink.begun(*attempt, *task);
-                }
-                // Ends are told when they are handled here.
-                if !matches!(note, Notification::Missed(_) | Notification::Manager(Report::Completed { .. })) {
-                    self.notify(&note);
-                }
-            }
-            Fetched::Unreached(problem) => self.notify(&Notification::DeputiesAway { problem }),
-            Fetched::UpToDate => self.notify(&Notification::UpToDate),
-            Fetched::Lost => self.ended.is_lost = true,
+        if let Some(connected) = self.connections.get(&worker) {
+            self.timeline.count(connected.host, traffic);
         }
     }
 
     /// Adds newly made tasks to their jobs. Successive additions to one job are made together.
-    pub(super) fn on_fed(&mut self) {
-        let mut feds = std::mem::take(&mut self.unheard_fed).into_iter().peekable();
+    pub(super) fn on_fed(&mut self, fed: &mut Vec<Fed>) {
+        let mut feds = fed.drain(..).peekable();
         while let Some(fed) = feds.next() {
             match fed {
                 Fed::More { job, mut tasks } => {
@@ -185,7 +145,7 @@ impl Driver<'_> {
                 Fed::Closed { job } => self.handle(Event::Close { job }),
                 Fed::Failed { job, reason } => {
                     self.notify(&Notification::NoMoreTasks { reason: reason.clone() });
-                    self.ended.feed_error = Some(reason);
+                    self.recorder.ended.feed_error = Some(reason);
                     self.handle(Event::Close { job });
                 }
             }
@@ -193,25 +153,18 @@ impl Driver<'_> {
     }
 
     pub(super) fn handle(&mut self, event: Event) {
-        self.handle_at(self.clock.now(), event);
+        self.handle_at(self.recorder.clock.now(), event);
     }
 
     fn handle_at(&mut self, now: Timestamp, event: Event) {
-        self.events.push_back(event);
-        self.handle_all(now);
+        self.recorder.push(event);
+        self.carry_out_due(now);
     }
 
-    /// Lets the manager decide about all waiting events, and carries out the effects that needn't wait for the journal.
-    pub(super) fn handle_all(&mut self, now: Timestamp) {
-        let mut effects = std::mem::take(&mut self.effects);
-        while let Some(event) = self.events.pop_front() {
-            self.manager.handle(now, event, &mut effects);
-            for effect in effects.drain(..) {
-                if let Some(effect) = self.gate.pass(self.noted, effect) {
-                    self.carry_out(effect);
-                }
-            }
+    /// Lets the manager handle all queued events, and carries out the effects that need not wait for the log.
+    pub(super) fn carry_out_due(&mut self, now: Timestamp) {
+        while let Some(effect) = self.recorder.next_effect(now) {
+            self.carry_out(effect);
         }
-        self.effects = effects;
     }
 }

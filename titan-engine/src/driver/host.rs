@@ -6,10 +6,11 @@ use std::hash::{BuildHasher, RandomState};
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tokio::io::AsyncWriteExt;
 use tokio::sync::{mpsc, watch};
+use tokio::time::Instant;
 use tokio::time::{sleep, timeout, timeout_at};
 
 use titan_manager::journal::Traffic;
@@ -21,19 +22,21 @@ use titan_proto::id::{BatchId, Epoch, SessionId};
 use titan_proto::message::{Held, MAX_HELD};
 use titan_proto::session::Session;
 
+use super::ack_gate::AckGate;
 use super::allocations::Wanted;
 use super::backoff::{History, Patience};
 use super::clock::Clock;
 use super::connection::{Connection, End};
 use super::handshake::{farewell, hear_hello, last_words, meeting, remarks};
 use super::messages::{HostEvent, Joined};
-use super::network::Network;
 use super::notification::Notification;
 use super::offers::Offers;
 use super::result_writer::ResultWriter;
 use crate::launch::gate::jittered;
 use crate::launch::{Lasting, LaunchError, Launcher, Launching, Link, Terms};
+use crate::state::journal::Journal;
 use crate::state::spool::Spool;
+use crate::system::Network;
 use titan_config::cluster::Host;
 use titan_config::cluster::labels::labels;
 
@@ -49,6 +52,8 @@ const LAST_WAIT: Duration = Duration::from_secs(5);
 pub(crate) struct Common {
     pub launching: Launching,
     pub spool: Spool,
+    pub journal: Journal,
+    pub gate: AckGate,
     pub clock: Clock,
     pub events: mpsc::Sender<HostEvent>,
     pub stop: watch::Receiver<bool>,
@@ -220,7 +225,7 @@ impl HostTask {
             }
             let hello = self.hello(SessionId(random()), 0, false);
             let _ = agent.link.writer.write_all(&hello.encode()).await;
-            let _ = timeout_at(deadline.into(), agent.link.way.closed()).await;
+            let _ = timeout_at(deadline, agent.link.way.closed()).await;
         }
     }
 
@@ -233,7 +238,7 @@ impl HostTask {
             let (hello, decoder) = hear_hello(&mut link).await?;
             Ok(Agent { link, hello, decoder, took: begun.elapsed() })
         };
-        timeout_at(deadline.into(), attempt).await.unwrap_or_else(|_| Err(LaunchError::too_slow(common.start_timeout)))
+        timeout_at(deadline, attempt).await.unwrap_or_else(|_| Err(LaunchError::too_slow(common.start_timeout)))
     }
 
     /// Talks to an agent until its session is over.
@@ -255,7 +260,10 @@ impl HostTask {
             worker,
             state: SessionState::new(session),
             decoder,
-            results: ResultWriter::new(common.spool.writer(common.max_result_bytes, most_parts(slots))),
+            results: ResultWriter::new(
+                common.spool.writer(common.max_result_bytes, most_parts(slots)),
+                common.journal.clone(),
+            ),
             setup: self.host.setup.clone(),
             offers: Offers::default(),
             clock: common.clock,
@@ -265,6 +273,7 @@ impl HostTask {
             waiting: VecDeque::new(),
             traffic: Traffic::default(),
             silence: (common.heartbeat * 2).max(SHORTEST_SILENCE),
+            gate: common.gate.clone(),
             stop: common.stop.clone(),
         };
         let held = match adopts {
@@ -382,6 +391,8 @@ impl HostTask {
             is_fresh = false;
             match launched {
                 Ok(mut agent) if agent.hello.session == Some(id) && agent.hello.epoch == self.common.epoch => {
+                    // The hello acknowledges output too.
+                    connection.gate.opened(connection.results.log_position()).await;
                     let hello = self.hello(id, connection.state.session.last_seen(), false);
                     let is_written = agent.link.writer.write_all(&hello.encode()).await.is_ok();
                     let now = self.common.clock.now();

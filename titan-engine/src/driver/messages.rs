@@ -18,7 +18,7 @@ use crate::launch::{LaunchError, Story};
 
 /// Message from a host's task to the driver.
 #[derive(Debug)]
-pub enum HostEvent {
+pub(crate) enum HostEvent {
     /// An agent has said hello.
     Joined {
         host: HostId,
@@ -63,7 +63,7 @@ pub struct Joined {
 
 /// Message from the driver to a worker's connection.
 #[derive(Debug)]
-pub enum WorkerCommand {
+pub(crate) enum WorkerCommand {
     Send(ToAgent),
     /// Starts a command's task, with its files.
     Start(Box<FullStart>),

@@ -4,7 +4,6 @@
 //! # Layout
 //! - [`local`], [`ssh`], [`user_ssh`], [`command`]: the kinds of launchers.
 //! - [`slurm`]: nodes that Slurm lends.
-//! - [`deputy`]: the door of a deputy, for a titan that another one runs.
 //! - [`bootstrap`] and `script`: turn a shell into an agent, for all kinds that give a shell.
 //! - [`binaries`]: finds the agent for each target. [`parcel`]: sends it.
 //! - [`reasons`]: explains in one line what went wrong, with the remedy. [`complaints`]: interprets ssh's messages;
@@ -19,7 +18,6 @@ pub mod child;
 pub(crate) mod command;
 mod complaints;
 mod control;
-pub(crate) mod deputy;
 #[cfg(test)]
 mod fuzz;
 pub mod gate;
@@ -27,7 +25,7 @@ pub mod local;
 pub(crate) mod locale;
 mod login;
 pub(crate) mod parcel;
-pub(crate) mod reasons;
+pub mod reasons;
 pub mod script;
 mod slurm;
 pub(crate) mod ssh;
@@ -35,9 +33,7 @@ pub mod ssh_options;
 pub(crate) mod user_ssh;
 
 use std::collections::BTreeMap;
-use std::future::Future;
 use std::path::PathBuf;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -45,16 +41,14 @@ use serde::{Deserialize, Serialize};
 use titan_manager::Loan;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use crate::deputy::door::Post;
-use crate::deputy::mandate::Mandate;
-use crate::state::temporaries::Temporaries;
+pub use crate::state::temporaries::Temporaries;
 use titan_config::Error;
 use titan_config::cluster::{Cluster, Control, Host, Reach, SshOptions};
 
 pub use binaries::Binaries;
 pub use child::StderrTail;
 pub use control::ControlDirectory;
-pub use gate::{Gates, Place};
+pub use gate::{Gates, LoginPermit};
 pub use locale::Locale;
 use login::Login;
 pub use reasons::{Lasting, LaunchError};
@@ -74,8 +68,6 @@ pub struct Launching {
     pub batch: String,
     /// Folder in which processes of this machine start. None: where titan is.
     pub folder: Option<PathBuf>,
-    /// The way to the other deputies of the batch, and the permission to speak, if this titan runs it for them.
-    pub deputies: Option<(Arc<Post>, Mandate)>,
 }
 
 impl Launching {
@@ -89,7 +81,6 @@ impl Launching {
             locale: None,
             batch: name.to_owned(),
             folder: None,
-            deputies: None,
         })
     }
 
@@ -127,7 +118,7 @@ pub struct Story {
     pub sent_bytes: Option<u64>,
 }
 
-pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+pub use crate::system::BoxFuture;
 
 /// Starts agents on a host.
 pub trait Launcher: Send + Sync {
@@ -165,7 +156,9 @@ pub trait Launcher: Send + Sync {
     }
 
     /// Opens a shell on the host, to look around.
-    fn shell<'a>(&'a self, launching: &'a Launching) -> BoxFuture<'a, Result<Shell, LaunchError>>;
+    fn shell<'a>(&'a self, _launching: &'a Launching) -> BoxFuture<'a, Result<Shell, LaunchError>> {
+        Box::pin(async { Err(LaunchError::lost("cannot open a shell on this host")) })
+    }
 }
 
 /// Terms on which an engine has lent a host.
@@ -190,9 +183,38 @@ pub struct Shell {
     pub login: Duration,
     pub begun: Instant,
     /// Place at the gate while the login is under way, which is until the shell says something.
-    pub place: Option<Place>,
+    pub place: Option<LoginPermit>,
     /// The login by ssh, as long as ssh itself may be what fails.
     pub login_by_ssh: Option<Login>,
+}
+
+/// Decides how this process reaches hosts.
+pub trait Transport: Send + Sync {
+    /// Prepares what the launchers of these hosts share. See [`Launching::new`].
+    fn launching(&self, cluster: &Cluster, name: &str, temporaries: Option<&Temporaries>) -> Result<Launching, Error> {
+        Ok(Launching { locale: Locale::of_commands(cluster), ..Launching::new(cluster, name, temporaries)? })
+    }
+
+    fn launcher(&self, host: &Host, options: &SshOptions) -> Arc<dyn Launcher>;
+}
+
+/// Reaches each host as its entry in the cluster file says.
+#[derive(Debug, Clone, Copy)]
+pub struct Direct;
+
+impl Transport for Direct {
+    fn launcher(&self, host: &Host, options: &SshOptions) -> Arc<dyn Launcher> {
+        launcher_for(host, options)
+    }
+}
+
+/// Stands for a host that only the leader of a detached batch can reach.
+struct Unreachable;
+
+impl Launcher for Unreachable {
+    fn launch<'a>(&'a self, _launching: &'a Launching, _meeting: &'a str) -> BoxFuture<'a, Result<Link, LaunchError>> {
+        Box::pin(async { Err(LaunchError::lost("this batch has no host daemons")) })
+    }
 }
 
 pub fn launcher_for(host: &Host, options: &SshOptions) -> Arc<dyn Launcher> {
@@ -202,6 +224,6 @@ pub fn launcher_for(host: &Host, options: &SshOptions) -> Arc<dyn Launcher> {
         Reach::Ssh { .. } if options.control == Control::User => Arc::new(user_ssh::UserSsh::new(host)),
         Reach::Ssh { .. } => Arc::new(ssh::Ssh::new(host)),
         Reach::Slurm(node) => Arc::new(slurm::Slurm::new(host, node)),
-        Reach::Deputy(seat) => Arc::new(deputy::ByDeputy::new(host, *seat)),
+        Reach::Deputy(_) => Arc::new(Unreachable),
     }
 }

@@ -1,11 +1,11 @@
-//! Where the results of a batch go: to a kernel's outputs, to the reporter, or nowhere, if they wait for whoever attaches.
+//! Chooses the sinks of a batch: those that deliver results, or those that leave them in the replicated log.
 
 use std::io;
 use std::sync::Arc;
 
 use titan_proto::id::JobId;
 
-use super::{Ready, Role};
+use super::Ready;
 use crate::batch::Run;
 use crate::batch::job::Target;
 use crate::files::Committed;
@@ -15,14 +15,43 @@ use crate::sinks::kernel::KernelSink;
 use crate::sinks::outputs::Outputs;
 use crate::sinks::parts::PartsSink;
 use crate::sinks::runs::RunsSink;
-use crate::sinks::{JobSink, Reporter};
-use crate::tasks::spec::{ReadyJob, ReadyTasks};
+use crate::sinks::{JobSink, Reporter, SinkThread};
+use crate::tasks::spec::ReadyTasks;
 
 impl Ready<'_> {
-    /// Returns the outputs of the kernel that all tasks make together, if there is one.
-    pub(super) fn outputs(&self, reporter: &dyn Reporter) -> io::Result<Option<Outputs>> {
+    /// Starts the sinks that deliver all results. Also returns the outputs of a kernel that all tasks compute together.
+    pub(super) fn delivering_sinks(
+        &self,
+        committed: &Committed,
+        reporter: Box<dyn Reporter>,
+    ) -> io::Result<(SinkThread, Option<Outputs>)> {
+        let (outputs, outlet) = (self.outputs(&*reporter)?, self.outlet(committed));
+        let sinks = self.job_ids().map(|job| self.sink(job, &outlet, outputs.as_ref())).collect::<io::Result<_>>()?;
+        Ok((SinkThread::start(sinks, reporter, self.directory)?, outputs))
+    }
+
+    /// Returns sinks that write only the files which later jobs need.
+    pub(super) fn deferred_sinks(&self, committed: &Committed) -> io::Result<Vec<Box<dyn JobSink>>> {
+        let (outlet, spool) = (self.outlet(committed), self.directory.spool());
+        let feeding = self.batch.jobs_feeding_others();
+        let mut outputs = Vec::new();
+        for job in self.job_ids() {
+            outputs.push(feeding.contains(&job).then(|| self.sink(job, &outlet, None)).transpose()?);
+        }
+        // An earlier leader wrote these files on its own host.
+        for task in self.past.completed().filter(|task| feeding.contains(&task.job) && spool.has(*task)) {
+            outputs[task.job.0 as usize].as_mut().map_or(Ok(()), |sink| sink.commit(task))?;
+        }
+        Ok(outputs.into_iter().map(|outputs| Box::new(Deferred { outputs, spool: spool.clone() }) as _).collect())
+    }
+
+    fn job_ids(&self) -> impl Iterator<Item = JobId> {
+        (0..self.jobs.len() as u32).map(JobId)
+    }
+
+    fn outputs(&self, reporter: &dyn Reporter) -> io::Result<Option<Outputs>> {
         let run = self.batch.jobs.iter().find_map(|job| if let Run::Kernel(run) = &job.run { Some(run) } else { None });
-        let Some(run) = run.filter(|_| !self.is_deputy()) else { return Ok(None) };
+        let Some(run) = run else { return Ok(None) };
         let has_stdout = run.outputs.values().any(|target| *target == Target::Stdout);
         let stdout = if has_stdout { Some(reporter.stdout()?) } else { None };
         let batch = self.directory.id().to_string();
@@ -30,8 +59,8 @@ impl Ready<'_> {
         Ok(Some(Outputs::new(targets, folder, batch, self.directory.temporaries(), stdout)))
     }
 
-    pub(super) fn sinks(&self, committed: &Committed, outputs: Option<&Outputs>) -> io::Result<Vec<Box<dyn JobSink>>> {
-        let outlet = Outlet {
+    fn outlet(&self, committed: &Committed) -> Outlet<'_> {
+        Outlet {
             hosts: &self.hosts,
             directory: self.directory,
             past: &self.past,
@@ -39,50 +68,21 @@ impl Ready<'_> {
             keeps_order: self.batch.printing.keeps_order,
             reuse: self.options.reuse.clone(),
             committed: committed.clone(),
-        };
-        let delivering = |(number, job): (usize, &ReadyJob)| -> io::Result<Box<dyn JobSink>> {
-            Ok(match &job.tasks {
-                ReadyTasks::Command(tasks) => Box::new(CommandSink::new(&outlet, number, Arc::clone(tasks) as _)?),
-                ReadyTasks::Kernels(runs) => Box::new(RunsSink::new(Arc::clone(runs), JobId(number as u32), &outlet)),
-                ReadyTasks::Parts(parts) => Box::new(PartsSink {
-                    hosts: Arc::clone(&self.hosts),
-                    tasks: Arc::clone(parts) as _,
-                    spool: self.directory.spool(),
-                }),
-                ReadyTasks::Kernel(plan) => {
-                    let outputs = outputs.cloned().ok_or_else(|| io::Error::other("the kernel has no outputs"))?;
-                    let results = self.directory.spool().reader(JobId(number as u32));
-                    Box::new(KernelSink { sink: Some(plan.sink(Box::new(outputs))?), results })
-                }
-            })
-        };
-        let jobs = self.jobs.iter().enumerate();
-        match self.is_deputy() {
-            false => jobs.map(delivering).collect(),
-            true => jobs.map(|job| self.leaving(job, delivering)).collect(),
         }
     }
 
-    pub(super) fn is_deputy(&self) -> bool {
-        matches!(self.options.role, Role::Deputy { .. })
-    }
-
-    /// Returns the sink of a job whose results stay. Files that other tasks are given have to be here.
-    fn leaving(
-        &self,
-        job: (usize, &ReadyJob),
-        delivering: impl Fn((usize, &ReadyJob)) -> io::Result<Box<dyn JobSink>>,
-    ) -> io::Result<Box<dyn JobSink>> {
-        let id = JobId(job.0 as u32);
-        let is_awaited = self.jobs.iter().any(|other| other.spec.after.iter().any(|after| after.job == id));
-        if !is_awaited || !job.1.spec.commits {
-            return Ok(Box::new(Deferred(None)));
-        }
-        let mut sink = delivering(job)?;
-        // The titan before has put them in their places on another host.
-        for result in self.past.results().into_iter().filter(|result| result.task.job == id) {
-            sink.commit(result.task)?;
-        }
-        Ok(Box::new(Deferred(Some(sink))))
+    fn sink(&self, job: JobId, outlet: &Outlet<'_>, outputs: Option<&Outputs>) -> io::Result<Box<dyn JobSink>> {
+        let spool = self.directory.spool();
+        Ok(match &self.jobs[job.0 as usize].tasks {
+            ReadyTasks::Command(tasks) => Box::new(CommandSink::new(outlet, job.0 as usize, Arc::clone(tasks) as _)?),
+            ReadyTasks::Kernels(runs) => Box::new(RunsSink::new(Arc::clone(runs), job, outlet)),
+            ReadyTasks::Parts(parts) => {
+                Box::new(PartsSink { hosts: Arc::clone(&self.hosts), tasks: Arc::clone(parts) as _, spool })
+            }
+            ReadyTasks::Kernel(plan) => {
+                let outputs = outputs.cloned().ok_or_else(|| io::Error::other("the kernel has no outputs"))?;
+                Box::new(KernelSink { sink: Some(plan.sink(Box::new(outputs))?), results: spool.reader(job) })
+            }
+        })
     }
 }

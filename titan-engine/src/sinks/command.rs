@@ -129,7 +129,7 @@ impl CommandSink {
         let record = &TaskRecord { end, host, asked: self.tasks.conclude(index), committed, ended: at };
         reporter.ended(record, &self.spool)?;
         if record.end.state != Lifecycle::Cancelled {
-            let noted = self.journal.note([Entry::Told { task: record.end.task }], None);
+            let noted = self.journal.write([Entry::Told { task: record.end.task }], None);
             let (&TaskEnd { task, attempt, .. }, has_files) = (&record.end, !record.committed.is_empty());
             self.removable.push_back(Removable { noted, task, attempt, has_files });
         }
@@ -139,7 +139,7 @@ impl CommandSink {
 
     /// Removes results, as soon as the journal on the disk says that their tasks are reported.
     fn remove_results(&mut self) {
-        let durable = self.journal.durable_now();
+        let durable = self.journal.committed_now();
         let is_durable = |first: &mut Removable| first.noted <= durable;
         while let Some(Removable { task, attempt, has_files, .. }) = self.removable.pop_front_if(is_durable) {
             self.kept.retire(task, attempt, has_files);

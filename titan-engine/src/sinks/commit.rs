@@ -71,7 +71,7 @@ pub(crate) fn note(journal: &Journal, task: TaskId, files: &[PlacedFile]) {
         }
     }
     entries.push(Noted::Placed { task, files: part });
-    journal.note(entries, None);
+    journal.write(entries, None);
 }
 
 /// A file, link or folder that is to get its place.

@@ -1,5 +1,4 @@
-//! The sink of a job whose results stay where they are, because others deliver them. If other tasks are given its files, these get their
-//! places here too.
+//! The sink of a job whose results stay in the replicated log until someone downloads them.
 
 use std::io;
 
@@ -7,20 +6,38 @@ use kernels::SinkReport;
 use titan_manager::TaskEnd;
 use titan_proto::id::TaskId;
 
+use super::record::TaskRecord;
 use super::{JobSink, Reporter};
+use crate::state::spool::Spool;
 
-pub(crate) struct Deferred(pub(crate) Option<Box<dyn JobSink>>);
+pub(crate) struct Deferred {
+    /// The sink that writes the job's output files, if later jobs need them as inputs.
+    pub(crate) outputs: Option<Box<dyn JobSink>>,
+    pub(crate) spool: Spool,
+}
 
 impl JobSink for Deferred {
     fn commit(&mut self, task: TaskId) -> io::Result<()> {
-        self.0.as_mut().map_or(Ok(()), |sink| sink.commit(task))
+        self.outputs.as_mut().map_or(Ok(()), |sink| sink.commit(task))
     }
 
-    fn ended(&mut self, _end: TaskEnd, _at_ms: u64, _reporter: &mut dyn Reporter) -> io::Result<()> {
+    fn ended(&mut self, end: TaskEnd, _at_ms: u64, _reporter: &mut dyn Reporter) -> io::Result<()> {
+        if end.has_result {
+            self.spool.remove(end.task);
+        }
         Ok(())
     }
 
     fn finish(&mut self, _complete: bool, _reporter: &mut dyn Reporter) -> io::Result<Option<SinkReport>> {
         Ok(None)
+    }
+}
+
+/// The reporter that goes with [`Deferred`] sinks, which never call it.
+pub(crate) struct NoReporter;
+
+impl Reporter for NoReporter {
+    fn ended(&mut self, _task: &TaskRecord, _spool: &Spool) -> io::Result<()> {
+        Ok(())
     }
 }

@@ -5,27 +5,25 @@ use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 
-use titan_agent::machine;
-use titan_manager::journal::past::BOOT_OF_DEPUTIES;
-use titan_manager::journal::{Entry, Past};
+use titan_manager::journal::{Boot, Entry, Past};
 use titan_manager::{End, Verdict};
 use titan_proto::id::{BatchId, Epoch, JobId, TaskId};
 
 use super::ended::{BatchState, EndMark};
-use super::journal::{Journal, UNSURE};
+use super::journal::{Journal, Recovery, UNSURE};
 use super::live::Live;
 use super::lock::{Lock, take_lock};
 use super::specification::{self, Convert, Specification};
 use super::temporaries::{Temporaries, remove_left};
-use super::{make_file, make_folders};
-use crate::batch::change::Change;
+use super::{mailbox, make_folders};
 use crate::batch::{Batch, Job, Values};
 use crate::ending;
 use crate::intake::Intake;
 use crate::state::spool::{Damaged, Spool};
+use crate::system::System;
 use titan_config::Error;
 use titan_config::paths::named;
 
@@ -33,18 +31,13 @@ use titan_config::paths::named;
 pub(super) const SPOOL: &str = "spool";
 /// Folder in a batch's directory for small results, and for what tasks have printed, in case somebody asks later.
 pub const KEPT: &str = "kept";
-/// File in a batch's directory that asks for the batch's end for good.
-const CANCEL: &str = "cancel";
-/// File in a batch's directory with services that are to run otherwise.
-const CHANGES: &str = "changes";
-/// File in a batch's directory that asks the titan that runs the batch to leave it to others.
-const LEAVE: &str = "leave";
 
 /// A batch's directory, whose lock is held until it is dropped.
 #[derive(Debug)]
 pub struct BatchDir {
     id: BatchId,
     path: PathBuf,
+    system: Arc<dyn System>,
     temporaries: Temporaries,
     journal: Journal,
     spool: Spool,
@@ -78,26 +71,71 @@ pub struct Conclusion {
 }
 
 impl BatchDir {
-    /// Makes a directory in the folder of batches, whose lock is held.
-    pub(super) fn create(batches: &Path, specification: &Specification) -> io::Result<Self> {
+    /// Creates and locks a new directory in `batches`.
+    pub(super) fn create(system: &Arc<dyn System>, batches: &Path, specification: &Specification) -> io::Result<Self> {
+        Self::create_with(system, batches, specification.secret, |path| {
+            specification.write(path)?;
+            mailbox::create(path)?;
+            Journal::open(system, path, |_, _| ()).map_err(io::Error::other)
+        })
+    }
+
+    /// Creates a directory without a specification. It is removed on drop or, after a kill, when the next batch starts.
+    pub(super) fn create_ephemeral(system: &Arc<dyn System>, batches: &Path, secret: u64) -> io::Result<Self> {
+        Self::create_with(system, batches, secret, |_| Ok(Journal::none()))
+    }
+
+    fn create_with(
+        system: &Arc<dyn System>,
+        batches: &Path,
+        secret: u64,
+        open_journal: impl FnOnce(&Path) -> io::Result<Journal>,
+    ) -> io::Result<Self> {
         let (id, path) = make_unused(batches).map_err(|error| named(batches, &error))?;
-        let made = Self::make(id, path.clone(), specification);
-        if made.is_err() {
-            let _ = fs::remove_dir_all(&path);
-        }
-        made
+        let made = lock_new(&path).and_then(|lock| Self::new(system, id, &path, secret, open_journal(&path)?, lock));
+        made.inspect_err(|_| drop(fs::remove_dir_all(&path)))
     }
 
-    fn make(id: BatchId, path: PathBuf, specification: &Specification) -> io::Result<Self> {
-        let lock = take_lock(&path)?.map_err(|holder| named(&path, &io::Error::other(holder.to_string())))?;
-        specification.write(&path)?;
-        let journal = Journal::open(&path, |_, _| ()).map_err(io::Error::other)?;
-        let (temporaries, spool) = (Temporaries::begin(&path)?, spool_of(&path));
-        let (secret, stays, intake) = (specification.secret, AtomicBool::new(false), OnceLock::new());
-        Ok(Self { id, path, temporaries, journal, spool, intake, secret, stays, _lock: lock })
+    /// Creates a working directory for a manager whose log is stored elsewhere. It is removed on drop.
+    pub fn scratch(
+        system: &Arc<dyn System>,
+        id: BatchId,
+        path: &Path,
+        secret: u64,
+        journal: Journal,
+    ) -> io::Result<Self> {
+        make_folders(&path.join(SPOOL))?;
+        Self::new(system, id, path, secret, journal, lock_new(path)?)
     }
 
-    pub(super) fn open(id: &BatchId, path: &Path, convert: Convert<'_>) -> Result<Opened, Error> {
+    fn new(
+        system: &Arc<dyn System>,
+        id: BatchId,
+        path: &Path,
+        secret: u64,
+        journal: Journal,
+        lock: Lock,
+    ) -> io::Result<Self> {
+        Ok(Self {
+            id,
+            path: path.to_owned(),
+            system: Arc::clone(system),
+            temporaries: Temporaries::begin(path)?,
+            journal,
+            spool: spool_of(path),
+            intake: OnceLock::new(),
+            secret,
+            stays: AtomicBool::new(false),
+            _lock: lock,
+        })
+    }
+
+    pub(super) fn open(
+        system: &Arc<dyn System>,
+        id: &BatchId,
+        path: &Path,
+        convert: Convert<'_>,
+    ) -> Result<Opened, Error> {
         let cannot = |problem: &dyn std::fmt::Display| {
             let problem = format!("cannot resume batch {id}: {problem}");
             Error::here(problem).with_remedy(format!("the batch's remaining files are in {}", path.display()))
@@ -111,38 +149,27 @@ impl BatchDir {
                 return Err(Error::asked(problem).with_remedy(hint));
             }
         };
-        // They were meant for the titan before. Whoever asks from now on asks this one.
-        for asked in [CANCEL, LEAVE, CHANGES] {
-            let _ = fs::remove_file(path.join(asked));
-        }
+        mailbox::create(path).map_err(|error| cannot(&error))?;
         let mut specification = Specification::read(path, convert).map_err(|error| Error {
             kind: error.kind,
             remedy: error.remedy.clone().or(cannot(&error).remedy),
             problem: format!("cannot resume batch {id}: {}", error.problem),
         })?;
         let mut past = Past::default();
-        let journal = Journal::open(path, |entry, is_sure| past.add(entry, is_sure));
+        let journal = Journal::open(system, path, |entry, is_sure| past.add(entry, is_sure));
         let in_file = |error| named(&path.join(super::journal::FILE), &io::Error::other(error));
         let journal = journal.map_err(|error| cannot(&in_file(error)))?;
-        for (job, service) in &past.changed {
-            if let (Some(known), Ok(changed)) =
-                (specification.batch.jobs.get_mut(job.0 as usize), serde_json::from_slice(service))
-            {
-                *known = changed;
-            }
-        }
+        specification.batch.apply_updates(&past);
         if path.join(UNSURE).exists() {
             // The last records may be missing, so the batch is treated as if its machine had stopped.
-            past.boot.clear();
+            past.boot = Boot::Unknown;
         }
-        journal.note(Live::left_running(path, &past.hosts), None);
+        journal.write(Live::left_running(path, &past.hosts), None);
         remove_left(path, id);
-        let temporaries = Temporaries::begin(path).map_err(|error| cannot(&error))?;
-        let spool = spool_of(path);
-        spool.load(past.holders()).map_err(|error| cannot(&error))?;
-        let (secret, stays, intake) = (specification.secret, AtomicBool::new(true), OnceLock::new());
-        let (id, path) = (id.clone(), path.to_owned());
-        let directory = Self { id, path, temporaries, journal, spool, intake, secret, stays, _lock: lock };
+        let directory = Self::new(system, id.clone(), path, specification.secret, journal, lock);
+        let directory = directory.map_err(|error| cannot(&error))?;
+        directory.stays.store(true, Ordering::Relaxed);
+        directory.spool.load(past.holders()).map_err(|error| cannot(&error))?;
         directory.check_results(&mut past).map_err(|error| cannot(&error))?;
         Ok(Opened { directory, specification, past })
     }
@@ -151,7 +178,7 @@ impl BatchDir {
     /// if nobody was told of the result or a computation had made it.
     fn check_results(&self, past: &mut Past) -> io::Result<()> {
         let spool = &self.spool;
-        if past.boot != machine::boot() && past.boot != BOOT_OF_DEPUTIES {
+        if past.boot != self.boot() && past.boot != Boot::Replicated {
             // Unfinished results weren't synced to the disk before the machine stopped.
             spool.remove_parts();
         }
@@ -187,14 +214,20 @@ impl BatchDir {
     /// Makes a task run again. This is noted, since later titans mustn't look for its result either.
     fn reopen(&self, past: &mut Past, task: TaskId) {
         past.reopen(task);
-        self.journal.note([Entry::Reopened { task }], None);
+        self.journal.append([Entry::Reopened { task }], None);
+        if past.downloaded.0 > 0 {
+            // If the batch is still on its hosts, the next download fetches the result again.
+            past.downloaded.0 = 0;
+            self.journal.append([Entry::Downloaded { from: 0, until: past.downloaded.1 }], None);
+        }
+        self.journal.flush();
     }
 
     /// Forgets what has become of the replicas of services: what goes on may need them again. Returns the services that have certainly lost
     /// what tasks had put into them.
     pub(crate) fn reopen_services(&self, past: &mut Past, batch: &Batch) -> Vec<JobId> {
         let mut emptied = Vec::new();
-        let was_restarted = batch.cluster.is_local() && past.epoch > Epoch::default() && past.boot != machine::boot();
+        let was_restarted = batch.cluster.is_local() && past.epoch > Epoch::default() && past.boot != self.boot();
         for (job, number) in batch.jobs.iter().zip(0..) {
             let (Some(service), Values::Array(array)) = (&job.service, &job.values) else { continue };
             let mut is_over = was_restarted;
@@ -245,6 +278,18 @@ impl BatchDir {
         &self.journal
     }
 
+    pub fn system(&self) -> &Arc<dyn System> {
+        &self.system
+    }
+
+    /// Returns what a later manager must know to tell whether entries that were flushed but not committed can be missing.
+    pub(crate) fn boot(&self) -> Boot {
+        match self.journal.recovery() {
+            Recovery::SameMachine => self.system.boot_id().into(),
+            Recovery::AnyReplica { .. } => Boot::Replicated,
+        }
+    }
+
     pub fn temporaries(&self) -> Temporaries {
         self.temporaries.clone()
     }
@@ -261,22 +306,14 @@ impl BatchDir {
         self.intake.get()
     }
 
-    /// Notes that a manager begins to work on the batch. The note is on the disk when this returns, and from then on
-    /// the directory stays.
-    pub fn begin(&self, began: Entry) -> io::Result<()> {
+    /// Commits the entry with which a manager starts. From then on, a directory that can be resumed is kept.
+    pub async fn begin(&self, began: Entry) -> io::Result<()> {
         super::ended::remove(&self.path);
-        make_folders(&self.path.join(SPOOL))?;
-        self.journal.note([began], None);
-        self.journal.sync()?;
-        self.stays.store(true, Ordering::Relaxed);
+        self.spool.prepare()?;
+        self.journal.append([began], None);
+        self.journal.commit().await?;
+        self.stays.store(self.path.join(specification::FILE).exists(), Ordering::Relaxed);
         Ok(())
-    }
-
-    /// Prepares for a batch that ends with this process. Nobody finds it, and its directory goes when this is dropped or, if titan is killed,
-    /// when the next batch begins.
-    pub fn begin_without_trace(&self) -> io::Result<()> {
-        fs::remove_file(self.path.join(specification::FILE))?;
-        make_folders(&self.path.join(SPOOL))
     }
 
     /// Notes that the manager's work has ended. If the batch is over for good, its outcome is kept, and what it would
@@ -286,10 +323,9 @@ impl BatchDir {
         if !ending::signal_came() {
             self.intake().iter().for_each(|intake| intake.confirm());
         }
-        self.journal.note([Entry::Ended { verdict, exit_code, is_final, at_ms }], None);
+        self.journal.write([Entry::Ended { verdict, exit_code, is_final, at_ms }], None);
         self.journal.sync()?;
         super::live::remove(&self.path);
-        let _ = fs::remove_file(self.path.join(CANCEL));
         if is_final {
             EndMark { state, verdict, exit_code, at_ms }.write(&self.path)?;
             self.spool.conclude();
@@ -301,24 +337,6 @@ impl BatchDir {
         }
         Ok(())
     }
-
-    /// True if this titan is to leave the batch to others.
-    pub fn is_leave_asked_for(&self) -> bool {
-        self.path.join(LEAVE).exists()
-    }
-
-    /// Takes the changes of services that somebody has asked for.
-    pub(crate) fn take_changes(&self) -> Vec<Change> {
-        let path = self.path.join(CHANGES);
-        let Ok(text) = fs::read(&path) else { return Vec::new() };
-        let _ = fs::remove_file(&path);
-        serde_json::from_slice(&text).unwrap_or_default()
-    }
-
-    /// True if somebody has asked for the batch's end for good.
-    pub fn is_cancel_asked_for(&self) -> bool {
-        self.path.join(CANCEL).exists()
-    }
 }
 
 impl Drop for BatchDir {
@@ -329,28 +347,15 @@ impl Drop for BatchDir {
         }
         // Shows others that nobody works on the batch any more.
         super::live::remove(&self.path);
+        mailbox::remove(&self.path);
     }
 }
 
-/// Asks the titan that runs a batch to leave it to others. What runs goes on.
-pub fn ask_to_leave(batch: &Path) -> io::Result<()> {
-    let path = batch.join(LEAVE);
-    make_file(&path).map(drop).map_err(|error| named(&path, &error))
+fn lock_new(path: &Path) -> io::Result<Lock> {
+    take_lock(path)?.map_err(|holder| named(path, &io::Error::other(holder.to_string())))
 }
 
-/// Asks the titan that runs a batch to run its services otherwise. `changes` is JSON.
-pub fn ask_to_change(batch: &Path, changes: &[u8]) -> io::Result<()> {
-    let temporary = batch.join(format!("{CHANGES}.new"));
-    super::write_file(&temporary, changes).and_then(|()| fs::rename(&temporary, batch.join(CHANGES)))
-}
-
-/// Asks the titan that runs a batch to end it for good.
-pub fn ask_to_cancel(batch: &Path) -> io::Result<()> {
-    let path = batch.join(CANCEL);
-    make_file(&path).map(drop).map_err(|error| named(&path, &error))
-}
-
-pub(crate) fn spool_of(batch: &Path) -> Spool {
+pub fn spool_of(batch: &Path) -> Spool {
     Spool::new(batch.join(SPOOL), batch.join(KEPT))
 }
 
@@ -483,7 +488,7 @@ mod tests {
         let summary = Some(ResultSummary { bytes: 5, crc: 1, compute_us: 1 });
         let ended = Entry::Manager { record: Record::Ended { end, summary }, at_ms: 0 };
         for entry in [ended, Entry::Taken { task, values: Vec::new() }] {
-            batch.journal().note([entry], None);
+            batch.journal().write([entry], None);
             batch.journal().sync().unwrap();
         }
         let result = batch.spool().path(task);

@@ -43,10 +43,25 @@ pub struct Live {
     pub logs: Vec<LiveLog>,
     /// Reasons why tasks wait, a clause each.
     pub waits: Vec<String>,
+    /// The reason why the batch cannot finish for now, with how long that lasts and how to avoid it. Also in `waits`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub blocked: Option<String>,
+    /// The state of the Raft group, if the batch is detached.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub group: Option<LiveGroup>,
     pub failures: Vec<LiveFailure>,
     /// End of a batch whose results are still on its hosts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub end: Option<EndMark>,
+}
+
+/// The manager replicas of a detached batch.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LiveGroup {
+    pub leader: Option<String>,
+    pub has_quorum: bool,
+    /// Replicas that take no part, each with the reason.
+    pub missing: Vec<(String, String)>,
 }
 
 /// A host, and what it runs.

@@ -80,7 +80,7 @@ pub(super) fn take_lock(batch: &Path) -> io::Result<Result<Lock, Holder>> {
     Lock::acquire(&batch.join(LOCK), || thread::sleep(RETRY_INTERVAL))
 }
 
-/// Keeps a batch counted as running while it passes from one process to the next, when neither holds its lock.
+/// The lock of a handover. While it is held, nobody else can resume or detach the batch, and a paused manager stays paused.
 #[derive(Debug)]
 pub struct Handover {
     path: PathBuf,
@@ -101,15 +101,14 @@ impl Drop for Handover {
     }
 }
 
-/// Returns who runs a batch. None: nobody does.
+/// Returns the process that has the batch directory open. To learn who runs the batch, use [`super::owner::Owner`].
 pub fn holder(batch: &Path) -> Option<Holder> {
     holder_of(&batch.join(LOCK))
 }
 
-/// Returns the process that runs a batch or is taking it over. Call this before checking whether the batch is detached: ownership moves
-/// in that order, so a running batch cannot be missed.
-pub fn owner(batch: &Path) -> Option<Holder> {
-    holder(batch).or_else(|| holder_of(&batch.join(HANDOVER)))
+/// Returns the process that is detaching a batch.
+pub fn handover(batch: &Path) -> Option<Holder> {
+    holder_of(&batch.join(HANDOVER))
 }
 
 fn holder_of(path: &Path) -> Option<Holder> {

@@ -61,7 +61,7 @@ pub fn files(batch: &Path, task: TaskId) -> [PathBuf; 2] {
 }
 
 /// Returns the ends of these replicas' logs.
-pub(crate) fn ends(batch: &Path, tasks: &[TaskId]) -> Vec<LiveLog> {
+pub fn ends(batch: &Path, tasks: &[TaskId]) -> Vec<LiveLog> {
     let most = MAX_END.min(MAX_ENDS / tasks.len().max(1) as u64);
     let log = |task: &TaskId| {
         let [older, newer] = files(batch, *task).map(|file| end(&file, most).unwrap_or_default());

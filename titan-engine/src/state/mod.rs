@@ -7,7 +7,7 @@
 //! - [`spool`]: results, until their sink has them; [`arrivals`]: results that are arriving; [`packs`]: small results,
 //!   many to a file; [`steady`]: files that go to the disk while they are written.
 //! - [`kept`]: output of tasks that is kept, in case somebody asks later.
-//! - [`copies`]: others that keep the same record.
+//! - [`owner`]: who runs a batch. [`mailbox`]: requests to a local owner. [`detached`]: the hosts that own a batch.
 //! - [`disk`]: syncs files that have to stay when the power goes.
 //! - [`ended`]: the mark of a batch that is over.
 //! - [`logs`]: what services write.
@@ -16,18 +16,20 @@
 //! - [`traffic`]: bytes between titan and each host.
 //! - [`prune`]: removes batches that are too old.
 
-pub(crate) mod arrivals;
-pub(crate) mod copies;
+pub mod arrivals;
+pub mod detached;
 pub mod dir;
 pub mod disk;
 pub mod ended;
 #[cfg(test)]
 mod fuzz;
-pub(crate) mod journal;
+pub mod journal;
 pub mod kept;
 pub mod live;
 pub mod lock;
 pub mod logs;
+pub mod mailbox;
+pub mod owner;
 pub(crate) mod packs;
 pub(crate) mod prune;
 pub mod specification;
@@ -42,14 +44,17 @@ use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::SystemTime;
 
 use titan_proto::id::BatchId;
 
 use crate::batch::FileMark;
-use crate::deputy::home::Away;
+use crate::system::{Os, System};
+use detached::Detached;
 use dir::{BatchDir, Opened, check_ours};
 use lock::open_lock;
+use owner::Owner;
 use specification::{Convert, Heading, Specification};
 use titan_config::Error;
 use titan_config::cluster::StateOptions;
@@ -65,6 +70,7 @@ const DOOR: &str = ".lock";
 #[derive(Debug, Clone)]
 pub struct Store {
     folder: PathBuf,
+    system: Arc<dyn System>,
 }
 
 /// One batch of the folder.
@@ -84,13 +90,13 @@ impl Store {
         if let Some(folder) = chosen {
             let absolute = std::path::absolute(folder);
             let problem = |error| Error::asked(format!("--batch-dir {}: {error}", folder.display()));
-            return absolute.map(|folder| Self { folder }).map_err(problem);
+            return absolute.map(|folder| Self::at(&folder)).map_err(problem);
         }
         let state = dirs::state_dir().ok_or_else(|| {
             let hint = "set HOME or XDG_STATE_HOME to a directory that you own";
             Error::here("cannot determine the state directory").with_remedy(hint)
         })?;
-        Ok(Self { folder: state.join("titan").join("batches") })
+        Ok(Self::at(&state.join("titan").join("batches")))
     }
 
     /// Does what [`Store::find`] does, but a folder that was chosen has to be there.
@@ -103,17 +109,36 @@ impl Store {
     }
 
     pub fn at(folder: &Path) -> Self {
-        Self { folder: folder.to_owned() }
+        Self { folder: folder.to_owned(), system: Arc::new(Os) }
+    }
+
+    /// Replaces the operating system for all batches that this store opens.
+    #[must_use]
+    pub fn with_system(self, system: Arc<dyn System>) -> Self {
+        Self { system, ..self }
     }
 
     /// Makes a new batch. Removes batches that are too old, and what killed titans have left elsewhere.
     pub fn create(&self, specification: &Specification, options: StateOptions) -> Result<BatchDir, Error> {
+        self.create_with(options, || BatchDir::create(&self.system, &self.folder, specification))
+    }
+
+    /// Creates the directory of a batch that ends with this process: it has no log, and nobody can find or resume it.
+    pub fn create_ephemeral(&self, secret: u64, options: StateOptions) -> Result<BatchDir, Error> {
+        self.create_with(options, || BatchDir::create_ephemeral(&self.system, &self.folder, secret))
+    }
+
+    fn create_with(
+        &self,
+        options: StateOptions,
+        make: impl FnOnce() -> io::Result<BatchDir>,
+    ) -> Result<BatchDir, Error> {
         let create = || {
             make_folders(&self.folder).map_err(|error| named(&self.folder, &error))?;
             let door = open_lock(&self.folder.join(DOOR))?;
             door.lock()?;
             prune::sweep(self, options);
-            BatchDir::create(&self.folder, specification)
+            make()
         };
         create().map_err(|error| {
             let remedy = match error.kind() {
@@ -140,7 +165,22 @@ impl Store {
     /// Opens a batch to resume it. `convert` does that for what an earlier titan has written. Fails if somebody else
     /// works on the batch, or it can't be read.
     pub fn open(&self, batch: &Stored, convert: Convert<'_>) -> Result<Opened, Error> {
-        BatchDir::open(&batch.id, &batch.path, convert)
+        let opened = self.open_shared(batch, convert)?;
+        // Checked under the lock: a handover takes its own lock first and then looks at this one.
+        match lock::handover(&batch.path) {
+            Some(holder) => Err(Error::asked(format!("batch {} is being detached by {holder}", batch.id))),
+            None if Detached::of(&batch.path).is_some() => {
+                let problem = format!("cannot resume batch {}: it is detached and managed by its hosts", batch.id);
+                Err(Error::asked(problem)
+                    .with_remedy(format!("attach to download its results: {}", batch.command("attach"))))
+            }
+            None => Ok(opened),
+        }
+    }
+
+    /// Opens a batch without becoming its manager: to hand it over, or to download its results.
+    pub fn open_shared(&self, batch: &Stored, convert: Convert<'_>) -> Result<Opened, Error> {
+        BatchDir::open(&self.system, &batch.id, &batch.path, convert)
     }
 
     /// Returns all batches, the newest first.
@@ -198,15 +238,13 @@ impl Stored {
         Some(Self { id, path, began, heading })
     }
 
-    /// True if a titan works on it, here or on its hosts.
+    /// Returns true if the batch is running, locally or on its hosts.
     pub fn is_under_way(&self) -> bool {
-        lock::owner(&self.path).is_some() || self.deputies().is_some()
-    }
-
-    /// Returns the hosts that go on with the batch without this machine. None: there are none, or they have come to its end.
-    pub fn deputies(&self) -> Option<Away> {
-        let is_over = || live::Live::read(&self.path).is_some_and(|live| live.end.is_some());
-        Away::of(&self.path).filter(|_| !is_over())
+        match Owner::of(&self.path) {
+            Owner::Process(_) | Owner::Handover(_) => true,
+            Owner::Hosts(_) => Detached::cached_status(&self.path).is_none_or(|status| status.end.is_none()),
+            Owner::Nobody => false,
+        }
     }
 
     /// Reads what the batch is, whether or not a titan works on it.
@@ -252,6 +290,13 @@ pub fn make_file(path: &Path) -> io::Result<File> {
 /// Writes a file that nobody else can read.
 pub fn write_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
     make_file(path)?.write_all(bytes)
+}
+
+/// Replaces a file atomically, even if several processes do so at once. It is not synced.
+fn replace_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let temporary = path.with_added_extension(format!("{}.new", std::process::id()));
+    let replaced = write_file(&temporary, bytes).and_then(|()| fs::rename(&temporary, path));
+    replaced.inspect_err(|_| drop(fs::remove_file(&temporary)))
 }
 
 /// Makes a batch in that folder of batches, for tests.

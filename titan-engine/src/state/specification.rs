@@ -20,7 +20,7 @@ use titan_config::paths::named;
 use titan_config::pattern::Pattern;
 
 /// Name of the file in a batch's directory.
-pub(super) const FILE: &str = "specification";
+pub const FILE: &str = "specification";
 /// First bytes of the file. The version follows.
 const MAGIC: &[u8] = b"TITANSP";
 /// Version of the part that holds the batch.
@@ -90,7 +90,7 @@ impl Specification {
     ///
     /// # Errors
     /// If the file can't be written.
-    pub(super) fn write(&self, directory: &Path) -> io::Result<()> {
+    pub fn write(&self, directory: &Path) -> io::Result<()> {
         let path = directory.join(FILE);
         // The file gets its name when it is complete: a batch without it was never begun.
         let temporary = directory.join(format!("{FILE}.new"));
@@ -146,7 +146,7 @@ impl Specification {
     }
 
     /// Reads the specification from the bytes of its file.
-    pub(crate) fn of_bytes(bytes: &[u8]) -> Option<Self> {
+    pub fn of_bytes(bytes: &[u8]) -> Option<Self> {
         let (_, heading, body) = parts(bytes)?;
         Self::decode(heading, body)
     }

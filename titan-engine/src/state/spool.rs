@@ -6,20 +6,17 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io::{self, Cursor, Read, Seek, SeekFrom};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use titan_proto::capture::{Channel, Splitter};
 use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::message::ResultSummary;
 
 use super::arrivals::Writer;
-use super::copies::Copies;
 use super::make_folders;
 use super::packs::{MAX_SMALL_BYTES, Packs};
 use crate::faults::lock;
@@ -40,10 +37,6 @@ const PART: &str = ".part";
 pub struct Spool {
     pub(crate) folder: PathBuf,
     packs: Arc<Mutex<Packs>>,
-    /// Others that keep results too.
-    pub(super) copies: Arc<OnceLock<Arc<dyn Copies>>>,
-    /// True if another titan goes on with results that are arriving.
-    pub(super) leaves_parts: Arc<AtomicBool>,
 }
 
 /// A result, to be read from its beginning.
@@ -77,22 +70,7 @@ impl Spool {
     /// Makes a spool in `folder`, which has to be there before anything is written. Small results go to `packs`, which
     /// is made for them.
     pub fn new(folder: PathBuf, packs: PathBuf) -> Self {
-        Self {
-            folder,
-            packs: Arc::new(Mutex::new(Packs::new(packs))),
-            copies: Arc::default(),
-            leaves_parts: Arc::default(),
-        }
-    }
-
-    /// From now on results that are arriving stay, for another titan.
-    pub(crate) fn leave_parts(&self) {
-        self.leaves_parts.store(true, Ordering::Relaxed);
-    }
-
-    /// From now on senders may forget results only when others have them too.
-    pub(crate) fn copy_to(&self, copies: Arc<dyn Copies>) {
-        self.copies.get_or_init(|| copies);
+        Self { folder, packs: Arc::new(Mutex::new(Packs::new(packs))) }
     }
 
     /// Finds the small results that an earlier titan has left. `holders` says which attempt's result a task has.
@@ -106,7 +84,7 @@ impl Spool {
     }
 
     /// Makes the folders, for a batch that no titan has begun here.
-    pub(crate) fn prepare(&self) -> io::Result<()> {
+    pub fn prepare(&self) -> io::Result<()> {
         make_folders(&self.folder)
     }
 
@@ -171,19 +149,26 @@ impl Spool {
         }
     }
 
-    /// Returns files with what attempts have sent that haven't ended according to `has_ended`. A small result that came whole before titan
-    /// could note its attempt's end gets a file in `folder`.
-    pub(crate) fn parts(&self, has_ended: impl Fn(AttemptId) -> bool, folder: &Path) -> io::Result<Vec<PathBuf>> {
-        let entries = fs::read_dir(&self.folder).into_iter().flatten().flatten();
-        let parts = entries.filter(|entry| entry.file_name().to_string_lossy().ends_with(PART));
-        let mut parts: BTreeMap<OsString, PathBuf> = parts.map(|entry| (entry.file_name(), entry.path())).collect();
-        for (attempt, result) in self.packs().unnoted(has_ended)? {
-            let path = folder.join(format!("{attempt}{PART}"));
-            fs::write(&path, result).map_err(|error| named(&path, &error))?;
-            // The file of a result that has just become whole may be left over.
-            parts.insert(path.file_name().unwrap_or_default().to_owned(), path);
+    /// Opens the results of all attempts that are still running or not yet recorded, according to `has_ended`. The process that
+    /// runs the batch may be adding to them: each has at least the bytes that its agent was allowed to drop.
+    pub fn each_unrecorded(
+        &self,
+        has_ended: impl Fn(AttemptId) -> bool,
+        mut take: impl FnMut(AttemptId, StoredResult) -> io::Result<()>,
+    ) -> io::Result<()> {
+        // Files first: a small result is added to a pack before its file is removed. Later copies replace earlier ones.
+        for entry in fs::read_dir(&self.folder).into_iter().flatten().flatten() {
+            let attempt = entry.file_name().to_str().and_then(|name| AttemptId::parse(name.strip_suffix(PART)?));
+            if let Some(attempt) = attempt.filter(|attempt| !has_ended(*attempt))
+                && let Some(result) = open(&entry.path())?
+            {
+                take(attempt, result)?;
+            }
         }
-        Ok(parts.into_values().collect())
+        let mut packs = self.packs();
+        packs.load()?;
+        let small: BTreeMap<AttemptId, Vec<u8>> = packs.unnoted(has_ended)?.into_iter().collect();
+        small.into_iter().try_for_each(|(attempt, result)| take(attempt, StoredResult::Small(Cursor::new(result))))
     }
 
     /// Deletes what attempts of an earlier titan have sent and nobody has checked.

@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use titan_manager::{HostId, Lifecycle, Manager, ReplicaView};
+use titan_config::text::counted;
+use titan_config::units::human_duration;
+use titan_manager::{HostId, LeaseWait, Lifecycle, Manager, ReplicaView};
 use titan_proto::id::TaskId;
 
 use super::{HostState, Tally};
@@ -42,6 +44,18 @@ fn services(tally: &Tally, manager: &Manager, label: impl Fn(TaskId) -> String) 
     manager.replicas().into_iter().map(replica).collect()
 }
 
+/// Explains which tasks wait for a lease to expire, for how long, and how to avoid that.
+fn describe(tally: &Tally, LeaseWait { hosts, tasks, remaining }: &LeaseWait) -> String {
+    let hosts: Vec<&str> = hosts.iter().map(|host| tally.name(*host)).collect();
+    format!(
+        "{} may still be running on {}: waiting until the host responds or its lease expires in {} (to rerun such tasks \
+         at once, start the batch with --idempotent; to wait less, lower --lease)",
+        counted(*tasks, "task"),
+        hosts.join(", "),
+        human_duration(Duration::from_secs(remaining.as_secs().max(1)))
+    )
+}
+
 /// Collects everything that is known at this moment.
 pub fn live(tally: &Tally, manager: &Manager, label: impl Fn(TaskId) -> String) -> Live {
     let counts = manager.counts();
@@ -74,6 +88,7 @@ pub fn live(tally: &Tally, manager: &Manager, label: impl Fn(TaskId) -> String) 
         count: kind.tasks.len() as u64,
         tasks: kind.tasks.iter().take(MAX_FAILED).map(|task| label(*task)).collect(),
     });
+    let blocked = manager.lease_wait().map(|wait| describe(tally, &wait));
     Live {
         total: counts.total,
         is_growing: counts.is_growing,
@@ -84,11 +99,16 @@ pub fn live(tally: &Tally, manager: &Manager, label: impl Fn(TaskId) -> String) 
         cancelled: counts.cancelled,
         retries: tally.retries,
         seconds: (Instant::now() - tally.begun).as_secs_f64(),
-        left: tally.remaining(waiting).filter(|_| !counts.is_growing).map(|left| guessed(left, tally.completed)),
+        left: tally
+            .remaining(waiting)
+            .filter(|_| !counts.is_growing && blocked.is_none())
+            .map(|left| guessed(left, tally.completed)),
         workers,
         services: services(tally, manager, label),
         logs: Vec::new(),
-        waits: manager.waits(),
+        waits: blocked.iter().cloned().chain(manager.waits()).collect(),
+        blocked,
+        group: None,
         failures: failures.collect(),
         end: None,
     }

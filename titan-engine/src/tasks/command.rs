@@ -105,6 +105,12 @@ impl CommandTasks {
 }
 
 impl JobTasks for CommandTasks {
+    fn set_unbounded(&self, is_unbounded: bool) {
+        if let TaskValues::Table(table) = &self.values {
+            table.set_unbounded(is_unbounded);
+        }
+    }
+
     fn part(&self, index: u32) -> Part {
         let (filled, number) = (self.filled(index), self.number(index));
         let values = filled.as_deref().unwrap_or_default();

@@ -1,7 +1,6 @@
 //! The thread that reads values from their sources as there is room for more tasks, and tells the driver of these tasks.
 
 use std::sync::Arc;
-use std::thread;
 
 use titan_manager::journal::past::ValuesMark;
 use titan_manager::journal::{Entry, Past};
@@ -11,6 +10,7 @@ use tokio::sync::mpsc;
 use super::command::{CommandTasks, TaskValues};
 use super::table::Table;
 use crate::faults;
+use crate::state::dir::BatchDir;
 use crate::state::journal::Journal;
 use titan_config::text::cut;
 use titan_config::values::combine::Rows;
@@ -24,7 +24,7 @@ const MAX_SHOWN_CHARS: usize = 80;
 
 /// News from where tasks are made, while the batch runs.
 #[derive(Debug)]
-pub enum Fed {
+pub(crate) enum Fed {
     /// A job has more tasks.
     More { job: JobId, tasks: u32 },
     /// Nobody wants a task any more.
@@ -45,35 +45,60 @@ pub(crate) enum Remaining {
     Closed,
 }
 
-/// Restores the tasks that the journal has of a job, then starts the thread that reads the remaining values. Returns the number of
-/// restored tasks.
+/// Restores the tasks of a job from the log, and returns their number.
 ///
-/// Restoring is synchronous because the manager must know these tasks before any agent connects: it stops attempts of unknown tasks.
+/// This is synchronous because the manager must know these tasks before any agent connects: it stops attempts of unknown tasks.
+pub(crate) fn restore(job: JobId, tasks: &CommandTasks, past: &mut Past) -> u32 {
+    let restored = past.marks(job).len() as u32;
+    for task in (0..restored).map(|index| TaskId { job, index }) {
+        table_of(tasks).add(if past.is_told(task) { None } else { past.values(task) });
+    }
+    restored
+}
+
+/// Starts the thread that reads the remaining values of a job. `marks` stand for the values that the log has.
 pub(crate) fn start(
     job: JobId,
     tasks: Arc<CommandTasks>,
     source: Remaining,
-    past: &mut Past,
-    journal: Journal,
+    marks: Vec<ValuesMark>,
+    directory: &BatchDir,
     fed: mpsc::Sender<Fed>,
-) -> std::io::Result<u32> {
-    let marks = past.marks(job).to_vec();
-    let restored = marks.len() as u32;
-    for task in (0..restored).map(|index| TaskId { job, index }) {
-        table_of(&tasks).add_again(if past.is_told(task) { None } else { past.values(task) });
-    }
-    let feed = move || {
+) -> std::io::Result<()> {
+    let journal = directory.journal().clone();
+    let feed = async move {
         faults::checkpoint();
-        let last = match feed(job, table_of(&tasks), source, &marks, &journal, &fed) {
+        let last = match feed(job, table_of(&tasks), source, &marks, &journal, &fed).await {
             Ok(true) => Fed::Closed { job },
             Ok(false) => return,
             Err(reason) => Fed::Failed { job, reason },
         };
         // Sending fails only when the batch is over.
-        let _ = fed.blocking_send(last);
+        let _ = fed.send(last).await;
     };
-    thread::Builder::new().name("values".to_owned()).spawn(feed)?;
-    Ok(restored)
+    directory.system().spawn_thread("values", Box::pin(feed))
+}
+
+impl Remaining {
+    /// Returns the values that come after those in the log, for which `marks` stand.
+    pub(crate) fn after(self, marks: &[ValuesMark]) -> Result<Rows, String> {
+        match self {
+            Self::Closed => Ok(Box::new(std::iter::empty())),
+            Self::Rest(values) => Ok(values),
+            Self::Whole(mut values) => skip_taken(&mut values, marks).map(|()| values),
+        }
+    }
+}
+
+/// Checks that a task can be made of these values.
+pub(crate) fn check(index: u32, values: &[Vec<u8>]) -> Result<(), String> {
+    if index >= MAX_TASKS {
+        return Err(format!("a batch cannot have more than {MAX_TASKS} tasks"));
+    }
+    if values.iter().map(Vec::len).sum::<usize>() > MAX_TASK_BYTES {
+        return Err(format!("the values of task {} are too long for a command line", index + 1));
+    }
+    Ok(())
 }
 
 fn table_of(tasks: &CommandTasks) -> &Table {
@@ -82,7 +107,7 @@ fn table_of(tasks: &CommandTasks) -> &Table {
 }
 
 /// Passes on all values. Returns false if the batch was over before.
-fn feed(
+async fn feed(
     job: JobId,
     table: &Table,
     source: Remaining,
@@ -90,27 +115,17 @@ fn feed(
     journal: &Journal,
     fed: &mpsc::Sender<Fed>,
 ) -> Result<bool, String> {
-    let values = match source {
-        Remaining::Closed => return Ok(true),
-        Remaining::Rest(values) => values,
-        Remaining::Whole(mut values) => {
-            skip_taken(&mut values, marks)?;
-            values
-        }
-    };
-    for values in values {
+    for values in source.after(marks)? {
         faults::checkpoint();
-        let values = values?;
-        if table.added() >= MAX_TASKS {
-            return Err(format!("a batch cannot have more than {MAX_TASKS} tasks"));
+        let (values, task) = (values?, TaskId { job, index: table.added() });
+        check(task.index, &values)?;
+        journal.write([Entry::Taken { task, values: values.clone() }], None);
+        tokio::select! {
+            biased;
+            () = table.room() => table.add(Some(values)),
+            () = fed.closed() => return Ok(false),
         }
-        if values.iter().map(Vec::len).sum::<usize>() > MAX_TASK_BYTES {
-            return Err(format!("the values of task {} are too long for a command line", table.added() + 1));
-        }
-        let task = TaskId { job, index: table.added() };
-        journal.note([Entry::Taken { task, values: values.clone() }], None);
-        table.add(values);
-        if fed.blocking_send(Fed::More { job, tasks: 1 }).is_err() {
+        if fed.send(Fed::More { job, tasks: 1 }).await.is_err() {
             return Ok(false);
         }
     }

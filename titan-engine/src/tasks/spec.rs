@@ -145,6 +145,7 @@ fn command_job(batch: &Batch, job: &Job, scheduler: &Scheduler, directory: &Path
     let mut spec = JobSpec {
         closed: tasks.is_some(),
         rerun: job.rerun.unwrap_or(if is_hermetic || job.is_idempotent { Rerun::Anytime } else { Rerun::Lost }),
+        speculates: is_hermetic || !job.is_idempotent,
         ..spec(job, scheduler, Work::Command(command), tasks.unwrap_or(0), 0)
     };
     if let Some(service) = &job.service {

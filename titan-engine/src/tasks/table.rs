@@ -2,7 +2,9 @@
 //! until there is room.
 
 use std::collections::BTreeMap;
-use std::sync::{Condvar, Mutex, PoisonError};
+use std::sync::Mutex;
+
+use tokio::sync::Notify;
 
 use crate::faults::lock;
 use titan_config::values::combine::Values;
@@ -11,7 +13,7 @@ use titan_config::values::combine::Values;
 #[derive(Debug)]
 pub struct Table {
     inner: Mutex<Inner>,
-    has_room: Condvar,
+    has_room: Notify,
     /// Most tasks whose end isn't reported yet.
     max_open: usize,
 }
@@ -23,27 +25,30 @@ struct Inner {
     open: usize,
     /// Number of tasks that were ever added.
     added: u32,
+    is_unbounded: bool,
 }
 
 impl Table {
     pub fn new(max_open: usize) -> Self {
-        Self { inner: Mutex::default(), has_room: Condvar::new(), max_open }
+        Self { inner: Mutex::default(), has_room: Notify::new(), max_open }
     }
 
-    /// Adds a task, as soon as there is room for it.
-    pub fn add(&self, values: Values) {
-        let mut inner = lock(&self.inner);
-        while inner.open >= self.max_open {
-            inner = self.has_room.wait(inner).unwrap_or_else(PoisonError::into_inner);
+    /// Waits until there is room for another task.
+    pub async fn room(&self) {
+        let is_full = |inner: &Inner| inner.open >= self.max_open && !inner.is_unbounded;
+        while is_full(&lock(&self.inner)) {
+            self.has_room.notified().await;
         }
-        let index = inner.added;
-        inner.values.insert(index, values);
-        inner.added += 1;
-        inner.open += 1;
     }
 
-    /// Adds a task of an earlier titan process, whether there is room or not. `None` stands for a task whose end is already reported.
-    pub fn add_again(&self, values: Option<Values>) {
+    /// Lifts or restores the limit on open tasks.
+    pub fn set_unbounded(&self, is_unbounded: bool) {
+        lock(&self.inner).is_unbounded = is_unbounded;
+        self.has_room.notify_one();
+    }
+
+    /// Adds a task, whether there is room or not. `None` stands for a task whose end is already reported.
+    pub fn add(&self, values: Option<Values>) {
         let mut inner = lock(&self.inner);
         let index = inner.added;
         inner.added += 1;
@@ -69,7 +74,7 @@ impl Table {
         inner.open = inner.open.saturating_sub(1);
         let values = inner.values.remove(&index).unwrap_or_default();
         drop(inner);
-        self.has_room.notify_all();
+        self.has_room.notify_one();
         values
     }
 }

@@ -306,6 +306,13 @@ impl Past {
         self.tasks.iter().filter(move |(_, past)| is_untold(past)).map(|(task, _)| *task)
     }
 
+    /// Returns the COMPLETED tasks whose results have not been delivered.
+    pub fn completed(&self) -> impl Iterator<Item = TaskId> {
+        let is_completed =
+            |task: &PastTask| matches!(&task.state, PastState::Ended(past) if past.end.state == Lifecycle::Completed);
+        self.tasks.iter().filter(move |(_, past)| is_completed(past)).map(|(task, _)| *task)
+    }
+
     /// Returns the ends of FAILED tasks of which there is nothing more to tell.
     pub fn failed(&self) -> impl Iterator<Item = &TaskEnd> {
         self.tasks.values().filter_map(|task| match &task.state {

@@ -55,7 +55,11 @@ impl Running {
         };
         let secret = std::hash::BuildHasher::hash_one(&std::hash::RandomState::new(), heading.began_ms);
         let specification = Specification { heading, secret, batch };
-        let directory = Store::find(store)?.create(&specification, specification.batch.cluster.state)?;
+        let (store, state) = (Store::find(store)?, specification.batch.cluster.state);
+        let directory = match options.asking {
+            Some(_) => store.create_ephemeral(secret, state)?,
+            None => store.create(&specification, state)?,
+        };
         let (endings, asked) = Endings::channel();
         let hosts = Hosts::default();
         let seen = hosts.clone();

@@ -216,7 +216,7 @@ impl Names {
             | Entry::Reopened { .. }
             | Entry::Placed { .. }
             | Entry::Told { .. }
-            | Entry::Brought { .. }
+            | Entry::Downloaded { .. }
             | Entry::Jobs(_)
             | Entry::Changed { .. }
             | Entry::Aside { .. } => None,

@@ -71,7 +71,7 @@ pub(super) fn leave_out(done: &Done, batch: &Batch, directory: &BatchDir, past: 
     }
     let grown = Record::Grown { job: JOB, tasks: taken };
     entries.push(Entry::Manager { record: grown, at_ms: now_ms() });
-    directory.journal().note(entries.iter().cloned(), None);
+    directory.journal().write(entries.iter().cloned(), None);
     entries.into_iter().for_each(|entry| past.add(entry, true));
     if let Some((index, before, now)) = others.first() {
         let shown = |command: &[u8]| cut(&printable(&String::from_utf8_lossy(command)), MAX_SHOWN_CHARS);

@@ -1,0 +1,308 @@
+//! Moves a batch from the local machine to its hosts, atomically.
+//!
+//! 1. Start and configure the daemons, and upload the inputs. A running manager keeps running meanwhile.
+//! 2. Pause the manager, once the tasks on hosts that are left out have finished.
+//! 3. Upload the state, as the batch directory has it.
+//! 4. Commit, by writing the [`Detached`] record, and tell the daemons.
+//!
+//! The handover lock is held throughout. If it is released before step 4, the paused manager continues by itself.
+
+use std::collections::{BTreeMap, HashSet};
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use titan_config::Error;
+use titan_config::text::{counted, printable};
+use titan_config::units::human_size;
+use titan_engine::batch::Values;
+use titan_engine::intake::Intake;
+use titan_engine::request::Request;
+use titan_engine::run::{Options, Ready};
+use titan_engine::state::detached::Detached;
+use titan_engine::state::dir::{BatchDir, Opened, spool_of};
+use titan_engine::state::ended::EndMark;
+use titan_engine::state::live::Live;
+use titan_engine::state::specification::{Convert, Specification};
+use titan_engine::state::{Store, journal, lock, mailbox, make_file, make_folders, now_ms, view};
+use titan_engine::tasks::inputs;
+use titan_manager::HostId;
+use titan_manager::journal::{Aside, Entry, Journal, Past, Traffic};
+use tokio::time::sleep;
+
+use super::Client;
+use super::daemons::{Daemons, Report};
+use super::placement::Placement;
+use crate::record::ended_attempt;
+use crate::transfer::{PARTIAL_RESULTS, Source};
+
+/// Directory, in the batch directory, in which the state is assembled for the upload.
+const OUTGOING: &str = "outgoing";
+/// The file with the tasks' standard input.
+const STDIN: &str = "stdin";
+/// Size of an upload, and duration of a wait, from which on the user is told.
+const REPORTED_BYTES: u64 = 1 << 20;
+const REPORTED_WAIT: Duration = Duration::from_secs(1);
+
+/// A handover that is ready to be committed. Dropping it leaves the batch as it was.
+pub struct Handover {
+    batch: PathBuf,
+    specification: Specification,
+    daemons: Daemons,
+    uploaded: HashSet<Source>,
+    /// The directory of an interrupted batch, held so that nothing else changes it.
+    _directory: Option<BatchDir>,
+    _lock: lock::Handover,
+}
+
+impl Client {
+    /// Prepares to detach a running or interrupted batch.
+    pub async fn prepare_detach(
+        &self,
+        store: &Store,
+        convert: Convert<'_>,
+        placement: &Placement,
+        report: Report<'_>,
+    ) -> Result<Handover, Error> {
+        let lock = self.lock_handover()?;
+        if !self.is_directory_in_use() {
+            let Opened { directory, specification, past } = store.open_shared(&self.batch, convert)?;
+            self.check_unfinished()?;
+            reopen_pipe(&specification, &directory)?;
+            let ready = Ready::new(&specification.batch, &directory, past, Options::default())?;
+            let handover =
+                self.prepare_stopped(lock, specification.clone(), (ready, &directory), placement, report).await?;
+            return Ok(Handover { _directory: Some(directory), ..handover });
+        }
+        let mut handover = self.start_daemons(lock, self.batch.specification(convert)?, placement, report).await?;
+        let prepared = async {
+            self.ask_manager(&Request::ReadAllValues).await?;
+            let mut past = Past::default();
+            view::read(&self.batch.path, |entry| past.add(entry, true))?;
+            handover.upload(Vec::new(), past, report).await?;
+            self.pause_manager(&handover, report).await?;
+            handover.upload_state(report).await.map(drop)
+        };
+        match prepared.await {
+            Ok(()) => Ok(handover),
+            Err(error) => Err(handover.abandon(error).await),
+        }
+    }
+
+    /// Prepares to detach a batch that this process has opened, and has not started to run.
+    pub async fn prepare_start(
+        &self,
+        convert: Convert<'_>,
+        opened: (Ready<'_>, &BatchDir),
+        placement: &Placement,
+        report: Report<'_>,
+    ) -> Result<Handover, Error> {
+        self.prepare_stopped(self.lock_handover()?, self.batch.specification(convert)?, opened, placement, report).await
+    }
+
+    async fn prepare_stopped(
+        &self,
+        lock: lock::Handover,
+        specification: Specification,
+        (ready, directory): (Ready<'_>, &BatchDir),
+        placement: &Placement,
+        report: Report<'_>,
+    ) -> Result<Handover, Error> {
+        let hosts = ready.hosts().clone();
+        ready.complete_log().await?;
+        let mut handover = self.start_daemons(lock, specification, placement, report).await?;
+        let uploaded = match handover.upload_state(report).await {
+            Ok(bytes) => bytes,
+            Err(error) => return Err(handover.abandon(error).await),
+        };
+        let traffic = |(name, sent_bytes): (&str, u64)| {
+            let host = HostId(hosts.iter().position(|host| host == name)? as u32);
+            let aside = Aside::Moved { host, traffic: Traffic { sent_bytes, received_bytes: 0 } };
+            (sent_bytes > 0).then(|| Entry::Aside { aside, at_ms: now_ms() })
+        };
+        let daemons = &handover.daemons;
+        directory
+            .journal()
+            .write(daemons.sent_bytes().chain([(daemons.first_replica(), uploaded)]).filter_map(traffic), None);
+        Ok(handover)
+    }
+
+    fn lock_handover(&self) -> Result<lock::Handover, Error> {
+        let id = &self.batch.id;
+        let lock = lock::Handover::start(&self.batch.path)?;
+        let lock = lock.map_err(|other| Error::asked(format!("batch {id} is already being detached by {other}")))?;
+        match Detached::of(&self.batch.path) {
+            Some(_) => Err(Error::asked(format!("batch {id} is already detached"))),
+            None => Ok(lock),
+        }
+    }
+
+    fn check_unfinished(&self) -> Result<(), Error> {
+        match EndMark::read(&self.batch.path) {
+            Some(_) => Err(Error::asked(format!("cannot detach batch {}: it has finished", self.batch.id))),
+            None => Ok(()),
+        }
+    }
+
+    async fn start_daemons(
+        &self,
+        lock: lock::Handover,
+        specification: Specification,
+        placement: &Placement,
+        report: Report<'_>,
+    ) -> Result<Handover, Error> {
+        let daemons = Daemons::start(&self.transport, &specification.batch.cluster, report).await?;
+        let (batch, uploaded) = (self.batch.path.clone(), HashSet::new());
+        let mut handover = Handover { batch, specification, daemons, uploaded, _directory: None, _lock: lock };
+        match handover.daemons.configure(self.batch.id.as_str(), placement, report).await {
+            Ok(()) => Ok(handover),
+            Err(error) => Err(handover.abandon(error).await),
+        }
+    }
+
+    async fn ask_manager(&self, request: &Request) -> Result<(), Error> {
+        let cannot = |problem: &str| format!("cannot detach batch {}: {problem}", self.batch.id);
+        if self.is_directory_in_use() && !mailbox::exists(&self.batch.path) {
+            let error = Error::asked(cannot("it is run by an older version of Titan"));
+            return Err(error.with_remedy("interrupt that process, then detach the batch"));
+        }
+        match mailbox::call(&self.batch.path, request).await? {
+            Some(Ok(())) => Ok(()),
+            Some(Err(refusal)) => Err(Error { problem: cannot(&refusal.problem), ..refusal.into() }),
+            None => {
+                // The process has stopped scheduling, and concludes the batch once it has delivered all results.
+                while self.is_directory_in_use() {
+                    sleep(super::LOCAL_POLL_INTERVAL).await;
+                }
+                self.check_unfinished()?;
+                Err(Error::asked(cannot("the process that ran it has exited")).with_remedy("run the command again"))
+            }
+        }
+    }
+
+    async fn pause_manager(&self, handover: &Handover, report: Report<'_>) -> Result<(), Error> {
+        let batch = &handover.specification.batch;
+        // Without a lease, an agent exits with its connection, so no task can be adopted.
+        let has_lease = !batch.rules.over(&batch.cluster.scheduler).lease.is_zero();
+        let adopted_hosts = if has_lease { handover.daemons.reachable_hosts() } else { Vec::new() };
+        let report_wait = async {
+            sleep(REPORTED_WAIT).await;
+            let workers = Live::read(&self.batch.path).unwrap_or_default().workers;
+            for worker in
+                workers.iter().filter(|worker| !adopted_hosts.contains(&worker.host) && !worker.running.is_empty())
+            {
+                report(&format!(
+                    "waiting for {} on {} to finish, because a detached batch cannot take over tasks on that host; Ctrl-C leaves \
+                     the batch attached",
+                    counted(worker.running.len() as u64, "task"),
+                    printable(&worker.host)
+                ));
+            }
+            std::future::pending().await
+        };
+        let pause = Request::Pause { adopted_hosts: adopted_hosts.clone() };
+        tokio::select! {
+            paused = self.ask_manager(&pause) => paused,
+            never = report_wait => never,
+        }
+    }
+}
+
+impl Handover {
+    /// Makes the hosts the owner of the batch. This future must not be cancelled, or the batch waits for the next client.
+    pub async fn commit(mut self, report: Report<'_>) -> Result<Detached, Error> {
+        let staged = self.daemons.stage(&self.specification.batch.cluster).await;
+        let detached = match staged.and_then(|detached| Ok(detached.write(&self.batch).map(|()| detached)?)) {
+            Ok(detached) => detached,
+            Err(error) => return Err(self.abandon(error).await),
+        };
+        tracing::info!(replicas = ?detached.replica_names(), "the handover is committed");
+        // From here on, a failure is one that the group has to survive like any later one.
+        if let Err(error) = self.daemons.activate().await {
+            report(&format!("{}; check the batch with 'titan status'", error.problem));
+        }
+        Ok(detached)
+    }
+
+    async fn abandon(self, error: Error) -> Error {
+        let Self { mut daemons, _lock: lock, .. } = self;
+        // The manager continues first: a host that has failed may take long to time out.
+        drop(lock);
+        daemons.remove().await;
+        error
+    }
+
+    /// Uploads the log and the undelivered results, and the inputs that have changed. Returns the number of bytes.
+    async fn upload_state(&mut self, report: Report<'_>) -> Result<u64, Error> {
+        let outgoing = self.batch.join(OUTGOING);
+        let uploaded = async {
+            let past = assemble_state(&self.batch, &self.specification, &outgoing)?;
+            self.upload(Source::below(&outgoing, Path::new(""))?, past, report).await
+        };
+        let uploaded = uploaded.await;
+        let _ = fs::remove_dir_all(&outgoing);
+        uploaded
+    }
+
+    /// Uploads `sources`, and those inputs of unfinished tasks that the replicas lack.
+    async fn upload(&mut self, mut sources: Vec<Source>, mut past: Past, report: Report<'_>) -> Result<u64, Error> {
+        let mut batch = self.specification.batch.clone();
+        batch.apply_updates(&past);
+        let inputs = Source::inputs(&inputs::of_unfinished(&batch, &mut past))?;
+        drop(past);
+        sources.extend(inputs.into_iter().filter(|source| self.uploaded.insert(source.clone())));
+        let bytes = sources.iter().map(Source::bytes).sum();
+        if bytes > REPORTED_BYTES {
+            report(&format!("uploading files ({}) to {}", human_size(bytes), printable(self.daemons.first_replica())));
+        }
+        if !sources.is_empty() {
+            self.daemons.upload(&sources).await?;
+        }
+        Ok(bytes)
+    }
+}
+
+/// Copies into `outgoing` what the next manager needs of a batch directory, and returns the state in that copy.
+fn assemble_state(batch: &Path, specification: &Specification, outgoing: &Path) -> io::Result<Past> {
+    let (_, results) = (fs::remove_dir_all(outgoing), outgoing.join(PARTIAL_RESULTS));
+    make_folders(&results)?;
+    specification.write(outgoing)?;
+    if batch.join(STDIN).exists() {
+        fs::copy(batch.join(STDIN), outgoing.join(STDIN))?;
+    }
+    fs::copy(batch.join(journal::FILE), outgoing.join(journal::FILE))?;
+    let (mut past, mut ended) = (Past::default(), HashSet::new());
+    let copy = Journal::open(titan_wal::open_file(&outgoing.join(journal::FILE))?, |entry, _| {
+        ended.extend(ended_attempt(&entry));
+        past.add(entry, true);
+    });
+    // The results of finished tasks stay on this machine, which delivers them.
+    let delivered: Vec<Entry> = past.untold().map(|task| Entry::Told { task }).collect();
+    copy.and_then(|mut copy| copy.append(&delivered).and_then(|_| copy.flush())).map_err(io::Error::other)?;
+    delivered.into_iter().for_each(|entry| past.add(entry, true));
+
+    // These tasks have run, but their output files are not in place yet.
+    let uncommitted: BTreeMap<_, _> =
+        past.holders().filter(|(task, _)| !past.has_ended(*task)).map(|(task, attempt)| (attempt, task)).collect();
+    let copy =
+        |attempt, mut result| io::copy(&mut result, &mut make_file(&results.join(format!("{attempt}")))?).map(drop);
+    let spool = spool_of(batch);
+    spool.each_unrecorded(|attempt| ended.contains(&attempt) && !uncommitted.contains_key(&attempt), copy)?;
+    for (attempt, task) in uncommitted {
+        spool.open(task)?.map_or(Ok(()), |result| copy(attempt, result))?;
+    }
+    Ok(past)
+}
+
+/// Opens what the previous process has saved of the pipe that the values come from.
+fn reopen_pipe(specification: &Specification, directory: &BatchDir) -> io::Result<()> {
+    for job in &specification.batch.jobs {
+        if let Values::Lists(lists) = &job.values
+            && let Some(name) = lists.pipe().filter(|_| Intake::is_kept(directory.path()))
+        {
+            directory.take_in(Intake::go_on(name, lists.reading.end.last_byte(), directory.path(), None)?)?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,253 @@
+//! The client of a batch. Commands use it to reach the batch's one manager, wherever that runs.
+//!
+//! - This file: status and requests.
+//! - [`handover`], [`daemons`], [`placement`]: `titan detach`.
+//! - [`download`], [`snapshot`]: copy the replicated log to the local machine, for good or for one command.
+//! - [`replicas`]: what a client needs of the manager replicas. [`raft_group`] implements it, and [`legacy`] does for
+//!   batches that Titan 0.2.0 started.
+
+mod daemons;
+mod download;
+mod handover;
+mod legacy;
+mod placement;
+mod raft_group;
+mod replicas;
+mod snapshot;
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use titan_config::Error;
+use titan_config::cluster::Cluster;
+use titan_config::text::printable;
+use titan_engine::launch::{Direct, Transport};
+use titan_engine::request::{Request, Response};
+use titan_engine::state::detached::{Detached, Protocol};
+use titan_engine::state::ended::EndMark;
+use titan_engine::state::live::{Live, LiveGroup};
+use titan_engine::state::lock::{self, Holder};
+use titan_engine::state::owner::Owner;
+use titan_engine::state::view::View;
+use titan_engine::state::{Stored, mailbox};
+use tokio::time::{sleep, timeout};
+
+use crate::transfer::Source;
+pub use daemons::{Report, Survey, survey};
+pub use handover::Handover;
+use legacy::LegacyGroup;
+pub use placement::{Placement, can_run_detached};
+use raft_group::RaftGroup;
+pub use replicas::Origin;
+use replicas::{Replicas, Unavailable};
+pub use snapshot::Snapshot;
+
+/// Time in which the manager must commit a request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
+/// Time in which the hosts must report their status.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(15);
+const LOCAL_POLL_INTERVAL: Duration = Duration::from_millis(50);
+const REMOTE_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+#[derive(Clone)]
+pub struct Client {
+    batch: Stored,
+    transport: Arc<dyn Transport>,
+}
+
+/// What became of a request that was not refused.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Delivery {
+    /// The request is in the log, and takes effect even if the manager crashes.
+    Committed,
+    /// The batch is interrupted or finished.
+    NoManager,
+}
+
+impl Client {
+    pub fn new(batch: &Stored) -> Self {
+        Self { batch: batch.clone(), transport: Arc::new(Direct) }
+    }
+
+    #[must_use]
+    pub fn with_transport(self, transport: Arc<dyn Transport>) -> Self {
+        Self { transport, ..self }
+    }
+
+    pub fn owner(&self) -> Owner {
+        Owner::of(&self.batch.path)
+    }
+
+    fn replicas(&self, detached: &Detached) -> Result<Arc<dyn Replicas>, Error> {
+        Ok(match detached.protocol {
+            Protocol::Raft => Arc::new(RaftGroup::new(&self.transport, detached)?),
+            Protocol::Legacy => Arc::new(LegacyGroup::new(&self.transport, detached)?),
+        })
+    }
+
+    /// Returns the state of the batch. If its hosts cannot be asked, the status says so, and is the last one known.
+    pub async fn status(&self) -> Result<View, Error> {
+        let Owner::Hosts(detached) = self.owner() else { return View::of(&self.batch) };
+        let replicas = self.replicas(&detached)?;
+        let status = timeout(STATUS_TIMEOUT, replicas.status()).await;
+        match status.unwrap_or_else(|_| Err(Unavailable::Unreachable("no host responded".to_owned()))) {
+            Ok(live) => {
+                Detached::cache_status(&self.batch.path, &live);
+                Ok(View::detached(&detached, live))
+            }
+            Err(problem) => {
+                let mut view = View::of(&self.batch)?;
+                // A download may have finished meanwhile, and removed the batch from its hosts.
+                if !view.managers.is_empty() && view.end.is_none() {
+                    let reason = format!("cannot get the status from the hosts, so it may be outdated: {problem}");
+                    let missing =
+                        view.managers.iter().map(|host| (host.clone(), "not responding".to_owned())).collect();
+                    let group = Some(LiveGroup { missing, ..LiveGroup::default() });
+                    view.live =
+                        Live { left: None, waits: vec![reason.clone()], blocked: Some(reason), group, ..view.live };
+                }
+                Ok(view)
+            }
+        }
+    }
+
+    /// Sends a request to the manager, and follows the batch if it moves meanwhile. `files` are inputs that the request needs.
+    pub async fn request(&self, request: &Request, files: &BTreeSet<PathBuf>) -> Result<Delivery, Error> {
+        loop {
+            let response = match self.owner() {
+                Owner::Nobody => return Ok(Delivery::NoManager),
+                Owner::Handover(_) => None,
+                Owner::Process(holder) => self.request_locally(request, &holder).await?,
+                Owner::Hosts(detached) => {
+                    match self.replicas(&detached)?.request(request, &Source::inputs(files)?).await {
+                        Ok(response) => Some(response),
+                        Err(_) if Detached::of(&self.batch.path).is_none() => None,
+                        Err(problem) => return Err(unavailable(&detached, &problem)),
+                    }
+                }
+            };
+            match response {
+                Some(response) => return Ok(response.map(|()| Delivery::Committed)?),
+                None => sleep(LOCAL_POLL_INTERVAL).await,
+            }
+        }
+    }
+
+    /// Returns `None` if the process no longer runs the batch.
+    async fn request_locally(&self, request: &Request, holder: &Holder) -> Result<Option<Response>, Error> {
+        let path = &self.batch.path;
+        let responded = async {
+            if legacy::request_locally(path, request).await? {
+                return Ok(Some(Ok(())));
+            }
+            tokio::select! {
+                response = mailbox::call(path, request) => response,
+                // The process that is left may be a download, which answers nothing.
+                () = async { while Detached::of(path).is_none() { sleep(LOCAL_POLL_INTERVAL).await } } => Ok(None),
+            }
+        };
+        Ok(timeout(REQUEST_TIMEOUT, responded)
+            .await
+            .map_err(|_| Error::here(format!("{holder} is not responding")))??)
+    }
+
+    /// Waits until no manager works on the batch. Returns its outcome, or `None` if it was interrupted.
+    pub async fn wait_for_end(&self) -> Result<Option<EndMark>, Error> {
+        let mut replicas = None;
+        loop {
+            match self.owner() {
+                Owner::Process(_) | Owner::Handover(_) => sleep(LOCAL_POLL_INTERVAL).await,
+                Owner::Nobody => return Ok(EndMark::read(&self.batch.path)),
+                Owner::Hosts(detached) => {
+                    let replicas = match &replicas {
+                        Some(replicas) => replicas,
+                        None => replicas.insert(self.replicas(&detached)?),
+                    };
+                    match replicas.status().await {
+                        Ok(live @ Live { end: Some(_), .. }) => {
+                            Detached::cache_status(&self.batch.path, &live);
+                            return Ok(live.end);
+                        }
+                        // A download concludes the batch locally before it removes it from the hosts.
+                        Err(_) if EndMark::read(&self.batch.path).is_some() => {
+                            return Ok(EndMark::read(&self.batch.path));
+                        }
+                        Err(problem @ Unavailable::Gone) => return Err(unavailable(&detached, &problem)),
+                        Ok(_) | Err(Unavailable::Unreachable(_)) => sleep(REMOTE_POLL_INTERVAL).await,
+                    }
+                }
+            }
+        }
+    }
+
+    /// Returns the diagnostic log of each manager replica, or why it cannot be fetched.
+    pub async fn diagnostics(&self, detached: &Detached) -> Result<Vec<(String, Result<Vec<u8>, String>)>, Error> {
+        Ok(self.replicas(detached)?.diagnostics().await)
+    }
+
+    /// Removes a batch from its hosts, and makes it local again. Returns the hosts that may still have a copy.
+    pub async fn release(&self, detached: &Detached) -> Vec<String> {
+        // The hosts keep a batch for the machine that started it.
+        let unreachable = if detached.adopted.is_some() { Vec::new() } else { self.remove(detached).await };
+        detached.release(&self.batch.path, &unreachable);
+        unreachable
+    }
+
+    /// Removes the copies that [`Client::release`] could not. Returns the hosts that are still unreachable.
+    pub async fn remove_leftovers(&self) -> Vec<String> {
+        let Some(leftover) = Detached::leftover(&self.batch.path) else { return Vec::new() };
+        let unreachable = self.remove(&leftover).await;
+        leftover.set_leftover(&self.batch.path, &unreachable);
+        unreachable
+    }
+
+    async fn remove(&self, detached: &Detached) -> Vec<String> {
+        match self.replicas(detached) {
+            Ok(replicas) => replicas.remove().await,
+            Err(_) => detached.hosts().map(|host| host.name.clone()).collect(),
+        }
+    }
+
+    /// Returns true if a process has the batch directory open, to run the batch or to download it.
+    pub fn is_directory_in_use(&self) -> bool {
+        lock::holder(&self.batch.path).is_some()
+    }
+}
+
+/// Finds a batch that another machine has started, by a prefix of its ID, on one of these hosts.
+pub async fn find(cluster: &Cluster, prefix: &str) -> Result<(Origin, Detached), Error> {
+    let transport: Arc<dyn Transport> = Arc::new(Direct);
+    let mut problem =
+        Error::asked("no host specified").with_remedy("specify one of the batch's hosts with --hosts HOST");
+    for host in &cluster.hosts {
+        let (replicas, ssh, adopted) = (vec![host.clone()], cluster.ssh.clone(), Some(prefix.to_owned()));
+        let mut detached =
+            Detached { replicas, workers: Vec::new(), ssh, secret: 0, adopted, protocol: Protocol::Raft };
+        let mut found = RaftGroup::new(&transport, &detached)?.origin().await;
+        if found.is_err()
+            && let Ok(origin) = LegacyGroup::new(&transport, &detached)?.origin().await
+        {
+            (found, detached.protocol) = (Ok(origin), Protocol::Legacy);
+        }
+        match found {
+            Ok(origin) => {
+                detached.adopted = Some(origin.id.to_string());
+                return Ok((origin, detached));
+            }
+            Err(error) => problem = Error::asked(format!("{}: {error}", host.name)),
+        }
+    }
+    Err(problem)
+}
+
+fn unavailable(detached: &Detached, problem: &Unavailable) -> Error {
+    let hosts = printable(&detached.replica_names().join(", "));
+    match problem {
+        Unavailable::Gone => Error::here(problem),
+        Unavailable::Unreachable(_) => {
+            Error::here(problem).with_remedy(format!("try again when a majority of these hosts is up: {hosts}"))
+        }
+    }
+}

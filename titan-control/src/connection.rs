@@ -1,0 +1,106 @@
+//! Reaches a host's daemon the way its agent is reached, and starts it if it is not running.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use serde::de::DeserializeOwned;
+use titan_config::Error;
+use titan_config::cluster::{Cluster, Host, SshOptions};
+use titan_engine::driver::handshake::meeting;
+use titan_engine::launch::{LaunchError, Launching, Link, Transport};
+use tokio::time::timeout;
+
+use crate::protocol::{Call, Reply, Upload};
+use crate::transfer::{self, Source};
+use crate::wire;
+
+/// The prefix of a daemon's name.
+pub(crate) const DAEMON_PREFIX: &str = "daemon";
+/// The prefix of a name that stands for the daemon of a batch, whose ID follows.
+pub(crate) const BY_BATCH_PREFIX: &str = "daemonof";
+/// Time in which a daemon must reply.
+pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Returns the name of a host's daemon. Nobody who lacks the secret can guess it.
+pub(crate) fn daemon_name(secret: u64, host: &str) -> String {
+    format!("{DAEMON_PREFIX}{}", meeting(secret, host))
+}
+
+/// Connects to the daemons on a set of hosts.
+#[derive(Clone)]
+pub(crate) struct Connector {
+    transport: Arc<dyn Transport>,
+    launching: Arc<Launching>,
+}
+
+/// A connection to a daemon.
+pub(crate) struct Connection {
+    pub(crate) link: Link,
+}
+
+impl Connector {
+    pub(crate) fn new(transport: &Arc<dyn Transport>, hosts: Vec<Host>, ssh: &SshOptions) -> Result<Self, Error> {
+        // The name of the directory for ssh's control sockets, which must differ from all others in use.
+        static COUNT: AtomicUsize = AtomicUsize::new(0);
+        let name = format!("client-{}-{}", std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
+        let launching = transport.launching(&Cluster { hosts, ssh: ssh.clone(), ..Cluster::default() }, &name, None)?;
+        Ok(Self { transport: Arc::clone(transport), launching: Arc::new(launching) })
+    }
+
+    pub(crate) async fn connect(&self, host: &Host, name: &str) -> Result<Connection, LaunchError> {
+        // A daemon does not need the tasks' working directory, which may be gone.
+        let launcher = self.transport.launcher(&Host { workdir: None, ..host.clone() }, &self.launching.ssh);
+        let limit = self.launching.ssh.start_timeout;
+        let link = timeout(limit, launcher.launch(&self.launching, name))
+            .await
+            .map_err(|_| LaunchError::too_slow(limit))??;
+        Ok(Connection { link })
+    }
+
+    /// Makes one call on a new connection.
+    pub(crate) async fn call<T: DeserializeOwned>(&self, host: &Host, name: &str, call: &Call) -> Reply<T> {
+        self.connect(host, name).await.map_err(|error| error.reason)?.call(call).await
+    }
+}
+
+impl Connection {
+    pub(crate) async fn call<T: DeserializeOwned>(&mut self, call: &(impl serde::Serialize + Sync)) -> Reply<T> {
+        let replied = async {
+            wire::send(&mut *self.link.writer, call).await?;
+            wire::receive(&mut *self.link.reader, REPLY_TIMEOUT).await
+        };
+        match replied.await {
+            Ok(reply) => reply,
+            Err(error) => Err(self.explain(&error).await),
+        }
+    }
+
+    /// Stores files on all replicas.
+    pub(crate) async fn upload(&mut self, sources: &[Source]) -> Reply<()> {
+        upload(&mut tokio::io::join(&mut *self.link.reader, &mut *self.link.writer), sources)
+            .await
+            .map_err(|error| error.to_string())
+    }
+
+    async fn explain(&mut self, error: &io::Error) -> String {
+        match error.kind() {
+            io::ErrorKind::TimedOut => "the host daemon is not responding".to_owned(),
+            io::ErrorKind::InvalidData => {
+                "cannot run the host daemon: set the host's 'agent' key to a titan binary built for the host's architecture".to_owned()
+            }
+            _ => self.link.stderr.last_words().await.lines().next_back().map_or_else(|| error.to_string(), str::to_owned),
+        }
+    }
+}
+
+/// Performs [`Call::Upload`] on a stream.
+pub(crate) async fn upload(stream: &mut impl titan_raft::Duplex, sources: &[Source]) -> io::Result<()> {
+    wire::send(stream, &Call::Upload).await?;
+    transfer::send(stream, sources).await?;
+    while let Upload::InProgress =
+        wire::receive::<Reply<Upload>>(stream, REPLY_TIMEOUT).await?.map_err(io::Error::other)?
+    {}
+    Ok(())
+}

@@ -1,0 +1,150 @@
+//! A daemon's files. They are in the user's state directory, so they survive a reboot.
+//!
+//! | Name | Content |
+//! |---|---|
+//! | `membership`, `started` | see [`Membership`]; the mark of a committed handover |
+//! | `base/` | the batch as it was handed over: specification, journal, partial results and input files |
+//! | `raft.*` | the replicated log: everything that has happened since |
+//! | `work/` | the leader's scratch files, which it can restore from the two above |
+//! | `daemon.log*` | diagnostics |
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use titan_config::paths::folder_of;
+use titan_engine::state::{disk, make_file, make_folders};
+use titan_proto::codec;
+
+use crate::membership::Membership;
+use crate::protocol::NO_BATCH;
+
+const MEMBERSHIP: &str = "membership";
+const STARTED: &str = "started";
+
+#[derive(Debug, Clone)]
+pub(super) struct Directory(PathBuf);
+
+impl Directory {
+    pub(super) fn new(path: &Path) -> Self {
+        Self(path.to_owned())
+    }
+
+    pub(super) fn path(&self) -> &Path {
+        &self.0
+    }
+
+    pub(super) fn base(&self) -> PathBuf {
+        self.0.join("base")
+    }
+
+    /// Returns where an upload is kept until all replicas have it.
+    pub(super) fn incoming(&self) -> PathBuf {
+        self.0.join("incoming")
+    }
+
+    pub(super) fn work(&self) -> PathBuf {
+        self.0.join("work")
+    }
+
+    pub(super) fn membership(&self) -> io::Result<Option<Membership>> {
+        match fs::read(self.0.join(MEMBERSHIP)) {
+            Ok(bytes) => codec::decode_long(&bytes).map(Some).map_err(io::Error::other),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    pub(super) fn stage(&self, membership: &Membership) -> io::Result<()> {
+        make_folders(&self.0)?;
+        let temporary = self.0.join(format!("{MEMBERSHIP}.new"));
+        let mut file = make_file(&temporary)?;
+        file.write_all(&codec::encode_long(membership).map_err(io::Error::other)?)?;
+        file.sync_all()?;
+        fs::rename(&temporary, self.0.join(MEMBERSHIP))?;
+        disk::sync(&self.0)?;
+        disk::sync(folder_of(&self.0))
+    }
+
+    pub(super) fn is_staged(&self) -> bool {
+        self.0.join(MEMBERSHIP).exists()
+    }
+
+    pub(super) fn mark_started(&self) -> io::Result<()> {
+        make_file(&self.0.join(STARTED)).map(drop)
+    }
+
+    pub(super) fn is_started(&self) -> bool {
+        self.0.join(STARTED).exists()
+    }
+
+    pub(super) fn remove(&self) {
+        // First, so that an interrupted removal does not leave a replica that has forgotten its votes.
+        let _ = fs::remove_file(self.0.join(MEMBERSHIP));
+        let _ = fs::remove_dir_all(&self.0);
+    }
+}
+
+/// The directory that holds the directories of all of this user's daemons.
+pub(super) struct Root(PathBuf);
+
+impl Root {
+    pub(super) fn find() -> Self {
+        let state =
+            dirs::state_dir().map(|state| state.join("titan/daemons")).filter(|root| make_folders(root).is_ok());
+        Self(state.unwrap_or_else(|| format!("/var/tmp/titan-daemons-{}", rustix::process::geteuid().as_raw()).into()))
+    }
+
+    pub(super) fn directory(&self, name: &str) -> Directory {
+        Directory(self.0.join(name))
+    }
+
+    fn names(&self) -> impl Iterator<Item = String> {
+        fs::read_dir(&self.0).into_iter().flatten().flatten().filter_map(|entry| entry.file_name().into_string().ok())
+    }
+
+    /// Removes the directories in which nothing has changed for `retention`: their hosts were down when the batch ended.
+    pub(super) fn sweep(&self, retention: Duration, is_running: impl Fn(&str) -> bool) {
+        #[expect(clippy::disallowed_methods, reason = "a file's age has no other clock")]
+        let now = SystemTime::now();
+        for name in self.names() {
+            let files = fs::read_dir(self.0.join(&name)).into_iter().flatten().flatten();
+            let modified = files.filter_map(|file| file.metadata().ok()?.modified().ok()).max();
+            if modified.is_some_and(|at| now.duration_since(at).is_ok_and(|age| age > retention)) && !is_running(&name)
+            {
+                self.directory(&name).remove();
+            }
+        }
+    }
+
+    /// Returns the name of the daemon whose batch ID starts with `prefix`. The error is a message for the user.
+    pub(super) fn find_batch(&self, prefix: &str, is_running: impl Fn(&str) -> bool) -> Result<String, String> {
+        let started = self.names().filter(|name| self.directory(name).is_started());
+        let all: Vec<(String, String)> =
+            started.filter_map(|name| Some((self.directory(&name).membership().ok()??.batch, name))).collect();
+        let ids = |prefix: &str| -> Vec<&str> {
+            all.iter()
+                .map(|(id, _)| id.as_str())
+                .filter(|id| id.starts_with(prefix))
+                .collect::<BTreeSet<_>>()
+                .into_iter()
+                .collect()
+        };
+        let available =
+            if all.is_empty() { String::new() } else { format!("; available batches: {}", ids("").join(", ")) };
+        if ids(prefix).len() > 1 {
+            return Err(format!("ambiguous batch ID{available}"));
+        }
+        // Hosts that share a home directory each have a directory in it, but only one of these daemons runs on this host.
+        let matching = all.iter().filter(|(id, _)| id.starts_with(prefix)).max_by_key(|(_, name)| is_running(name));
+        matching.map(|(_, name)| name.clone()).ok_or_else(|| format!("{NO_BATCH} {prefix}{available}"))
+    }
+
+    /// Removes this directory and its ancestors as far as they are empty: they may have been created for a daemon.
+    pub(super) fn remove_if_empty(&self) {
+        let home = dirs::home_dir().unwrap_or_default();
+        let _ = self.0.ancestors().take_while(|ancestor| *ancestor != home).try_for_each(fs::remove_dir);
+    }
+}

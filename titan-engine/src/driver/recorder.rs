@@ -1,0 +1,243 @@
+//! Runs a manager against its log: appends its records, and releases each effect when the records before it are committed.
+//!
+//! This is the part that the [`Driver`](super::Driver), which has agents, shares with the
+//! [`Follower`](super::follower::Follower), which replays another manager's log.
+
+use std::collections::VecDeque;
+use std::io;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use titan_manager::journal::{Entry, Gate};
+use titan_manager::{Effect, End, Event, Lifecycle, Manager, Record};
+use titan_proto::message::ResultSummary;
+use titan_proto::time::Timestamp;
+use tokio::sync::watch;
+use tokio::time::interval;
+
+use super::clock::Clock;
+use super::notification::Notification;
+use super::{Ended, Observer, REFRESH_INTERVAL};
+use crate::ending::{Ending, Endings};
+use crate::sinks::{Announcement, SinkEvent, SinkThread, Written};
+use crate::state::dir::BatchDir;
+use crate::state::journal::{Committed, Journal, Recovery, copy_of};
+use crate::state::now_ms;
+use crate::state::spool::Spool;
+
+/// The result of a shorter computation is not synced: after a power failure it is cheaper to compute it again.
+const MIN_SYNCED_COMPUTE: Duration = Duration::from_secs(1);
+
+pub(crate) struct Recorder<'a> {
+    pub(super) manager: Manager,
+    pub(super) clock: Clock,
+    pub(super) journal: Journal,
+    pub(super) sink: SinkThread,
+    pub(super) observer: &'a mut dyn Observer,
+    pub(super) ended: Ended,
+    spool: Spool,
+    gate: Gate,
+    /// Log position of the manager's last record.
+    appended: u64,
+    committed: watch::Receiver<Committed>,
+    events: VecDeque<Event>,
+    effects: VecDeque<Effect>,
+}
+
+/// Progress of the log or of the sinks.
+pub(super) enum Progress {
+    Committed,
+    Sink(SinkEvent),
+}
+
+impl<'a> Recorder<'a> {
+    pub(crate) fn new(
+        manager: Manager,
+        directory: &BatchDir,
+        sink: SinkThread,
+        observer: &'a mut dyn Observer,
+    ) -> Self {
+        let journal = directory.journal().clone();
+        let appended = journal.committed_now();
+        let gate = match journal.recovery() {
+            Recovery::SameMachine => Gate::new(appended),
+            Recovery::AnyReplica { .. } => Gate::new(appended).holding_starts(),
+        };
+        Self {
+            manager,
+            clock: Clock::start(),
+            committed: journal.committed(),
+            journal,
+            sink,
+            observer,
+            ended: Ended::default(),
+            spool: directory.spool(),
+            gate,
+            appended,
+            events: VecDeque::new(),
+            effects: VecDeque::new(),
+        }
+    }
+
+    pub(crate) fn clock(&self) -> Clock {
+        self.clock
+    }
+
+    /// Queues an event for the manager.
+    pub(super) fn push(&mut self, event: Event) {
+        self.events.push_back(event);
+    }
+
+    /// Passes queued events to the manager until an effect is due. The caller must carry it out before it calls again.
+    pub(super) fn next_effect(&mut self, now: Timestamp) -> Option<Effect> {
+        loop {
+            if let Some(effect) = self.gate.next_due() {
+                return Some(effect);
+            }
+            while let Some(effect) = self.effects.pop_front() {
+                if let Some(effect) = self.gate.pass(self.appended, effect) {
+                    return Some(effect);
+                }
+            }
+            let event = self.events.pop_front()?;
+            let mut effects = Vec::from(std::mem::take(&mut self.effects));
+            self.manager.handle(now, event, &mut effects);
+            self.effects = effects.into();
+        }
+    }
+
+    /// Carries out an effect that involves no agent. `at_ms` is when it happened, if that was on another machine.
+    pub(super) fn apply(&mut self, effect: Effect, at_ms: Option<u64>) -> Option<Notification> {
+        match effect {
+            Effect::Send { .. } | Effect::EndSession { .. } | Effect::Keep { is_empty: true, .. } => {}
+            Effect::Keep { attempt, task, .. } => {
+                self.spool.keep(attempt, task).unwrap_or_else(|error| self.fail(error))
+            }
+            Effect::Discard { attempt } => self.sink.discard(attempt, &self.spool),
+            Effect::Commit { task } => self.sink.announce(Announcement::Commit(task)),
+            Effect::Record(record) => {
+                let result = self.result_file(&record);
+                let entry = Entry::Manager { record, at_ms: at_ms.unwrap_or_else(now_ms) };
+                self.appended = self.journal.append([entry], result);
+            }
+            Effect::Deliver(end) => {
+                let missed = (end.state != Lifecycle::Completed).then(|| Notification::Missed(end.clone()));
+                self.sink.announce(Announcement::Ended(end, at_ms.unwrap_or_else(now_ms)));
+                return missed;
+            }
+            Effect::Report(report) => return Some(Notification::Manager(report)),
+            Effect::Finished(verdict) => self.ended.verdict = Some(verdict),
+        }
+        None
+    }
+
+    /// Returns the spool file that must be durable before a record is.
+    fn result_file(&self, record: &Record) -> Option<PathBuf> {
+        let is_cheap = |summary: &ResultSummary| Duration::from_micros(summary.compute_us) < MIN_SYNCED_COMPUTE;
+        match record {
+            Record::Ended { end, summary: Some(summary) } if end.process.is_none() && is_cheap(summary) => None,
+            Record::Kept(kept) if kept.summary.bytes > 0 => Some(self.spool.path(kept.task)),
+            Record::Ended { end, summary } if end.has_result && summary.is_none_or(|summary| summary.bytes > 0) => {
+                Some(self.spool.path(end.task))
+            }
+            _ => None,
+        }
+    }
+
+    /// Hands queued work to the sinks and the log. Returns false if the log has failed.
+    pub(super) fn flush(&mut self) -> bool {
+        self.sink.send_out();
+        self.journal.flush()
+    }
+
+    /// Waits for the log or the sinks. Pass the result to [`Recorder::on_progress`].
+    pub(super) async fn progress(&mut self) -> Progress {
+        tokio::select! {
+            Ok(()) = self.committed.changed() => Progress::Committed,
+            event = self.sink.next() => Progress::Sink(event),
+        }
+    }
+
+    pub(super) fn on_progress(&mut self, progress: Progress) {
+        match progress {
+            Progress::Committed => {
+                let committed = self.committed.borrow_and_update().clone();
+                match committed {
+                    Ok(position) => self.gate.note_durable(position),
+                    Err(error) => self.fail(copy_of(&error)),
+                }
+            }
+            Progress::Sink(SinkEvent::Committed { task, problem, is_full }) => {
+                if let (true, Some(problem)) = (is_full, &problem) {
+                    self.journal.storage_failed(&io::Error::other(problem.clone()));
+                }
+                self.push(Event::Committed { task, problem });
+            }
+            Progress::Sink(SinkEvent::Ended(end)) => end.map_or_else(|error| self.fail(error), drop),
+        }
+    }
+
+    /// Ends the batch because this machine cannot write.
+    pub(super) fn fail(&mut self, error: io::Error) {
+        self.journal.storage_failed(&error);
+        self.ended.write_error = Some(error);
+    }
+
+    /// Shows the current state.
+    pub(super) fn refresh(&mut self) {
+        self.observer.tick(&self.manager);
+        self.sink.poll();
+    }
+
+    /// Returns true if no effect waits for the log, and no output files are being moved into place.
+    pub(super) fn is_idle(&self) -> bool {
+        self.gate.is_empty() && !self.manager.is_committing()
+    }
+
+    /// Cancels all unfinished tasks without recording it, so that the batch can be resumed. Returns the effects that
+    /// report this.
+    pub(super) fn abandon(&mut self) -> Vec<Effect> {
+        let mut effects = Vec::new();
+        self.manager.handle(self.clock.now(), Event::Abandon, &mut effects);
+        effects.retain(|effect| matches!(effect, Effect::Deliver(_) | Effect::Report(_) | Effect::Finished(_)));
+        effects
+    }
+
+    /// Waits until the sinks have written all results, or a signal arrives. Returns true if it was not the first signal.
+    pub(super) async fn finish_sinks(&mut self, endings: &mut Endings) -> bool {
+        self.ended.is_open = self.manager.counts().is_growing;
+        if self.ended.write_error.is_some() {
+            return false;
+        }
+        let complete = self.ended.verdict.is_some_and(|verdict| verdict.end == End::Done);
+        self.sink.announce(Announcement::Finish { complete });
+        self.sink.send_out();
+        let mut refreshes = interval(REFRESH_INTERVAL);
+        loop {
+            tokio::select! {
+                event = self.sink.next() => match event {
+                    SinkEvent::Committed { .. } => {}
+                    SinkEvent::Ended(Ok(Written { reports, unwritten })) => {
+                        self.ended.written = Some(reports);
+                        self.ended.unwritten = self.ended.unwritten.take().or(unwritten);
+                        return false;
+                    }
+                    SinkEvent::Ended(Err(error)) => {
+                        self.fail(error);
+                        return false;
+                    }
+                },
+                _ = refreshes.tick() => self.observer.tick(&self.manager),
+                ending = endings.next() => return self.ended.ending.replace(ending).is_some() && ending != Ending::Hangup,
+            }
+        }
+    }
+
+    /// Stops without finishing, because the batch keeps running on its hosts.
+    pub(super) async fn leave(mut self) -> Ended {
+        self.ended.is_left = true;
+        self.sink.close().await;
+        self.journal.flush();
+        self.ended
+    }
+}

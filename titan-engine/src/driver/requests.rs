@@ -1,0 +1,53 @@
+//! Handles clients' requests. One that changes the batch is validated, appended to the log and applied, but neither the
+//! client nor any agent hears of it before it is committed.
+
+use titan_manager::journal::Entry;
+use tokio::sync::oneshot;
+
+use super::Driver;
+use super::notification::Notification;
+use crate::request::{Call, Request, Response};
+
+/// A request that was applied, and is acknowledged when the log is committed up to `position`.
+pub(super) struct Uncommitted {
+    position: u64,
+    reply: oneshot::Sender<Response>,
+}
+
+impl Driver<'_> {
+    pub(super) fn on_request(&mut self, Call { request, reply }: Call) {
+        let applied = match request {
+            Request::Cancel => {
+                tracing::info!("cancel requested");
+                self.recorder.journal.append([Entry::CancelRequested], None);
+                self.cancel();
+                Ok(())
+            }
+            Request::UpdateServices(changes) => self.update_services(changes),
+            Request::ReadAllValues => return self.read_all_values(reply),
+            Request::Pause { adopted_hosts } => return self.drain(&adopted_hosts, reply),
+        };
+        match applied {
+            Ok(()) => {
+                self.uncommitted.push_back(Uncommitted { position: self.recorder.journal.write([], None), reply });
+                self.acknowledge_committed();
+            }
+            Err(refusal) => drop(reply.send(Err(refusal))),
+        }
+    }
+
+    /// Cancels the batch permanently. The request is in the log.
+    pub(super) fn cancel(&mut self) {
+        if !std::mem::replace(&mut self.recorder.ended.is_cancelled, true) {
+            self.notify(&Notification::Cancelling);
+            self.request_stop();
+        }
+    }
+
+    pub(super) fn acknowledge_committed(&mut self) {
+        let committed = self.recorder.journal.committed_now();
+        while let Some(request) = self.uncommitted.pop_front_if(|request| request.position <= committed) {
+            let _ = request.reply.send(Ok(()));
+        }
+    }
+}

@@ -1,0 +1,80 @@
+//! Requests that clients make of a batch's manager, wherever it runs.
+//!
+//! The driver validates a request, appends it to the log, and replies once it is committed. To add a request, add a
+//! variant here and handle it in `driver/requests.rs`; no transport needs to change.
+
+use serde::{Deserialize, Serialize};
+use titan_config::Error;
+use tokio::sync::{mpsc, oneshot};
+
+use crate::batch::change::Change;
+
+/// Maximum number of requests that wait for the driver.
+const MAX_QUEUED: usize = 16;
+
+/// A request to the manager. Clients repeat a request whose reply was lost, so each one must be idempotent.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Request {
+    /// Cancels the batch permanently.
+    Cancel,
+    /// Starts a rolling update of each service that differs from its running version.
+    UpdateServices(Vec<Change>),
+    /// First step of a handover: reads all remaining values into the log.
+    ReadAllValues,
+    /// Second step of a handover: waits for the tasks on all hosts but `adopted_hosts`, then pauses until the handover
+    /// is committed or abandoned.
+    Pause { adopted_hosts: Vec<String> },
+}
+
+/// The reason why the manager did not carry out a request.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Refusal {
+    pub problem: String,
+    pub hint: Option<String>,
+}
+
+pub type Response = Result<(), Refusal>;
+
+/// A request and the channel for its response. The channel closes without a response if the manager stops first.
+#[derive(Debug)]
+pub struct Call {
+    pub request: Request,
+    pub reply: oneshot::Sender<Response>,
+}
+
+/// Sends requests to a driver in this process.
+#[derive(Debug, Clone)]
+pub struct Requester(mpsc::Sender<Call>);
+
+impl Refusal {
+    pub fn new(problem: impl Into<String>) -> Self {
+        Self { problem: problem.into(), hint: None }
+    }
+
+    #[must_use]
+    pub fn with_hint(self, hint: impl Into<String>) -> Self {
+        Self { hint: Some(hint.into()), ..self }
+    }
+}
+
+impl From<Refusal> for Error {
+    fn from(Refusal { problem, hint }: Refusal) -> Self {
+        Self { remedy: hint, ..Self::asked(problem) }
+    }
+}
+
+impl Requester {
+    /// Returns a requester and the receiver for the driver.
+    pub fn channel() -> (Self, mpsc::Receiver<Call>) {
+        let (sender, receiver) = mpsc::channel(MAX_QUEUED);
+        (Self(sender), receiver)
+    }
+
+    /// Returns `None` if the driver stopped before it responded. The request may or may not have been committed.
+    pub async fn call(&self, request: Request) -> Option<Response> {
+        let (reply, response) = oneshot::channel();
+        self.0.send(Call { request, reply }).await.ok()?;
+        response.await.ok()
+    }
+}

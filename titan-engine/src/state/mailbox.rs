@@ -1,0 +1,118 @@
+//! Carries requests to the process that runs a batch, as files in the batch directory.
+//!
+//! Unlike a socket, this also works between machines that share the directory, such as a cluster's login nodes. A client
+//! creates `ID.request`. The server creates `ID.response` and then removes the request. Both appear by a rename.
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::fs;
+use std::hash::{BuildHasher, RandomState};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use serde::Serialize;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use super::{lock, make_folders, replace_file};
+use crate::request::{Refusal, Request, Requester, Response};
+
+const DIRECTORY: &str = "requests";
+const REQUEST: &str = "request";
+const RESPONSE: &str = "response";
+const SERVER_POLL_INTERVAL: Duration = Duration::from_millis(100);
+const CLIENT_POLL_INTERVAL: Duration = Duration::from_millis(25);
+/// Maximum number of requests in progress. Further ones stay in the directory until there is room.
+const MAX_IN_PROGRESS: usize = 16;
+
+/// Creates an empty mailbox. The clients of a previous server see that their requests are gone, and repeat them.
+pub(super) fn create(batch: &Path) -> io::Result<()> {
+    remove(batch);
+    make_folders(&batch.join(DIRECTORY))
+}
+
+pub(super) fn remove(batch: &Path) {
+    let _ = fs::remove_dir_all(batch.join(DIRECTORY));
+}
+
+/// Returns false if no process runs the batch, or if it is a release that has no mailbox.
+pub fn exists(batch: &Path) -> bool {
+    batch.join(DIRECTORY).is_dir()
+}
+
+/// Passes requests to the driver until the future is dropped.
+pub(crate) async fn serve(batch: &Path, driver: Requester) -> Infallible {
+    let (mut calls, mut in_progress) = (JoinSet::new(), BTreeSet::new());
+    loop {
+        tokio::select! {
+            Some(Ok(path)) = calls.join_next() => drop(in_progress.remove(&path)),
+            () = sleep(SERVER_POLL_INTERVAL) => {
+                for path in pending(batch) {
+                    if in_progress.len() < MAX_IN_PROGRESS && in_progress.insert(path.clone()) {
+                        calls.spawn(answer(path, driver.clone()));
+                    }
+                }
+            }
+        }
+    }
+}
+
+fn pending(batch: &Path) -> BTreeSet<PathBuf> {
+    let paths = fs::read_dir(batch.join(DIRECTORY)).into_iter().flatten().flatten().map(|entry| entry.path());
+    paths.filter(|path| path.extension().is_some_and(|extension| extension == REQUEST)).collect()
+}
+
+async fn answer(path: PathBuf, driver: Requester) -> PathBuf {
+    let response = match fs::read(&path).map(|bytes| serde_json::from_slice(&bytes)) {
+        Ok(Ok(request)) => driver.call(request).await,
+        Ok(Err(_)) => Some(Err(Refusal::new("the batch is run by a version of Titan that lacks this request"))),
+        Err(_) => None,
+    };
+    // A client that gets no response repeats its request.
+    if let Some(response) = response {
+        let _ = write(&path.with_extension(RESPONSE), &response);
+    }
+    let _ = fs::remove_file(&path);
+    path
+}
+
+/// Sends a request and waits for the response. Returns `None` if the process stopped running the batch first.
+pub async fn call(batch: &Path, request: &Request) -> io::Result<Option<Response>> {
+    let id = RandomState::new().hash_one(std::process::id());
+    let files = Exchange(batch.join(DIRECTORY).join(format!("{id:016x}")));
+    match write(&files.path(REQUEST), request) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        written => written?,
+    }
+    loop {
+        sleep(CLIENT_POLL_INTERVAL).await;
+        // Checked first, so that a response written just before the server exits is not missed.
+        let is_pending = files.path(REQUEST).exists() && lock::holder(batch).is_some();
+        match fs::read(files.path(RESPONSE)) {
+            Ok(bytes) => return Ok(Some(serde_json::from_slice(&bytes)?)),
+            Err(_) if is_pending => {}
+            Err(_) => return Ok(None),
+        }
+    }
+}
+
+fn write(path: &Path, message: &impl Serialize) -> io::Result<()> {
+    replace_file(path, &serde_json::to_vec(message)?)
+}
+
+/// The files of one request, removed on drop.
+struct Exchange(PathBuf);
+
+impl Exchange {
+    fn path(&self, extension: &str) -> PathBuf {
+        self.0.with_extension(extension)
+    }
+}
+
+impl Drop for Exchange {
+    fn drop(&mut self) {
+        let _ = fs::remove_file(self.path(REQUEST));
+        let _ = fs::remove_file(self.path(RESPONSE));
+    }
+}

@@ -1,0 +1,88 @@
+//! The operating system as a batch uses it: threads, log files, the boot clock and network changes.
+//!
+//! Everything else that is not deterministic comes from tokio (timers) or from a [`Transport`](crate::launch::Transport).
+//! The simulation replaces all three, and so runs the production code on one thread in virtual time.
+
+mod network;
+
+use std::fmt::Debug;
+use std::io;
+use std::path::Path;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Wake, Waker};
+use std::thread::{self, Thread};
+use std::time::Duration;
+
+use titan_wal::Storage;
+
+pub use network::Network;
+
+pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+
+/// The services that one process gets from its machine.
+pub trait System: Send + Sync + Debug {
+    /// Returns an ID that changes when the machine reboots, or an empty string if there is none.
+    fn boot_id(&self) -> String;
+
+    /// Returns the time since the boot, including time spent suspended.
+    fn uptime(&self) -> Duration;
+
+    /// Runs `work` on its own thread, where it may block. That thread has no tokio runtime: it can use channels, but
+    /// must use [`System::sleep`] instead of tokio's timers.
+    fn spawn_thread(&self, name: &str, work: BoxFuture<'static, ()>) -> io::Result<()>;
+
+    /// Pauses a thread that [`System::spawn_thread`] started.
+    fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()>;
+
+    /// Opens or creates an append-only file.
+    fn open_log(&self, path: &Path) -> io::Result<Arc<dyn Storage>>;
+
+    /// Subscribes to changes of network interfaces, addresses and routes.
+    fn network_changes(&self) -> Network;
+}
+
+/// The real operating system.
+#[derive(Debug, Clone, Copy)]
+pub struct Os;
+
+impl System for Os {
+    fn boot_id(&self) -> String {
+        titan_agent::machine::boot()
+    }
+
+    fn uptime(&self) -> Duration {
+        titan_agent::machine::since_boot()
+    }
+
+    fn spawn_thread(&self, name: &str, mut work: BoxFuture<'static, ()>) -> io::Result<()> {
+        // Not a tokio runtime: these threads call into users' iterators, which may start a runtime themselves.
+        let run = move || {
+            let waker = Waker::from(Arc::new(Unpark(thread::current())));
+            while work.as_mut().poll(&mut Context::from_waker(&waker)).is_pending() {
+                thread::park();
+            }
+        };
+        thread::Builder::new().name(name.to_owned()).spawn(run).map(drop)
+    }
+
+    fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
+        Box::pin(async move { thread::sleep(duration) })
+    }
+
+    fn open_log(&self, path: &Path) -> io::Result<Arc<dyn Storage>> {
+        titan_wal::open_file(path)
+    }
+
+    fn network_changes(&self) -> Network {
+        Network::listen()
+    }
+}
+
+struct Unpark(Thread);
+
+impl Wake for Unpark {
+    fn wake(self: Arc<Self>) {
+        self.0.unpark();
+    }
+}
