@@ -30,3 +30,8 @@ pub use handle::{Raft, Tasks, start};
 pub use leadership::{LEASE, Leadership};
 pub use log::{MAX_RECORD_BYTES, Record, Stored};
 pub use shared::State;
+
+#[cfg(test)]
+mod fuzz;
+#[cfg(test)]
+mod tests;

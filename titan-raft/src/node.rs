@@ -19,6 +19,8 @@ const QUORUM_TICKS: usize = 15;
 /// Above [`QUORUM_TICKS`], so that the first candidate finds the other followers willing.
 const MIN_ELECTION_TICKS: usize = 17;
 pub(crate) const MAX_ELECTION_TICKS: usize = 25;
+/// Minimum ticks before a candidate that was refused a vote tries again.
+const MIN_SPLIT_VOTE_TICKS: usize = 3;
 
 /// Size of an append message, unless it holds a single larger record.
 const MAX_APPEND_BYTES: u64 = 512 << 10;
@@ -137,6 +139,13 @@ impl Node {
             Body::Heartbeat { commit, .. } if message.term >= raft.term && commit > last_index => return,
             Body::AppendResponse { index, .. } if is_current && index > last_index => return,
             Body::VoteResponse { .. } if raft.raft_log.persisted < last_index => return,
+            // The vote may be split. A second full timeout would double the time without a leader.
+            Body::VoteResponse { is_pre_vote: false, is_granted: false, .. }
+                if is_current && raft.state == StateRole::Candidate =>
+            {
+                raft.election_elapsed = MIN_ELECTION_TICKS - MIN_SPLIT_VOTE_TICKS;
+                self.election_ticks = draw_election_ticks(&mut self.random);
+            }
             Body::HeartbeatResponse { sent_ns, .. } if is_current => {
                 if let Some(leader) = self.leader.as_mut().filter(|leader| leader.term == message.term) {
                     leader.answered.retain(|&(peer, _)| peer != from);
@@ -168,8 +177,7 @@ impl Node {
     fn tick(&mut self) {
         // raft-rs draws its timeout from an unseeded generator, but reads it only during a tick.
         if self.raw.raft.election_elapsed == 0 {
-            let spread = (MAX_ELECTION_TICKS - MIN_ELECTION_TICKS) as u64;
-            self.election_ticks = MIN_ELECTION_TICKS + (split_mix(&mut self.random) % spread) as usize;
+            self.election_ticks = draw_election_ticks(&mut self.random);
         }
         self.raw.raft.set_randomized_election_timeout(self.election_ticks);
         self.raw.tick();
@@ -296,6 +304,10 @@ impl Node {
             leadership.renew(confirmed);
         }
     }
+}
+
+fn draw_election_ticks(random: &mut u64) -> usize {
+    MIN_ELECTION_TICKS + (split_mix(random) % (MAX_ELECTION_TICKS - MIN_ELECTION_TICKS) as u64) as usize
 }
 
 /// Advances a SplitMix64 generator.
