@@ -15,10 +15,10 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, getpid, kill_process};
 use titan_config::cluster::Reach;
-use titan_engine::deputy::appoint::Members;
-use titan_engine::deputy::home::Away;
+use titan_control::client::Placement;
 use titan_engine::ending::Ending;
 use titan_engine::intake::Intake;
+use titan_engine::state::detached::Detached;
 use titan_engine::state::live::{Live, LiveWorker};
 use titan_engine::state::{Store, Stored};
 
@@ -38,14 +38,14 @@ const LOOK_SPAN: Duration = Duration::from_millis(50);
 const PATIENCE: Duration = Duration::from_secs(2);
 
 /// Choice of the hosts that a batch is handed over to.
-static HANDED_TO: OnceLock<Members> = OnceLock::new();
+static HANDED_TO: OnceLock<Placement> = OnceLock::new();
 
 /// Decides whether a batch that is to go on without this terminal is handed over to its hosts. Otherwise this machine runs it.
 pub(crate) fn hands_over(options: &CommonOptions) -> bool {
-    let members = match &options.detach.managers {
+    let placement = match &options.detach.managers {
         Some(Managers::Here) => return false,
-        Some(Managers::Hosts(members)) => members.clone(),
-        None => Members::Usual,
+        Some(Managers::Hosts(placement)) => placement.clone(),
+        None => Placement::Default,
     };
     let place = Surroundings::of_this_process()
         .and_then(|surroundings| HostSelection::resolve(&options.place, &surroundings, true));
@@ -54,21 +54,15 @@ pub(crate) fn hands_over(options: &CommonOptions) -> bool {
     let is_elsewhere = place.is_ok_and(|place| {
         let has_lent = place.cluster.hosts.iter().any(|host| matches!(host.reach, Reach::Slurm(_)));
         // `--managers local` means this machine, unless a host has that name.
-        let names_local = matches!(&members, Members::Named(names) if names == &["local"]);
+        let names_local = matches!(&placement, Placement::Hosts(names) if names == &["local"]);
         let is_local = place.cluster.is_local() || (names_local && place.cluster.find_host("local").is_none());
         !is_local && !has_lent
     });
-    is_elsewhere && HANDED_TO.set(members).is_ok()
-}
-
-/// Has this titan's batch handed over to hosts.
-pub(crate) fn hand_to(managers: Option<&Managers>) {
-    let members = if let Some(Managers::Hosts(members)) = managers { members.clone() } else { Members::Usual };
-    let _ = HANDED_TO.set(members);
+    is_elsewhere && HANDED_TO.set(placement).is_ok()
 }
 
 /// Returns the choice of the hosts that this titan's batch is handed over to. None: it isn't.
-pub(crate) fn handed_to() -> Option<&'static Members> {
+pub(crate) fn handed_to() -> Option<&'static Placement> {
     HANDED_TO.get()
 }
 
@@ -79,7 +73,7 @@ pub(crate) fn was_shown(batch: &Path) -> bool {
 
 /// True if a batch goes on, or went on, without the terminal that it was begun in.
 pub(crate) fn is_detached(batch: &Stored) -> bool {
-    batch.path.join(PRINTED).exists() || Away::of(&batch.path).is_some()
+    batch.path.join(PRINTED).exists() || Detached::of(&batch.path).is_some()
 }
 
 /// Notes the last words about a batch that is over and has printed nothing, for `titan attach`.

@@ -37,6 +37,9 @@ pub fn main() -> ExitCode {
         return commands::agent::run();
     }
     bug::watch();
+    if let Err(problem) = titan_control::diagnostics::log_to_stderr() {
+        return ExitCode::from(report(&Failure::plain(exit::USAGE, problem)));
+    }
     let outcome = panic::catch_unwind(|| match commands::is_version_asked_for() {
         true => commands::version(),
         false => Cli::try_parse_from(host_selection::slurm::joined(background::words()))

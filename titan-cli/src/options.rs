@@ -8,8 +8,8 @@ use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use clap::{ArgAction, Args};
 use titan_config::cluster::{parse_policy, parse_speculate};
 use titan_config::units::parse_duration;
+use titan_control::client::Placement;
 use titan_engine::batch::{Batch, Kind, Printing, ProgressMode, Rules};
-use titan_engine::deputy::appoint::Members;
 use titan_manager::policy::PolicyKind;
 
 use crate::exit::{self, Failure};
@@ -105,18 +105,18 @@ pub(crate) struct DetachOption {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Managers {
     Here,
-    Hosts(Members),
+    Hosts(Placement),
 }
 
 /// Parses `--managers`. `local` is parsed as a host name, because a cluster may have a host with that name.
 pub(crate) fn parse_managers(text: &str) -> Result<Managers, String> {
     match (text, text.parse::<usize>()) {
         ("here", _) => Ok(Managers::Here),
-        (_, Ok(count)) if (1..=MOST_MANAGERS).contains(&count) => Ok(Managers::Hosts(Members::Count(count))),
+        (_, Ok(count)) if (1..=MOST_MANAGERS).contains(&count) => Ok(Managers::Hosts(Placement::Count(count))),
         (_, Ok(_)) => Err(format!("expected 1 to {MOST_MANAGERS} managers")),
         ("", _) => Err("expected a number, a list of hosts, or 'local'".to_owned()),
         (names, _) => {
-            Ok(Managers::Hosts(Members::Named(names.split(',').map(|name| name.trim().to_owned()).collect())))
+            Ok(Managers::Hosts(Placement::Hosts(names.split(',').map(|name| name.trim().to_owned()).collect())))
         }
     }
 }

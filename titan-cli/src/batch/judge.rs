@@ -80,8 +80,8 @@ impl Judged {
             written: ended.written.as_deref().and_then(|written| written.first()),
             outputs: &self.outputs,
             exit_code: self.code,
-            has_phases: !is_command && running.away.is_none(),
-            came_home: running.away.is_some(),
+            has_phases: !is_command && running.detached.is_none(),
+            came_home: running.detached.is_some(),
             ended: Instant::now(),
         };
         let is_empty = ended.verdict.is_some_and(|verdict| verdict.completed + verdict.failed + verdict.cancelled == 0);

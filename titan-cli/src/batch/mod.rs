@@ -2,22 +2,23 @@
 //!
 //! # Layout
 //! - this file: from a batch to its exit code.
-//! - [`begin`]: gives a new batch its directory. [`away`]: hands it over to its hosts, and takes leave of them.
+//! - [`begin`]: gives a new batch its directory. [`detached`]: hands it over to its hosts, and ends a download.
 //! - [`judge`]: exit code and messages at the end.
 
-pub(crate) mod away;
 pub(crate) mod begin;
+pub(crate) mod detached;
 mod judge;
 
 use std::io;
 use std::path::{Path, PathBuf};
 
 use titan_config::Error;
+use titan_control::client::Client;
 use titan_engine::batch::{Batch, Kind};
-use titan_engine::deputy::home::{self, Away};
 use titan_engine::ending::{Ending, Endings};
 use titan_engine::reuse::Reuse;
-use titan_engine::run::{Options, Ready, Role};
+use titan_engine::run::{Options, Ready};
+use titan_engine::state::detached::Detached;
 use titan_engine::state::dir::BatchDir;
 use titan_engine::tally::HostState;
 use titan_engine::tasks::spec::ReadyTasks;
@@ -52,8 +53,8 @@ pub(crate) struct Running<'a> {
     pub(crate) adds_to_logs: bool,
     /// Results of earlier batches that needn't be made again.
     pub(crate) reuse: Reuse,
-    /// The deputies that run the batch, if any do.
-    pub(crate) away: Option<Away>,
+    /// The hosts that own the batch, if this process only downloads its results.
+    pub(crate) detached: Option<Detached>,
 }
 
 impl<'a> Running<'a> {
@@ -68,7 +69,7 @@ impl<'a> Running<'a> {
             retries_failed: false,
             adds_to_logs: false,
             reuse: Reuse::default(),
-            away: None,
+            detached: None,
         }
     }
 
@@ -80,47 +81,46 @@ impl<'a> Running<'a> {
     async fn run_async(mut self) -> Result<u8, Failure> {
         let mut endings = Signals::listen()?.into_endings();
         let (batch, directory, reuse) = (self.batch, self.directory, self.reuse.clone());
-        let role = match &self.away {
-            Some(away) => Role::Home(home::bring(away.clone(), directory, &self.past)?),
-            None => Role::Whole,
+        let (past, warn) = (std::mem::take(&mut self.past), warnings(!batch.printing.is_quiet));
+        let options = Options { retries_failed: self.retries_failed, reuse: reuse.clone(), warn, ..Options::default() };
+        let ready = match self.detached {
+            Some(_) => Ready::for_download(batch, directory, past)?,
+            None => Ready::new(batch, directory, past, options)?,
         };
-        let options = Options {
-            role,
-            retries_failed: self.retries_failed,
-            reuse: reuse.clone(),
-            given: None,
-            asking: None,
-            warn: warnings(!batch.printing.is_quiet),
-        };
-        let ready = Ready::new(batch, directory, std::mem::take(&mut self.past), options)?;
         let mut progress = Progress::new(batch, &ready, directory.path());
         progress.tally.leave_out(|name| batch.cluster.find_host(name).is_none());
-        let is_known = self.away.is_some() && background::was_shown(directory.path());
+        let is_known = self.detached.is_some() && background::was_shown(directory.path());
         if let Some(place) = place(batch).filter(|_| !is_known) {
             progress.say(&format!("titan: {place}"));
         }
-        if !ready.is_new() && self.away.is_none() {
+        if !ready.is_new() && self.detached.is_none() {
             progress.say(&going_on(directory.id(), ready.past()));
         }
-        if self.away.is_some() {
-            // Their deputies say which aren't.
+        if self.detached.is_some() {
+            // The leader reports those that are not.
             progress.tally.hosts.iter_mut().for_each(|host| host.state = HostState::Healthy);
         }
-        if let Some(members) = background::handed_to() {
-            return away::hand_over(&self, ready, members, &progress, &mut endings).await;
+        if let Some(placement) = background::handed_to() {
+            return detached::start(&self, ready, placement, &progress, &mut endings).await;
         }
         let logs = self.logs(&ready)?;
         let prints = batch.kind != Kind::Kernel && !batch.printing.is_mute;
         // Output of hosts is printed here from where the batch was detached on.
-        let has_printed = prints && self.away.is_none() && ready.past().counts().completed > 0;
+        let has_printed = prints && self.detached.is_none() && ready.past().counts().completed > 0;
         background::leave_terminal(directory.path(), has_printed)?;
         let printer = Printer::new(batch, directory.id(), logs, &progress)?;
         ready.past().failed().for_each(|end| progress.tally.add_missed(end));
         let (is_new, smaller_tasks) = (ready.is_new(), smaller_tasks_hint(&ready));
-        let mut ended = ready.run(&mut progress, Box::new(printer), &mut endings).await?;
-        if ended.is_left {
+        let mut ended = match &self.detached {
+            Some(detached) => {
+                let client = Client::new(&directory.stored());
+                client.download(detached, (ready, directory), &mut progress, Box::new(printer), &mut endings).await?
+            }
+            None => ready.run(&mut progress, Box::new(printer), &mut endings).await?,
+        };
+        if ended.is_left && self.detached.is_none() {
             progress.clear();
-            return Ok(away::leave_to_hosts(&self));
+            return Ok(detached::exit_after_handover(&self));
         }
         if bug::is_noticed() {
             // Other errors are consequences of the bug.
@@ -129,16 +129,16 @@ impl<'a> Running<'a> {
         drop::<Endings>(endings);
         progress.clear();
         progress.tally.kept = reuse.count();
-        if let Some(away) = &self.away
-            && (ended.is_lost || ended.ending.is_some() || ended.write_error.is_some())
+        if let Some(outcome) =
+            self.detached.as_ref().and_then(|detached| detached::incomplete_download(&self, detached, &ended))
         {
-            return away::leave(&self, away, &ended);
+            return outcome;
         }
         let judged = Judged::of(&self, (is_new, smaller_tasks), &ended, &progress);
         judged.note(&self, &ended)?;
         let code = judged.conclude(&self, &ended, &progress);
-        if let Some(away) = &self.away {
-            away::send_home(away, directory.path()).await;
+        if let Some(detached) = &self.detached {
+            detached::release(&directory.stored(), detached).await;
         }
         let exit_code = code.as_ref().map_or_else(|failure| failure.code, |code| *code);
         let told = report::at_end(batch, directory, exit_code);

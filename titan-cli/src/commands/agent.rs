@@ -11,8 +11,5 @@ pub(crate) fn is_asked_for() -> bool {
 
 pub(crate) fn run() -> ExitCode {
     let words: Vec<String> = std::env::args_os().skip(2).map(|word| word.to_string_lossy().into_owned()).collect();
-    match titan_engine::deputy::is_asked_for(&words) {
-        true => titan_engine::deputy::main(&words),
-        false => titan_agent::main(),
-    }
+    titan_control::daemon::process::main(&words).unwrap_or_else(titan_agent::main)
 }

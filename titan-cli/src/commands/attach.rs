@@ -9,7 +9,8 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use rustix::process::{Pid, test_kill_process};
-use titan_engine::deputy::home::{self, Away, Found};
+use titan_control::client::{self, Origin};
+use titan_engine::state::detached::Detached;
 use titan_engine::state::dir::Opened;
 use titan_engine::state::ended::BatchState;
 use titan_engine::state::lock::{self, Holder};
@@ -77,7 +78,7 @@ pub(super) fn run(args: &AttachArgs) -> Result<u8, Failure> {
         })?,
     };
     if background::is_here() {
-        return bring_home(&store, &batch, batch_dir);
+        return download(&store, &batch, batch_dir);
     }
     if !background::is_detached(&batch) {
         let problem = format!("cannot attach to batch {}: it was not started with --detach", batch.id);
@@ -108,8 +109,8 @@ fn adopt(store: &Store, args: &AttachArgs) -> Result<Stored, Failure> {
     let options = HostOptions { hosts: args.hosts.clone(), ..HostOptions::default() };
     let cluster = HostSelection::of(&options)?.cluster;
     let word = args.batch.as_deref().unwrap_or_default();
-    let Found { id, mut specification, journal, away } =
-        titan_engine::runtime::block_on(async { Ok::<_, Failure>(home::find(&cluster, word).await?) })?;
+    let (Origin { id, mut specification, journal }, detached) =
+        titan_engine::runtime::block_on(async { Ok::<_, Failure>(client::find(&cluster, word).await?) })?;
     if let Ok(known) = store.named(id.as_str()) {
         return Ok(known);
     }
@@ -118,16 +119,23 @@ fn adopt(store: &Store, args: &AttachArgs) -> Result<Stored, Failure> {
     let batch = &mut specification.batch;
     (batch.folder, batch.root) = (here.clone(), here);
     let stored = store.adopt(&id, &specification, &journal)?;
-    away.write(&stored.path).map_err(|error| tell::failure(&error))?;
+    detached.write(&stored.path).map_err(|error| tell::failure(&error))?;
     Ok(stored)
 }
 
-/// Delivers what the hosts of a batch have done and do, as if it ran here, as long as somebody looks.
-fn bring_home(store: &Store, stored: &Stored, batch_dir: Option<&Path>) -> Result<u8, Failure> {
+/// Downloads and delivers the results of a detached batch, as long as the process that started this one is attached.
+fn download(store: &Store, stored: &Stored, batch_dir: Option<&Path>) -> Result<u8, Failure> {
     background::end_with_stdin().map_err(|error| tell::failure(&error))?;
-    let Opened { directory, specification, past } = store.open(stored, &legacy_format::convert)?;
-    let away = Away::of(&stored.path);
-    Running { past, is_resumed: true, away, ..Running::new(&specification.batch, &directory, batch_dir) }.run()
+    let Opened { directory, specification, past } = store.open_shared(stored, &legacy_format::convert)?;
+    // Another process may have finished the download before this one got the lock.
+    let Some(detached) = Detached::of(&stored.path) else { return Ok(exit::SUCCESS) };
+    Running {
+        past,
+        is_resumed: true,
+        detached: Some(detached),
+        ..Running::new(&specification.batch, &directory, batch_dir)
+    }
+    .run()
 }
 
 /// A batch that is looked at.
@@ -173,8 +181,8 @@ impl Watch {
         let (mut holder, mut fetcher) = (None, None);
         loop {
             // Looked at first: what was written before the end is read after it.
-            let is_away = Away::of(&batch.path).is_some();
-            if is_away && fetcher.is_none() && lock::holder(&batch.path).is_none() {
+            let is_detached = Detached::of(&batch.path).is_some();
+            if is_detached && fetcher.is_none() && lock::holder(&batch.path).is_none() {
                 // It ends with this process, which holds its stdin.
                 fetcher =
                     Some(background::fetch(batch, self.batch_dir.as_deref()).map_err(|error| tell::failure(&error))?);
@@ -183,7 +191,7 @@ impl Watch {
             let view = View::of(batch)?;
             let is_running = match &fetched {
                 Some(ended) => ended.is_none(),
-                None => is_away || view.state == BatchState::Running,
+                None => is_detached || view.state == BatchState::Running || lock::holder(&batch.path).is_some(),
             };
             if !is_running {
                 holder.take().iter().for_each(wait_for_last_words);
@@ -197,7 +205,7 @@ impl Watch {
             }
             if !is_running {
                 with(&|progress| progress.end());
-                if let Some(ended) = fetched.flatten().filter(|_| view.end.is_none() || !view.away.is_empty()) {
+                if let Some(ended) = fetched.flatten().filter(|_| view.end.is_none() || !view.managers.is_empty()) {
                     return Ok(background::code(ended));
                 }
                 let code = view.end.map_or(exit::TASKS_FAILED, |end| end.exit_code);
@@ -208,7 +216,7 @@ impl Watch {
                 let is_whole = view.state != BatchState::Interrupted && !batch.path.join(ELSEWHERE).exists();
                 return Ok(if is_whole { code } else { code.max(exit::TASKS_FAILED) });
             }
-            holder = view.holder;
+            holder = lock::holder(&batch.path);
             with(&|progress| progress.show(&view.live));
             thread::sleep(LOOK_SPAN);
         }

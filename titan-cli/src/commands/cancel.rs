@@ -1,8 +1,8 @@
 //! `titan cancel`: ends a batch for good, whether or not a titan process is running it.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use clap::Args;
 use serde_json::json;
@@ -13,19 +13,22 @@ use super::hosts::on_each_host;
 use super::legacy_format;
 use super::status::over_line;
 use crate::background;
-use crate::batch::away;
+use crate::batch::detached;
 use crate::exit::{self, Failure};
 use crate::json;
 use crate::options::StateArgs;
+use titan_config::Error;
 use titan_config::cluster::Host;
 use titan_config::text::printable;
-use titan_engine::deputy::home::{self, Away};
+use titan_control::client::{Client, Delivery};
 use titan_engine::driver::handshake::{farewell, hear_hello, meeting};
 use titan_engine::launch::{Launching, launcher_for};
-use titan_engine::state::dir::{self, Conclusion, Opened};
+use titan_engine::request::Request;
+use titan_engine::state::detached::Detached;
+use titan_engine::state::dir::{Conclusion, Opened};
 use titan_engine::state::ended::{BatchState, EndMark};
-use titan_engine::state::lock;
-use titan_engine::state::{Store, Stored};
+use titan_engine::state::{Store, Stored, now_ms};
+use tokio::time::{sleep, timeout};
 
 /// Cancel a batch and stop its running tasks; a cancelled batch cannot be resumed
 #[derive(Debug, Args)]
@@ -41,10 +44,6 @@ pub(crate) struct CancelArgs {
     json: bool,
 }
 
-/// Time between two checks whether the batch has ended.
-const LOOK_SPAN: Duration = Duration::from_millis(50);
-/// Time between two questions to hosts whether a batch is over.
-const ASK_SPAN: Duration = Duration::from_millis(500);
 /// Time after which the user is told what titan is waiting for.
 const PATIENCE: Duration = Duration::from_secs(8);
 /// Longest wait for the end of the batch: the titan process that runs it gives its tasks some seconds to stop.
@@ -53,25 +52,12 @@ const MAX_WAIT: Duration = Duration::from_secs(120);
 pub(super) fn run(args: &CancelArgs) -> Result<u8, Failure> {
     let store = Store::existing(args.state.batch_dir.as_deref())?;
     let batch = store.named(&args.batch)?;
-    let mut left = None;
-    if EndMark::read(&batch.path).is_none() || lock::holder(&batch.path).is_some() {
-        match lock::holder(&batch.path) {
-            Some(holder) => wait_for(&batch, &holder)?,
-            None => match Away::of(&batch.path) {
-                Some(away) => left = titan_engine::runtime::block_on(end_away(&store, &batch, &away))?,
-                None => end_it(&store, &batch)?,
-            },
-        }
-    }
-    let is_left = left.is_some();
-    let Some(end) = left.or_else(|| EndMark::read(&batch.path)) else {
-        let problem = format!("batch {} stopped before it could be cancelled", batch.id);
-        return Err(Failure::hinted(
-            exit::CANNOT_WRITE,
-            problem,
-            format!("check its state: titan status {}", batch.id),
-        ));
+    let end = titan_engine::runtime::block_on(cancel_running(&batch))?;
+    let end = match end.or_else(|| EndMark::read(&batch.path)) {
+        Some(end) => end,
+        None => cancel_interrupted(&store, &batch)?,
     };
+    let is_left = release_if_empty(&store, &batch, &end)?;
     match args.json {
         false => {
             crate::tell::to_stderr(&over_line(&batch, &end));
@@ -90,75 +76,54 @@ pub(super) fn run(args: &CancelArgs) -> Result<u8, Failure> {
     Ok(exit::SUCCESS)
 }
 
-/// Asks the titan process that runs the batch to end it, and waits until that process has ended.
-fn wait_for(batch: &Stored, holder: &lock::Holder) -> Result<(), Failure> {
-    let cannot = |error| Failure::plain(exit::CANNOT_WRITE, format!("cannot cancel batch {}: {error}", batch.id));
-    dir::ask_to_cancel(&batch.path).map_err(cannot)?;
-    let begun = Instant::now();
-    let mut is_told = false;
-    while lock::holder(&batch.path).is_some() {
-        if begun.elapsed() > MAX_WAIT {
-            let problem =
-                format!("timed out waiting for batch {} to be cancelled: {holder} is still running it", batch.id);
-            let hint = format!("check the batch on the machine that is running it: titan status {}", batch.id);
-            return Err(Failure::hinted(exit::CANNOT_WRITE, problem, hint));
+/// Has the manager cancel the batch, and waits until the batch has finished. Returns `None` if it has no manager.
+async fn cancel_running(batch: &Stored) -> Result<Option<EndMark>, Error> {
+    let client = Client::new(batch);
+    let cancel = async {
+        match client.request(&Request::Cancel, &BTreeSet::new()).await? {
+            Delivery::NoManager => Ok(None),
+            Delivery::Committed => timeout(MAX_WAIT, client.wait_for_end()).await.unwrap_or_else(|_| {
+                let problem = "the request is recorded, but the batch has not stopped yet";
+                Err(Error::here(problem).with_remedy(format!("check its state: {}", batch.command("status"))))
+            }),
         }
-        if begun.elapsed() > PATIENCE && !std::mem::replace(&mut is_told, true) {
-            crate::tell::to_stderr(&format!("titan: waiting for {holder} to cancel the batch"));
-        }
-        thread::sleep(LOOK_SPAN);
-    }
-    // That process may have been killed before it could end the batch.
-    match EndMark::read(&batch.path) {
-        Some(_) => Ok(()),
-        None => Err(Failure::hinted(
-            exit::CANNOT_WRITE,
-            format!("the batch was not cancelled: {holder} exited first"),
-            format!("try again: {}", batch.command("cancel")),
-        )),
+    };
+    let report_wait = async {
+        sleep(PATIENCE).await;
+        let manager = client.owner().process().map_or_else(|| "the hosts".to_owned(), ToString::to_string);
+        crate::tell::to_stderr(&format!("titan: waiting for {manager} to cancel the batch"));
+        std::future::pending().await
+    };
+    tokio::select! {
+        end = cancel => end.map_err(|error| Error { problem: format!("cannot cancel batch {}: {}", batch.id, error.problem), ..error }),
+        never = report_wait => never,
     }
 }
 
-/// Ends a batch that its hosts run. If there are results, or logs of services, they stay there until somebody attaches, and the end is returned.
-async fn end_away(store: &Store, batch: &Stored, away: &Away) -> Result<Option<EndMark>, Failure> {
-    let cannot = |problem: String| {
-        let hint = format!("try again when one of these hosts is reachable: {}", printable(&away.names().join(", ")));
-        Failure::hinted(exit::CANNOT_WRITE, format!("cannot cancel batch {}: {problem}", batch.id), hint)
-    };
-    home::cancel(away).await.map_err(cannot)?;
-    let begun = Instant::now();
-    let mut end = loop {
-        match home::tell(away).await.map_err(cannot)? {
-            Some(live) if live.end.is_some() => {
-                let _ = live.write(&batch.path);
-                break live.end;
-            }
-            _ if begun.elapsed() > MAX_WAIT => {
-                return Err(cannot("timed out waiting for the hosts to stop the batch".to_owned()));
-            }
-            _ => tokio::time::sleep(ASK_SPAN).await,
-        }
-    };
-    // Logs of services are there too.
-    let has_services = || {
-        let specification = batch.specification(&legacy_format::convert_hosts);
-        specification.is_ok_and(|it| it.batch.jobs.iter().any(|job| job.service.is_some()))
-    };
-    let is_empty = |end: &mut EndMark| end.verdict.completed + end.verdict.failed == 0 && !has_services();
-    let Some(end) = end.take_if(is_empty) else { return Ok(end) };
-    away::send_home(away, &batch.path).await;
-    let opened = store.open(batch, &legacy_format::convert_hosts)?;
-    let (words, EndMark { verdict, exit_code, state, .. }) = (over_line(batch, &end), end);
+/// Removes a cancelled batch from its hosts if there is nothing to download. Returns true if results remain there.
+fn release_if_empty(store: &Store, batch: &Stored, end: &EndMark) -> Result<bool, Failure> {
+    let Some(detached) = Detached::of(&batch.path) else { return Ok(false) };
+    // The logs of services count as results.
+    let has_services =
+        batch.specification(&legacy_format::convert_hosts)?.batch.jobs.iter().any(|job| job.service.is_some());
+    if has_services || end.verdict.completed + end.verdict.failed > 0 {
+        return Ok(true);
+    }
+    // If a download has the directory open, it does the same.
+    let Ok(opened) = store.open_shared(batch, &legacy_format::convert_hosts) else { return Ok(false) };
+    let &EndMark { verdict, exit_code, state, .. } = end;
     let concluded = opened.directory.conclude(Conclusion { verdict, exit_code, is_final: true, state });
-    let concluded = concluded.and_then(|()| background::leave_word(&batch.path, &words));
-    concluded.map_err(|error| cannot(error.to_string()))?;
-    Ok(None)
+    concluded.and_then(|()| background::leave_word(&batch.path, &over_line(batch, end))).map_err(Error::from)?;
+    titan_engine::runtime::block_on(async {
+        detached::release(batch, &detached).await;
+        Ok(false)
+    })
 }
 
 /// Ends a batch that no titan process is running: unfinished tasks become CANCELLED, and what still runs on the hosts is stopped.
-fn end_it(store: &Store, batch: &Stored) -> Result<(), Failure> {
+fn cancel_interrupted(store: &Store, batch: &Stored) -> Result<EndMark, Failure> {
     let opened = store.open(batch, &legacy_format::convert_hosts)?;
-    if let Err(failure) = send_away(batch, &opened) {
+    if let Err(failure) = stop_agents(batch, &opened) {
         crate::tell::to_stderr(&failure.message.unwrap_or_default());
     }
     let (directory, counts) = (opened.directory, opened.past.counts());
@@ -170,13 +135,13 @@ fn end_it(store: &Store, batch: &Stored) -> Result<(), Failure> {
     };
     let conclusion =
         Conclusion { verdict, exit_code: exit::TASKS_FAILED, is_final: true, state: BatchState::Cancelled };
-    directory
-        .conclude(conclusion)
-        .map_err(|error| Failure::plain(exit::CANNOT_WRITE, format!("cannot cancel batch {}: {error}", batch.id)))
+    let cannot = |error| Failure::plain(exit::CANNOT_WRITE, format!("cannot cancel batch {}: {error}", batch.id));
+    directory.conclude(conclusion).map_err(cannot)?;
+    Ok(EndMark { state: conclusion.state, verdict, exit_code: conclusion.exit_code, at_ms: now_ms() })
 }
 
 /// Ends agents that are still alive on hosts that can be reached. On other hosts they end with their lease.
-fn send_away(batch: &Stored, Opened { directory, specification, past }: &Opened) -> Result<(), Failure> {
+fn stop_agents(batch: &Stored, Opened { directory, specification, past }: &Opened) -> Result<(), Failure> {
     let cluster = &specification.batch.cluster;
     let launching = Arc::new(Launching::new(cluster, batch.id.as_str(), Some(&directory.temporaries()))?);
     let (secret, epoch) = (specification.secret, Epoch(past.epoch.0 + 1));

@@ -14,8 +14,9 @@ use crate::options::StateArgs;
 use crate::tell::{print, to_stderr};
 use titan_config::text::printable;
 use titan_config::units::human_size;
-use titan_engine::deputy::home::{self, Away};
+use titan_control::client::Client;
 use titan_engine::launch::{LaunchError, bootstrap, launcher_for};
+use titan_engine::state::detached::Detached;
 use titan_engine::state::ended::EndMark;
 use titan_engine::state::{Store, Stored, lock};
 
@@ -75,19 +76,15 @@ pub(super) fn run(args: &CleanArgs) -> Result<u8, Failure> {
     Ok(if failed == 0 { exit::SUCCESS } else { exit::TASKS_FAILED })
 }
 
-/// Removes what hosts have kept of batches that they couldn't be told to forget.
+/// Removes the copies of batches on hosts that were unreachable when the results were downloaded.
 async fn remove_left(store: &Store) {
     for batch in store.list() {
-        if let Some(left) = Away::left(&batch.path) {
-            let unreached = home::part(&left).await;
-            left.forget(&batch.path, &unreached);
-            for host in unreached {
-                to_stderr(&format!(
-                    "titan: cannot reach {}, which may still have a copy of batch {}",
-                    printable(&host),
-                    batch.id
-                ));
-            }
+        for host in Client::new(&batch).remove_leftovers().await {
+            to_stderr(&format!(
+                "titan: cannot reach {}, which may still have a copy of batch {}",
+                printable(&host),
+                batch.id
+            ));
         }
     }
 }
@@ -96,7 +93,10 @@ async fn remove_left(store: &Store) {
 fn remove_batches(store: &Store, removes: bool) -> Vec<Gone> {
     let over = store.list().into_iter().filter(|batch| lock::holder(&batch.path).is_none());
     let gone = over.filter_map(|batch| {
-        let state = EndMark::read(&batch.path).filter(|_| Away::left(&batch.path).is_none())?.state.word();
+        let state = EndMark::read(&batch.path)
+            .filter(|_| Detached::leftover(&batch.path).or(Detached::of(&batch.path)).is_none())?
+            .state
+            .word();
         let bytes = size_of(&batch.path);
         let is_gone = !removes || fs::remove_dir_all(&batch.path).is_ok();
         is_gone.then_some(Gone { batch, bytes, state })

@@ -1,23 +1,20 @@
 //! `titan detach`: leaves a batch to its hosts, whether or not a titan process runs it here.
 
-use std::io;
-use std::time::{Duration, Instant};
-
 use clap::Args;
+use titan_config::cluster::Cluster;
 use titan_config::text::printable;
-use titan_engine::deputy::appoint::{Members, stays};
-use titan_engine::deputy::home::Away;
-use titan_engine::state::dir::{self, Opened};
+use titan_control::client::{Client, Placement, can_run_detached};
+use titan_engine::state::detached::Detached;
 use titan_engine::state::ended::EndMark;
-use titan_engine::state::lock::Handover;
 use titan_engine::state::{Store, Stored, lock};
 
 use super::legacy_format;
 use super::status::over_line;
-use crate::batch::Running;
+use crate::batch::detached;
 use crate::exit::{self, Failure};
 use crate::options::{Managers, StateArgs, parse_managers};
-use crate::{background, tell};
+use crate::signals::{self, Signals};
+use crate::tell;
 
 /// Detach a batch, so that it keeps running on its hosts without the local machine
 #[derive(Debug, Args)]
@@ -38,11 +35,6 @@ Examples:
   titan detach k3f9   Detach the batch; you can then turn off the local machine
   titan attach k3f9   Attach again and download the results";
 
-/// Time between two checks whether the titan that runs the batch has left it.
-const LOOK_SPAN: Duration = Duration::from_millis(50);
-/// Longest wait for that.
-const MAX_WAIT: Duration = Duration::from_secs(60);
-
 pub(super) fn run(args: &DetachArgs) -> Result<u8, Failure> {
     let batch_dir = args.state.batch_dir.as_deref();
     let store = Store::existing(batch_dir)?;
@@ -50,7 +42,7 @@ pub(super) fn run(args: &DetachArgs) -> Result<u8, Failure> {
         Some(word) => store.named(word)?,
         None => store.list().into_iter().next().ok_or_else(|| Failure::plain(exit::USAGE, "no batches found"))?,
     };
-    if Away::of(&batch.path).is_some() {
+    if Detached::of(&batch.path).is_some() {
         tell::to_stderr(&format!(
             "titan: batch {} is already detached; attach with: {}",
             batch.id,
@@ -59,30 +51,23 @@ pub(super) fn run(args: &DetachArgs) -> Result<u8, Failure> {
         return Ok(exit::SUCCESS);
     }
     refuse_if_over(&batch)?;
-    check(&batch, args.managers.as_ref())?;
-    let _handover = Handover::start(&batch.path).map_err(|error| cannot_detach(&batch, &error))?.map_err(|other| {
-        Failure::plain(exit::USAGE, format!("batch {} is already being detached by {other}", batch.id))
-    })?;
-    if let Some(holder) = lock::holder(&batch.path) {
-        wait_for(&batch, &holder)?;
-        // The last task may have ended just then.
-        refuse_if_over(&batch)?;
-    }
-    background::hand_to(args.managers.as_ref());
-    let Opened { directory, specification, past } = store.open(&batch, &legacy_format::convert)?;
-    let left = Running { past, is_resumed: true, ..Running::new(&specification.batch, &directory, batch_dir) }.run();
-    if left.is_err() {
-        tell::to_stderr(&format!(
-            "titan: batch {} is not running; resume it locally with: {}",
-            batch.id,
-            batch.way_on("")
-        ));
-    }
-    left
-}
-
-fn cannot_detach(batch: &Stored, error: &io::Error) -> Failure {
-    Failure::plain(exit::CANNOT_WRITE, format!("cannot detach batch {}: {error}", batch.id))
+    let specification = batch.specification(&legacy_format::convert)?;
+    check(&batch, &specification.batch.cluster, args.managers.as_ref())?;
+    let placement =
+        if let Some(Managers::Hosts(placement)) = &args.managers { placement.clone() } else { Placement::Default };
+    let mut report = |line: &str| tell::to_stderr(&format!("titan: {line}"));
+    detached::report_left_out(&specification.batch, &mut report);
+    titan_engine::runtime::block_on(async {
+        let (client, mut signals) = (Client::new(&batch), Signals::listen()?);
+        let handover = tokio::select! {
+            prepared = client.prepare_detach(&store, &legacy_format::convert, &placement, &mut report) => prepared?,
+            ending = signals.next() => {
+                tell::to_stderr(&format!("titan: interrupted; batch {} was not detached", batch.id));
+                return Ok(signals::exit_code(ending));
+            }
+        };
+        detached::commit(handover, &batch, false).await
+    })
 }
 
 fn refuse_if_over(batch: &Stored) -> Result<(), Failure> {
@@ -93,39 +78,20 @@ fn refuse_if_over(batch: &Stored) -> Result<(), Failure> {
 }
 
 /// Checks that hosts can take the batch over, before it is taken from the titan that runs it.
-fn check(batch: &Stored, managers: Option<&Managers>) -> Result<(), Failure> {
-    let cluster = batch.specification(&legacy_format::convert)?.batch.cluster;
-    if !cluster.hosts.iter().any(stays) {
+fn check(batch: &Stored, cluster: &Cluster, managers: Option<&Managers>) -> Result<(), Failure> {
+    if !cluster.hosts.iter().any(can_run_detached) {
         let problem = format!("cannot detach batch {}: all of its hosts depend on the local machine", batch.id);
         let hint =
             format!("to run the batch in the background on the local machine, use: {}", batch.way_on(" --detach"));
         return Err(Failure::hinted(exit::USAGE, problem, hint));
     }
-    if let Some(Managers::Hosts(Members::Named(names))) = managers
-        && let Some(name) = names.iter().find(|name| cluster.find_host(name).is_none_or(|host| !stays(host)))
+    if let Some(Managers::Hosts(Placement::Hosts(names))) = managers
+        && let Some(name) = names.iter().find(|name| cluster.find_host(name).is_none_or(|host| !can_run_detached(host)))
     {
         let hosts: Vec<String> =
-            cluster.hosts.iter().filter(|host| stays(host)).map(|host| printable(&host.name)).collect();
+            cluster.hosts.iter().filter(|host| can_run_detached(host)).map(|host| printable(&host.name)).collect();
         let problem = format!("--managers: '{}' is not a host that can manage batch {}", printable(name), batch.id);
         return Err(Failure::hinted(exit::USAGE, problem, format!("choose from: {}", hosts.join(", "))));
-    }
-    Ok(())
-}
-
-/// Asks the titan process that runs the batch to leave it, and waits until it has. What runs on the hosts goes on.
-fn wait_for(batch: &Stored, holder: &lock::Holder) -> Result<(), Failure> {
-    dir::ask_to_leave(&batch.path).map_err(|error| cannot_detach(batch, &error))?;
-    let begun = Instant::now();
-    while lock::holder(&batch.path).is_some() {
-        if begun.elapsed() > MAX_WAIT {
-            let problem = format!("timed out waiting to detach batch {}: {holder} is still running it", batch.id);
-            return Err(Failure::hinted(
-                exit::CANNOT_WRITE,
-                problem,
-                "check whether the batch is still reading values from a pipe",
-            ));
-        }
-        std::thread::sleep(LOOK_SPAN);
     }
     Ok(())
 }

@@ -14,7 +14,7 @@ use crate::json::line;
 use crate::options::StateArgs;
 use crate::output::record::text;
 use crate::output::results::table_row;
-use crate::snapshot::{glance_at, seen_in};
+use crate::snapshot::{seen_in, snapshot_of};
 use titan_engine::state::Store;
 use titan_engine::state::view::{self, label};
 
@@ -62,8 +62,8 @@ struct Table {
 pub(super) fn run(args: &ExportArgs) -> Result<u8, Failure> {
     let store = Store::existing(args.state.batch_dir.as_deref())?;
     let batch = store.named(&args.batch)?;
-    let glance = glance_at(&batch)?;
-    let batch = seen_in(batch, glance.as_ref());
+    let snapshot = snapshot_of(&batch)?;
+    let batch = seen_in(batch, snapshot.as_ref());
     let mut table = Table::default();
     view::read(&batch.path, |entry| table.take(entry))?;
     let mut out: Vec<u8> = if args.json { Vec::new() } else { HEADER.into() };
@@ -104,6 +104,8 @@ impl Table {
             | Entry::Told { .. }
             | Entry::Jobs(_)
             | Entry::Changed { .. }
+            | Entry::CancelRequested
+            | Entry::ServiceFiles { .. }
             | Entry::Aside { .. } => {}
         }
     }

@@ -18,7 +18,7 @@ use crate::tell::print;
 use titan_config::cluster::{Cluster, Host, Reach};
 use titan_config::text::{columns, printable};
 use titan_config::units::{human_duration, human_size};
-use titan_engine::deputy::appoint::{Survey, survey};
+use titan_control::client::{Survey, survey};
 use titan_engine::launch::bootstrap::{self, Requirements};
 use titan_engine::launch::gate::jittered;
 use titan_engine::launch::{Lasting, LaunchError, Launching, Shell, launcher_for};
@@ -94,12 +94,12 @@ pub(super) fn look_and_print(cluster: &Cluster, json: bool, survey: Option<&Surv
     let usable = looks.iter().filter(|(_, seen)| seen.is_ok()).count();
     match json {
         true => {
-            let detached = survey.map(|Survey { apart, members }| {
-                let hosts: Vec<Value> = apart
+            let detached = survey.map(|Survey { unreachable, replicas }| {
+                let hosts: Vec<Value> = unreachable
                     .iter()
                     .map(|(host, lacks)| json!({"host": host, "unreachable": lacks, "lacks": lacks}))
                     .collect();
-                json!({"managers": members, "hosts": hosts})
+                json!({"managers": replicas, "hosts": hosts})
             });
             let hosts: Vec<Value> = looks.iter().map(host_json).collect();
             json::print("hosts", json!({"hosts": hosts, "detached": detached}))?
@@ -114,10 +114,10 @@ pub(super) fn look_and_print(cluster: &Cluster, json: bool, survey: Option<&Surv
 }
 
 /// Tells who would run a batch that is left to the hosts.
-fn reach(Survey { apart, members }: &Survey) -> String {
+fn reach(Survey { unreachable, replicas }: &Survey) -> String {
     let names = |hosts: &[String]| hosts.iter().map(|host| printable(host)).collect::<Vec<_>>().join(", ");
-    let mut text = format!("\na detached batch would be managed by {}\n", names(members));
-    for (host, lacks) in apart.iter().filter(|(_, lacks)| !lacks.is_empty()) {
+    let mut text = format!("\na detached batch would be managed by {}\n", names(replicas));
+    for (host, lacks) in unreachable.iter().filter(|(_, lacks)| !lacks.is_empty()) {
         let _ = writeln!(text, "  {} cannot reach {}", printable(host), names(lacks));
     }
     text

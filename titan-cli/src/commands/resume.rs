@@ -12,12 +12,13 @@ use titan_config::text::printable;
 use titan_config::units::parse_duration;
 use titan_engine::batch::lists::unread;
 use titan_engine::batch::{Batch, Kind, ProgressMode, Values};
-use titan_engine::deputy::home::Away;
 use titan_engine::intake::Intake;
+use titan_engine::state::detached::Detached;
 use titan_engine::state::dir::{BatchDir, Opened};
 use titan_engine::state::ended::{BatchState, EndMark};
+use titan_engine::state::owner::Owner;
 use titan_engine::state::specification::Heading;
-use titan_engine::state::{Store, Stored, lock};
+use titan_engine::state::{Store, Stored};
 use titan_manager::journal::Past;
 use titan_proto::id::JobId;
 
@@ -80,7 +81,7 @@ pub(super) fn run(args: &ResumeArgs) -> Result<u8, Failure> {
             None => return nothing_to_do(&store),
         },
     };
-    if Away::of(&stored.path).is_some() {
+    if Detached::of(&stored.path).is_some() {
         let problem = format!("cannot resume batch {}: it is detached and managed by its hosts", stored.id);
         return Err(Failure::hinted(
             exit::USAGE,
@@ -135,7 +136,7 @@ pub(super) fn run(args: &ResumeArgs) -> Result<u8, Failure> {
 /// Returns the batch that is gone on with if the user names none: the newest that nobody runs and that isn't over. One that has FAILED is
 /// meant only if nothing has run since.
 fn meant(store: &Store, retries_failed: bool) -> Option<Stored> {
-    let is_idle = |batch: &Stored| lock::holder(&batch.path).is_none() && Away::of(&batch.path).is_none();
+    let is_idle = |batch: &Stored| matches!(Owner::of(&batch.path), Owner::Nobody);
     let has_failed = |batch: &Stored| {
         let end = EndMark::read(&batch.path);
         end.is_some_and(|end| end.state == BatchState::Failed && end.verdict.failed + end.verdict.cancelled > 0)
@@ -189,7 +190,7 @@ fn go_on_with_pipe(batch: &Batch, directory: &BatchDir, past: &Past, more: Optio
 }
 
 fn nothing_to_do(store: &Store) -> Result<u8, Failure> {
-    let running = store.list().into_iter().find_map(|batch| Some((lock::holder(&batch.path)?, batch)));
+    let running = store.list().into_iter().find_map(|batch| Some((Owner::of(&batch.path).process()?.clone(), batch)));
     if let Some((holder, batch)) = running {
         let problem = format!("no batch to resume: batch {} is already being run by {holder}", batch.id);
         return Err(Failure::hinted(
@@ -198,7 +199,7 @@ fn nothing_to_do(store: &Store) -> Result<u8, Failure> {
             format!("follow its progress: titan status -f {}", batch.id),
         ));
     }
-    let Some(newest) = store.list().into_iter().find(|batch| lock::holder(&batch.path).is_none()) else {
+    let Some(newest) = store.list().into_iter().find(|batch| Owner::of(&batch.path).process().is_none()) else {
         crate::tell::to_stderr("titan: no batch to resume");
         return Ok(exit::SUCCESS);
     };

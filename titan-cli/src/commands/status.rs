@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 use std::io::{self, IsTerminal};
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 
 use clap::Args;
 use rustix::termios::tcgetwinsize;
@@ -15,14 +15,14 @@ use crate::signals::Signals;
 use crate::tell::{print, to_stderr};
 use titan_config::text::{columns, counted, printable};
 use titan_config::units::human_duration;
-use titan_engine::deputy::home;
+use titan_control::client::Client;
+use titan_engine::state::detached::Detached;
 use titan_engine::state::ended::{BatchState, EndMark};
-use titan_engine::state::live::{Live, LiveFailure, LiveReplica, LiveTask, LiveWorker};
+use titan_engine::state::live::{LiveFailure, LiveReplica, LiveTask, LiveWorker};
 use titan_engine::state::view::View;
-use titan_engine::state::{Store, Stored, lock, now_ms};
+use titan_engine::state::{Store, Stored, now_ms};
 use titan_engine::tally::display_word;
 use tokio::task::JoinSet;
-use tokio::time::timeout;
 
 /// Show the progress of a batch, its tasks per host, and why tasks are waiting or failed
 #[derive(Debug, Args)]
@@ -59,8 +59,6 @@ To investigate a failure:
 const MAX_NAMED: usize = 4;
 /// Time between two looks at the batch with `-f`.
 const LOOK_SPAN: Duration = Duration::from_secs(1);
-/// Longest wait for an answer of hosts that run a batch.
-const ANSWER_SPAN: Duration = Duration::from_secs(15);
 /// Time between two questions to hosts that run the batch.
 const ASK_SPAN: Duration = Duration::from_secs(5);
 
@@ -76,51 +74,30 @@ pub(super) fn run(args: &StatusArgs) -> Result<u8, Failure> {
     if args.follow {
         return titan_engine::runtime::block_on(follow(args, &batch));
     }
-    let told = titan_engine::runtime::block_on(async { Ok::<_, Failure>(ask_deputies(&batch).await) })?;
-    let view = view_of(&batch, told.as_ref())?;
+    let view = titan_engine::runtime::block_on(Client::new(&batch).status())?;
     print(shown(args, &batch, &view))?;
     Ok(code(args, &view))
 }
 
-/// If hosts run the batch, asks them how far it is, and notes the answer.
-async fn ask_deputies(batch: &Stored) -> Option<Live> {
-    let away = batch.deputies()?;
-    let answer = timeout(ANSWER_SPAN, home::tell(&away)).await;
-    let live = answer.unwrap_or_else(|_| Err("no host responded".to_owned())).unwrap_or_else(|problem| {
-        // `titan attach` records the end locally, then removes the batch from the hosts.
-        if EndMark::read(&batch.path).is_none() {
-            to_stderr(&format!("titan: cannot get the status of batch {} from its hosts: {problem}", batch.id));
-        }
-        None
-    })?;
-    // A titan that brings the batch home writes what it has by now.
-    if lock::holder(&batch.path).is_none() {
-        let _ = live.write(&batch.path);
-    }
-    Some(live)
-}
-
-/// Looks at a batch. `told` is what its hosts have said of it.
-fn view_of(batch: &Stored, told: Option<&Live>) -> Result<View, Failure> {
-    let mut view = View::of(batch)?;
-    if let Some(live) = told.filter(|_| view.holder.is_some() && !view.away.is_empty()) {
-        view.live = live.clone();
-    }
-    Ok(view)
-}
-
-/// Asks the hosts that run these batches how far they are, all at once.
+/// Refreshes the cached status of all detached batches that are still running, at once.
 pub(super) fn ask_all(batches: &[Stored]) -> Result<(), Failure> {
-    // A titan that brings a batch home knows how far it is.
-    let is_away = |batch: &&Stored| lock::holder(&batch.path).is_none() && batch.deputies().is_some();
-    let away: Vec<Stored> = batches.iter().filter(is_away).cloned().collect();
-    if away.is_empty() {
+    let is_remote = |batch: &&Stored| Detached::of(&batch.path).is_some() && batch.is_under_way();
+    let remote: Vec<Stored> = batches.iter().filter(is_remote).cloned().collect();
+    if remote.is_empty() {
         return Ok(());
     }
     titan_engine::runtime::block_on(async {
-        let ask = |batch: Stored| async move { drop(ask_deputies(&batch).await) };
-        let asked: JoinSet<()> = away.into_iter().map(ask).collect();
-        asked.join_all().await;
+        let ask = |batch: Stored| async move {
+            let view = Client::new(&batch)
+                .status()
+                .await
+                .ok()
+                .filter(|view| view.live.group.as_ref().is_some_and(|it| !it.has_quorum));
+            if let Some(reason) = view.and_then(|view| view.live.blocked) {
+                to_stderr(&format!("titan: batch {}: {}", batch.id, printable(&reason)));
+            }
+        };
+        remote.into_iter().map(ask).collect::<JoinSet<()>>().join_all().await;
         Ok(())
     })
 }
@@ -142,13 +119,9 @@ fn shown(args: &StatusArgs, batch: &Stored, view: &View) -> String {
 async fn follow(args: &StatusArgs, batch: &Stored) -> Result<u8, Failure> {
     let mut signals = Signals::listen()?;
     let redraws = io::stdout().is_terminal() && !args.json;
-    let (mut last, mut asks_at, mut told) = (String::new(), Instant::now(), None);
+    let (client, mut last) = (Client::new(batch), String::new());
     loop {
-        if Instant::now() >= asks_at {
-            told = ask_deputies(batch).await;
-            asks_at = Instant::now() + ASK_SPAN;
-        }
-        let view = view_of(batch, told.as_ref())?;
+        let view = client.status().await?;
         let next = shown(args, batch, &view);
         if next != last {
             let up = if redraws && !last.is_empty() { format!("\x1b[{}F\x1b[J", rows(&last)) } else { String::new() };
@@ -158,7 +131,8 @@ async fn follow(args: &StatusArgs, batch: &Stored) -> Result<u8, Failure> {
         if view.state != BatchState::Running {
             return Ok(code(args, &view));
         }
-        if !looks_again(&mut signals, LOOK_SPAN, batch).await {
+        let interval = if view.managers.is_empty() { LOOK_SPAN } else { ASK_SPAN };
+        if !looks_again(&mut signals, interval, batch).await {
             return Ok(exit::SUCCESS);
         }
     }
@@ -238,12 +212,18 @@ fn text(batch: &Stored, view: &View) -> String {
     }
     tell_workers(&mut text, view);
     tell_replicas(&mut text, &live.services);
-    if !view.away.is_empty() {
-        let (hosts, attach) = (printable(&view.away.join(", ")), batch.command("attach"));
+    if !view.managers.is_empty() {
+        let (hosts, attach) = (printable(&view.managers.join(", ")), batch.command("attach"));
         let _ = match view.end {
             None => writeln!(text, "  detached, managed by {hosts}; attach with: {attach}"),
             Some(_) => writeln!(text, "  results are still on the hosts; download them with: {attach}"),
         };
+    }
+    if let Some(group) = live.group.as_ref().filter(|group| group.has_quorum && view.end.is_none()) {
+        let leader = group.leader.iter().map(|leader| format!("leader: {leader}"));
+        let missing =
+            group.missing.iter().map(|(host, reason)| format!("the manager replica on {host} is down: {reason}"));
+        leader.chain(missing).for_each(|line| text.push_str(&format!("  {}\n", printable(&line))));
     }
     for wait in &live.waits {
         let _ = writeln!(text, "  {}", printable(wait));
@@ -267,7 +247,8 @@ fn tell_workers(text: &mut String, view: &View) {
     let live = &view.live;
     let width = live.workers.iter().map(|worker| printable(&worker.host).chars().count()).max().unwrap_or(0);
     for LiveWorker { host, state, completed, faults, reason, running, .. } in &live.workers {
-        let state = if view.holder.is_some() { format!("{:<12}", display_word(state)) } else { String::new() };
+        let state =
+            if view.state == BatchState::Running { format!("{:<12}", display_word(state)) } else { String::new() };
         let _ = write!(text, "  {:width$}  {state}{completed:5} done", printable(host));
         if *faults > 0 {
             let _ = write!(text, ", {}", counted(*faults, "host failure"));
@@ -315,7 +296,7 @@ fn pending(view: &View) -> u64 {
 
 fn continue_with(batch: &Stored, view: &View) -> Option<String> {
     match view.state {
-        _ if !view.away.is_empty() => None,
+        _ if !view.managers.is_empty() => None,
         BatchState::Interrupted => Some(batch.way_on("")),
         BatchState::Failed => Some(batch.way_on(" --retry-failed")),
         BatchState::Running | BatchState::Completed | BatchState::Cancelled => None,
@@ -350,7 +331,10 @@ fn json_of(batch: &Stored, view: &View) -> String {
             "ended": view.end.map(|end| time(end.at_ms)),
             "exit_code": view.end.map(|end| end.exit_code),
             "pid": view.holder.as_ref().map(|holder| holder.pid),
-            "managers": view.away,
+            "managers": view.managers,
+            "leader": live.group.as_ref().and_then(|group| group.leader.as_ref()),
+            "quorum": live.group.as_ref().map(|group| group.has_quorum),
+            "unreachable_managers": live.group.iter().flat_map(|group| &group.missing).map(|(host, _)| host).collect::<Vec<_>>(),
             "manager_host": view.holder.as_ref().map(|holder| &holder.host),
             "on": view.holder.as_ref().map(|holder| &holder.host),
             "tasks": {

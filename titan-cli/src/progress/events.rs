@@ -68,6 +68,7 @@ pub(super) fn event(note: &Notification, tally: &Tally) -> Option<String> {
         | Notification::Cancelling
         | Notification::ManagersUnreachable { .. }
         | Notification::UpToDate
+        | Notification::Blocked { .. }
         | Notification::NoMoreTasks { .. }
         | Notification::Left { .. }
         | Notification::Remark { .. }

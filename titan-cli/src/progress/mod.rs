@@ -102,8 +102,10 @@ enum Once {
     Away(HostId),
     /// A task has left something running.
     Left,
-    /// No deputy can be reached. That is told again if one was reached meanwhile.
-    Deputies,
+    /// No manager replica can be reached. That is reported again if one was reached meanwhile.
+    Managers,
+    /// The batch is blocked for this reason, without its numbers and details.
+    Blocked(String),
 }
 
 impl Progress {
@@ -231,8 +233,12 @@ impl Progress {
                 name(host),
                 cut(&printable(names), MAX_COMMAND_CHARS)
             )),
-            Notification::ManagersUnreachable { problem } if self.told.insert(Once::Deputies) => {
+            Notification::ManagersUnreachable { problem } if self.told.insert(Once::Managers) => {
                 Some(format!("cannot reach any host that manages the batch: {}; retrying", printable(problem)))
+            }
+            Notification::Blocked { reason } => {
+                let kind = reason.chars().take_while(|c| *c != ':').filter(|c| !c.is_ascii_digit()).collect();
+                self.told.insert(Once::Blocked(kind)).then(|| printable(reason))
             }
             Notification::Stopping(_) => Some("stopping; press Ctrl-C again to stop immediately".to_owned()),
             Notification::Cancelling => Some("cancelled by 'titan cancel'; stopping".to_owned()),
@@ -263,7 +269,7 @@ impl Observer for Progress {
     fn note(&mut self, note: &Notification) {
         self.tally.note(note);
         if let Notification::UpToDate = note {
-            self.told.remove(&Once::Deputies);
+            self.told.remove(&Once::Managers);
         }
         if let Notification::Lost { host, .. } | Notification::Joined { host, .. } = note {
             self.told.remove(&Once::Trouble(*host));
@@ -308,6 +314,7 @@ impl Observer for Progress {
             // If this fails, others who ask read the state before.
             let _ = live.write(&self.directory);
             self.metrics.iter_mut().for_each(|metrics| metrics.tick(&live));
+            live.blocked.into_iter().for_each(|reason| self.note(&Notification::Blocked { reason }));
         }
     }
 }

@@ -1,6 +1,6 @@
 //! When titans worked on the batch, and when none did: it was interrupted, or handed over. One that only brings results home does no work.
 
-use titan_manager::journal::past::BOOT_OF_DEPUTIES;
+use titan_manager::journal::Boot;
 
 /// Least time between two events that are remembered, in milliseconds.
 const GRAIN_MS: u64 = 100;
@@ -11,6 +11,8 @@ pub(super) struct Lives {
     lives: Vec<Life>,
     /// Times at which something happened.
     events_ms: Vec<u64>,
+    is_downloading: bool,
+    is_local_again: bool,
 }
 
 #[derive(Debug)]
@@ -18,24 +20,31 @@ struct Life {
     began_ms: u64,
     /// True if it belongs to the hosts of a batch that was left to them.
     is_of_hosts: bool,
+    may_only_bring: bool,
     only_brings: bool,
 }
 
 impl Lives {
-    pub(super) fn begin(&mut self, boot: &str, began_ms: u64) {
-        self.lives.push(Life { began_ms, is_of_hosts: boot == BOOT_OF_DEPUTIES, only_brings: false });
+    pub(super) fn begin(&mut self, boot: &Boot, began_ms: u64) {
+        let is_of_hosts = *boot == Boot::Replicated;
+        // Titan 0.2.0 logged a start for each download. Such a start follows one on the hosts, or another download.
+        let follows_hosts = self.lives.last().is_some_and(|life| life.is_of_hosts || life.only_brings);
+        let may_only_bring = !is_of_hosts && follows_hosts && !std::mem::take(&mut self.is_local_again);
+        self.lives.push(Life { began_ms, is_of_hosts, may_only_bring, only_brings: false });
+        self.is_downloading &= is_of_hosts;
     }
 
-    /// Notes that something has come from the hosts that ran the batch.
-    pub(super) fn bring(&mut self) {
-        if let Some(here) = self.lives.iter_mut().rev().find(|life| !life.is_of_hosts) {
-            here.only_brings = true;
+    /// Notes that the replicated log was downloaded up to a position. A manager resets that to 0 when it starts locally.
+    pub(super) fn bring(&mut self, until: u64) {
+        (self.is_downloading, self.is_local_again) = (until > 0, until == 0);
+        if let Some(local) = self.lives.iter_mut().rev().find(|life| !life.is_of_hosts) {
+            local.only_brings |= local.may_only_bring && until > 0;
         }
     }
 
-    /// True if the titan that began here last only brings results home.
+    /// Returns true if the last entries were downloaded, so that an end that follows is only that of the download.
     pub(super) fn only_brings(&self) -> bool {
-        self.lives.iter().rev().find(|life| !life.is_of_hosts).is_some_and(|life| life.only_brings)
+        self.is_downloading
     }
 
     pub(super) fn note(&mut self, at_ms: u64) {
@@ -72,9 +81,9 @@ mod tests {
     #[test]
     fn time_between_two_titans_is_no_work() {
         let mut lives = Lives::default();
-        lives.begin("one", 1_000);
+        lives.begin(&"one".into(), 1_000);
         [1_500, 3_000].iter().for_each(|at| lives.note(*at));
-        lives.begin("two", 10_000);
+        lives.begin(&"two".into(), 10_000);
         lives.note(12_000);
         assert_eq!((lives.began_ms(), lives.paused_ms()), (vec![1_000, 10_000], 7_000));
     }
@@ -82,17 +91,30 @@ mod tests {
     #[test]
     fn hosts_that_ran_the_batch_alone_made_no_pause_until_it_came_home() {
         let mut lives = Lives::default();
-        lives.begin(BOOT_OF_DEPUTIES, 1_000);
+        lives.begin(&Boot::Replicated, 1_000);
         // In the morning their entries come, with their own times.
-        lives.begin("here", 90_000);
-        lives.begin(BOOT_OF_DEPUTIES, 3_000);
+        lives.begin(&"here".into(), 90_000);
+        lives.begin(&Boot::Replicated, 3_000);
         [4_000, 80_000].iter().for_each(|at| lives.note(*at));
-        lives.bring();
+        lives.bring(9);
         assert!(lives.only_brings());
         assert_eq!((lives.began_ms(), lives.paused_ms()), (vec![1_000, 3_000], 2_000));
         // What is tried again here is work.
-        lives.begin("here", 95_000);
+        lives.begin(&"here".into(), 95_000);
         assert!(!lives.only_brings());
         assert_eq!(lives.paused_ms(), 2_000 + 15_000);
+    }
+
+    #[test]
+    fn a_manager_that_was_detached_did_work_although_a_download_follows() {
+        let mut lives = Lives::default();
+        for began_ms in [1_000, 50_000] {
+            lives.begin(&"here".into(), began_ms);
+            lives.begin(&Boot::Replicated, began_ms + 500);
+            lives.bring(9);
+            assert!(lives.only_brings());
+            lives.bring(0);
+        }
+        assert_eq!(lives.began_ms(), [1_000, 1_500, 50_000, 50_500]);
     }
 }

@@ -32,7 +32,7 @@ use titan_engine::state::view::View;
 use titan_engine::state::{Store, Stored, now_ms};
 
 use crate::exit::{self, Failure};
-use crate::snapshot::{glance_at, seen_in};
+use crate::snapshot::{seen_in, snapshot_of};
 use crate::tell;
 use findings::Findings;
 use metrics::Metrics;
@@ -43,10 +43,10 @@ const READER_SPAN: Duration = Duration::from_secs(10);
 
 /// Makes the page of a batch. If hosts run the batch, they are asked. Without `recorded`, the page shows no commands.
 pub(crate) fn page(batch: &Stored, recorded: Option<Batch>) -> Result<String, Failure> {
-    let glance = glance_at(batch)?;
-    let seen = seen_in(batch.clone(), glance.as_ref());
+    let snapshot = snapshot_of(batch)?;
+    let seen = seen_in(batch.clone(), snapshot.as_ref());
     let mut view = View::of(batch)?;
-    if let Some(live) = glance.as_ref().and_then(|glance| Live::read(&glance.path)) {
+    if let Some(live) = snapshot.as_ref().and_then(|snapshot| Live::read(&snapshot.path)) {
         view.live = live;
     }
     page_of(batch, recorded, &seen.path, &view)

@@ -144,7 +144,7 @@ impl Story {
                     self.bad.clear();
                 }
             }
-            Entry::Downloaded { .. } => self.lives.bring(),
+            Entry::Downloaded { until, .. } => self.lives.bring(until),
             Entry::Ended { at_ms, .. } if !self.lives.only_brings() => self.pass(at_ms),
             // A titan that only brings results home notes these too.
             Entry::Manager { record: Record::Grown { .. } | Record::Closed { .. }, .. } => {}

@@ -7,6 +7,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::time::SystemTime;
 
 use titan_manager::journal::{Boot, Entry, Past};
 use titan_manager::{End, Verdict};
@@ -16,9 +17,9 @@ use super::ended::{BatchState, EndMark};
 use super::journal::{Journal, Recovery, UNSURE};
 use super::live::Live;
 use super::lock::{Lock, take_lock};
-use super::specification::{self, Convert, Specification};
+use super::specification::{self, Convert, Heading, Specification};
 use super::temporaries::{Temporaries, remove_left};
-use super::{mailbox, make_folders};
+use super::{Stored, mailbox, make_folders};
 use crate::batch::{Batch, Job, Values};
 use crate::ending;
 use crate::intake::Intake;
@@ -268,6 +269,12 @@ impl BatchDir {
 
     pub fn path(&self) -> &Path {
         &self.path
+    }
+
+    /// Returns the batch as other commands find it.
+    pub fn stored(&self) -> Stored {
+        let (began, heading) = Heading::read(&self.path).unwrap_or((SystemTime::UNIX_EPOCH, None));
+        Stored { id: self.id.clone(), path: self.path.clone(), began, heading }
     }
 
     pub fn spool(&self) -> Spool {

@@ -2,12 +2,13 @@
 
 use std::path::Path;
 
+use titan_config::Error;
 use titan_config::text::printable;
+use titan_control::client::{Client, Delivery};
 use titan_engine::batch::change::{Change, changes};
 use titan_engine::batch::{Batch, Kind};
-use titan_engine::deputy::change;
-use titan_engine::deputy::home::Away;
-use titan_engine::state::{Store, Stored, dir, lock};
+use titan_engine::request::Request;
+use titan_engine::state::{Store, Stored, lock};
 use titan_engine::tasks::inputs;
 
 use super::BatchArgs;
@@ -37,7 +38,7 @@ pub(crate) fn change_running(args: &BatchArgs) -> Result<Option<u8>, Failure> {
             hint,
         )
     })?;
-    ask(&running, &wanted, &batch)?;
+    request_update(&running, wanted, &batch)?;
     print(format!("{}\n", running.id))?;
     if !batch.printing.is_quiet {
         to_stderr(&format!(
@@ -65,17 +66,14 @@ fn find(batch: &Batch, batch_dir: Option<&Path>) -> Result<Option<Stored>, Failu
     Ok(of_name(&all, &batch.name).filter(runs).find(|other| mark_of(other, file).is_some()).cloned())
 }
 
-/// Asks whoever runs the batch to run its services otherwise.
-fn ask(running: &Stored, wanted: &[Change], batch: &Batch) -> Result<(), Failure> {
-    let cannot = |problem: String| {
-        let problem = format!("cannot update the services of batch {}: {}", running.id, printable(&problem));
-        Failure::plain(exit::CANNOT_WRITE, problem)
+/// Waits until the manager has committed the update.
+fn request_update(running: &Stored, changes: Vec<Change>, batch: &Batch) -> Result<(), Failure> {
+    let (client, request) = (Client::new(running), Request::UpdateServices(changes));
+    let error = match titan_engine::runtime::block_on(client.request(&request, &inputs::of_services(batch))) {
+        Ok(Delivery::Committed) => return Ok(()),
+        Ok(Delivery::NoManager) => Error::here("they have stopped").with_remedy("run the command again to start them"),
+        Err(error) => error,
     };
-    let text = serde_json::to_vec(wanted).map_err(|error| cannot(error.to_string()))?;
-    match Away::of(&running.path).filter(|_| lock::holder(&running.path).is_none()) {
-        Some(away) => titan_engine::runtime::block_on(async {
-            change::ask(&away, text, &inputs::of_services(batch)).await.map_err(cannot)
-        }),
-        None => dir::ask_to_change(&running.path, &text).map_err(|error| cannot(error.to_string())),
-    }
+    let problem = format!("cannot update the services of batch {}: {}", running.id, printable(&error.problem));
+    Err(Error { problem, ..error }.into())
 }

@@ -6,8 +6,9 @@ use titan_config::text::counted;
 use titan_engine::batch::{Batch, FileMark, Kind};
 use titan_engine::reuse::Reuse;
 use titan_engine::state::ended::BatchState;
+use titan_engine::state::owner::Owner;
 use titan_engine::state::view::Brief;
-use titan_engine::state::{Store, Stored, lock};
+use titan_engine::state::{Store, Stored};
 use titan_proto::id::BatchId;
 
 use crate::commands::legacy_format;
@@ -24,7 +25,7 @@ pub(crate) fn reuse(batch: &Batch, batch_dir: Option<&Path>, offers: bool) -> Re
         return Ok(Reuse::default());
     }
     let all = Store::find(batch_dir)?.list();
-    let mut earlier = of_name(&all, &batch.name).filter(|batch| lock::holder(&batch.path).is_none());
+    let mut earlier = of_name(&all, &batch.name).filter(|batch| Owner::of(&batch.path).process().is_none());
     if batch.rules.reuses {
         return Ok(Reuse::of(earlier.filter(|batch| mark_of(batch, file).is_some()), &batch.root));
     }
@@ -47,7 +48,7 @@ pub(crate) fn warn(batch: &Batch, batch_dir: Option<&Path>, resumed: Option<&Bat
     for other in of_name(&all, &batch.name).filter(|other| mark_of(other, file).is_some()) {
         if Some(&other.id) == resumed {
             is_newer = false;
-        } else if let Some(holder) = lock::holder(&other.path) {
+        } else if let Some(holder) = Owner::of(&other.path).process() {
             to_stderr(&format!(
                 "titan: {holder} is already running {name} as batch {}; both batches write the same outputs",
                 other.id

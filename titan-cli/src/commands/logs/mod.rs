@@ -1,5 +1,6 @@
 //! `titan logs`: shows the events of a batch, the output of one of its tasks, or the log of a service.
 
+mod managers;
 mod services;
 
 use std::collections::{BTreeMap, HashSet};
@@ -22,16 +23,16 @@ use crate::exit::{self, Failure};
 use crate::json::{self, line};
 use crate::options::StateArgs;
 use crate::signals::Signals;
-use crate::snapshot::{glance_async, glance_at, seen_in};
+use crate::snapshot::{seen_in, snapshot_of};
 use titan_config::text::{counted, printable};
 use titan_config::units::human_duration;
-use titan_engine::deputy::glance::Glance;
-use titan_engine::deputy::home::Away;
+use titan_control::client::{Client, Snapshot};
 use titan_engine::state::kept;
 use titan_engine::state::live::Live;
+use titan_engine::state::owner::Owner;
 use titan_engine::state::spool::StoredResult;
 use titan_engine::state::view::{self, label};
-use titan_engine::state::{Store, Stored, lock};
+use titan_engine::state::{Store, Stored};
 
 /// Show the event log of a batch, or the stdout and stderr of a task or service
 #[derive(Debug, Args)]
@@ -46,6 +47,9 @@ pub(crate) struct LogsArgs {
     /// Keep printing new events or output until the batch finishes
     #[arg(short, long)]
     follow: bool,
+    /// Show the diagnostic log of each manager replica of a detached batch
+    #[arg(long, conflicts_with_all = ["task", "follow"])]
+    managers: bool,
     #[command(flatten)]
     state: StateArgs,
     /// Print one JSON object per line
@@ -77,6 +81,9 @@ pub(super) fn run(args: &LogsArgs) -> Result<u8, Failure> {
         }
         _ => error,
     })?;
+    if args.managers {
+        return titan_engine::runtime::block_on(managers::show(&batch, args.json));
+    }
     let source = Source::of(batch)?;
     match &args.task {
         Some(task) => titan_engine::runtime::block_on(written(args, source, task)),
@@ -87,37 +94,36 @@ pub(super) fn run(args: &LogsArgs) -> Result<u8, Failure> {
 /// A batch that is read: where it is, or as its hosts have told of it.
 struct Source {
     batch: Stored,
-    glance: Option<Glance>,
+    snapshot: Option<Snapshot>,
 }
 
 impl Source {
     fn of(batch: Stored) -> Result<Self, Failure> {
-        let glance = glance_at(&batch)?;
-        Ok(Self { batch, glance })
+        let snapshot = snapshot_of(&batch)?;
+        Ok(Self { batch, snapshot })
     }
 
     /// Returns the batch with the directory that tells of it.
     fn seen(&self) -> Stored {
-        seen_in(self.batch.clone(), self.glance.as_ref())
+        seen_in(self.batch.clone(), self.snapshot.as_ref())
     }
 
     fn is_running(&self) -> bool {
-        match &self.glance {
-            Some(glance) => Live::read(&glance.path).is_none_or(|live| live.end.is_none()),
-            // `titan attach` may have released the lock since the last look, while the batch is still on its hosts.
-            None => lock::owner(&self.batch.path).is_some() || Away::of(&self.batch.path).is_some(),
+        match &self.snapshot {
+            Some(snapshot) => Live::read(&snapshot.path).is_none_or(|live| live.end.is_none()),
+            None => !matches!(Owner::of(&self.batch.path), Owner::Nobody),
         }
     }
 
     /// Waits until there may be more. Returns false if a signal says that the user has seen enough.
     async fn looks_again(&mut self, signals: &mut Signals) -> Result<bool, Failure> {
-        let span = if self.glance.is_some() { ASK_SPAN } else { LOOK_SPAN };
+        let span = if self.snapshot.is_some() { ASK_SPAN } else { LOOK_SPAN };
         if !looks_again(signals, span, &self.batch).await {
             return Ok(false);
         }
         // The old copy is removed first, because the new one has the same path.
-        self.glance = None;
-        self.glance = glance_async(&self.batch).await?;
+        self.snapshot = None;
+        self.snapshot = Client::new(&self.batch).snapshot().await?;
         Ok(true)
     }
 }
@@ -147,7 +153,7 @@ async fn events(args: &LogsArgs, mut source: Source) -> Result<u8, Failure> {
         printed.extend(new);
         crate::tell::print(lines)?;
         // The hosts' status and journal are fetched separately, so either may show the end one request before the other.
-        let expects_more = if source.glance.is_some() { !has_end && (is_running || was_running) } else { is_running };
+        let expects_more = if source.snapshot.is_some() { !has_end && (is_running || was_running) } else { is_running };
         was_running = is_running;
         if !args.follow || !expects_more {
             return Ok(exit::SUCCESS);
@@ -219,6 +225,8 @@ impl Names {
             | Entry::Downloaded { .. }
             | Entry::Jobs(_)
             | Entry::Changed { .. }
+            | Entry::CancelRequested
+            | Entry::ServiceFiles { .. }
             | Entry::Aside { .. } => None,
         }
     }
@@ -319,7 +327,7 @@ async fn written(args: &LogsArgs, mut source: Source, word: &str) -> Result<u8, 
             // The output of an attempt may move to another file when the task ends, and hosts tell of it in a new file each time. What was
             // printed from the file before is skipped there.
             let last = sources.values().next_back().filter(|_| is_over).map(|tail| tail.told);
-            let before = source.glance.as_ref().and_then(|_| sources.remove(&name)).map(|tail| tail.told);
+            let before = source.snapshot.as_ref().and_then(|_| sources.remove(&name)).map(|tail| tail.told);
             let told = before.or(last).unwrap_or_default();
             let begin = || Tail { file, splitter: Splitter::default(), told: [0, 0], to_skip: told };
             sources.entry(name).or_insert_with(begin).tell(args.json, task)?;
@@ -392,7 +400,7 @@ fn open(source: &Source, task: TaskId, counted: Option<AttemptId>) -> Open {
         kept::open(directory, task, counted).or_else(undelivered)
     };
     // The hosts of a detached batch do not send the results that this machine already has.
-    let local = || source.glance.as_ref().and(counted).and_then(|_| result_in(&source.batch.path));
+    let local = || source.snapshot.as_ref().and(counted).and_then(|_| result_in(&source.batch.path));
     if let Some(file) = result_in(&batch.path).or_else(local) {
         return Open { file: Some(("kept".to_owned(), file)), is_over: true };
     }

@@ -1,0 +1,35 @@
+//! `titan logs --managers`: prints the diagnostic log of each manager replica.
+
+use serde_json::json;
+use titan_config::text::printable;
+use titan_control::client::Client;
+use titan_engine::state::Stored;
+use titan_engine::state::detached::Detached;
+
+use crate::exit::{self, Failure};
+use crate::json::line;
+use crate::tell::{print, to_stderr};
+
+/// Fails only if no replica's log can be fetched.
+pub(super) async fn show(batch: &Stored, as_json: bool) -> Result<u8, Failure> {
+    let detached = Detached::of(&batch.path).ok_or_else(|| {
+        let problem = format!("batch {} has no manager replicas: it is not on its hosts", batch.id);
+        Failure::hinted(exit::USAGE, problem, "to see the diagnostics of a local manager, set TITAN_LOG=debug")
+    })?;
+    let mut code = exit::NO_WORKERS;
+    for (host, log) in Client::new(batch).diagnostics(&detached).await? {
+        let log = log.map(|log| String::from_utf8_lossy(&log).into_owned());
+        code = if log.is_ok() { exit::SUCCESS } else { code };
+        match &log {
+            _ if as_json => {
+                let object = json!({ "host": host, "log": log.as_ref().ok(), "reason": log.as_ref().err() });
+                print(line("diagnostics", object) + "\n")?;
+            }
+            Ok(log) => {
+                drop(print(log.lines().map(|line| printable(&format!("{host}  {line}")) + "\n").collect::<String>())?)
+            }
+            Err(reason) => to_stderr(&printable(&format!("titan: cannot fetch the log of {host}: {reason}"))),
+        }
+    }
+    Ok(code)
+}
