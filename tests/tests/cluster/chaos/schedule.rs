@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use titan_tests::sim::random::Random;
+use titan_tests::random::Random;
 
 /// Hosts of the manager replicas.
 pub(super) const MANAGERS: [&str; 3] = ["alpha", "beta", "gamma"];
