@@ -2,20 +2,29 @@
 
 use std::net::IpAddr;
 
-use serde::{Deserialize, Serialize};
-
+use super::Host;
 use super::destination::{Destination, DestinationError};
 
+/// The entry of [`Host::env`] that holds the key's value. A new field would break programs that build a `Host` literal.
+pub(super) const VARIABLE: &str = "TITAN_ADVERTISE";
 const MAX_NAME_BYTES: usize = 253;
 const MAX_LABEL_BYTES: usize = 63;
 
 /// The address at which other hosts reach a host during a detached batch, such as the public side of a NAT.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Advertise {
     /// DNS name or IP address (IPv6 without brackets).
     pub host: String,
     /// Port to connect to. If `None`, the port that the host's daemon listens on.
     pub port: Option<u16>,
+}
+
+impl Host {
+    /// Returns the value of the host's `advertise` key.
+    #[doc(hidden)]
+    pub fn advertise(&self) -> Option<Advertise> {
+        Advertise::parse(self.env.get(VARIABLE)?).ok()
+    }
 }
 
 impl Advertise {
@@ -70,7 +79,7 @@ mod tests {
             ("2001:db8::1", "2001:db8::1", None),
             ("[2001:db8::1]:7070", "2001:db8::1", Some(7070)),
         ] {
-            assert_eq!(parse(&file(text)).hosts[0].advertise, Some(Advertise { host: host.to_owned(), port }));
+            assert_eq!(parse(&file(text)).hosts[0].advertise(), Some(Advertise { host: host.to_owned(), port }));
         }
     }
 
@@ -101,7 +110,7 @@ mod tests {
         let advertised = parse(&file("gate:7070")).hosts.remove(0);
         for host in [plain, advertised] {
             let stored = serde_json::to_string(&host).unwrap();
-            assert_eq!(stored.contains("advertise"), host.advertise.is_some());
+            assert_eq!(stored.contains(VARIABLE), host.advertise().is_some());
             assert_eq!(serde_json::from_str::<Host>(&stored).unwrap(), host);
         }
     }

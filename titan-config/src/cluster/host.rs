@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::PathBuf;
 
-use super::{Advertise, Host, Reach, Trust};
+use super::{Advertise, Host, Reach, Trust, advertise};
 use crate::cluster::destination::Destination;
 use crate::cluster::slots::{MOST_SLOTS, Slots};
 use crate::cluster::slurm::{self, Asked, MOST_NODES};
@@ -154,11 +154,10 @@ pub(super) fn read(section: &mut Section<'_, '_>, defaults: &Defaults, trust: Tr
         memory: own.memory.or(defaults.memory),
         resources,
         labels,
-        env,
+        env: env.into_iter().chain(advertise.map(|address| (advertise::VARIABLE.to_owned(), address))).collect(),
         setup,
         agent,
         workdir: own.workdir.or_else(|| defaults.workdir.clone()),
-        advertise,
     };
     Some(pool.map_or_else(|| vec![host.clone()], |(asked, nodes)| asked.hosts(&host, nodes)))
 }
@@ -185,13 +184,13 @@ fn explain_login(section: &mut Section<'_, '_>) {
     }
 }
 
-fn advertise(section: &mut Section<'_, '_>) -> Option<Advertise> {
+fn advertise(section: &mut Section<'_, '_>) -> Option<String> {
     if section.has("advertise") && section.has("slurm") {
         let span = section.key_span("advertise");
         section.problems().add(span, "'advertise' does not apply to Slurm hosts", "remove this key");
         return None;
     }
-    section.parsed("advertise", Advertise::parse)
+    section.parsed("advertise", |text| Advertise::parse(text).map(|_| text.to_owned()))
 }
 
 /// Reads what is asked of Slurm, and the number of nodes.

@@ -29,6 +29,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
+#[doc(hidden)]
 pub use advertise::Advertise;
 pub use scheduler::{Ports, Scheduler, parse_policy, parse_speculate};
 pub use ssh::{Control, SshOptions};
@@ -182,9 +183,6 @@ pub struct Host {
     /// Working directory for tasks, as a path on the host.
     #[serde(with = "as_text")]
     pub workdir: Option<PathBuf>,
-    /// Address at which other hosts reach this host during a detached batch. Needed only behind NAT.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub advertise: Option<Advertise>,
 }
 
 impl Host {
@@ -201,7 +199,6 @@ impl Host {
             setup: None,
             agent: None,
             workdir: None,
-            advertise: None,
         }
     }
 

@@ -228,7 +228,7 @@ impl Member {
                 Some(hint) => format!("{} ({hint})", error.reason),
                 None => error.reason,
             })?;
-        let advertised = host.advertise.as_ref().and_then(|it| it.port).map(|port| Ports { first: port, last: port });
+        let advertised = host.advertise().and_then(|it| it.port).map(|port| Ports { first: port, last: port });
         let listening: Listening = connection.call(&Call::Listen { ports: ports.or(advertised) }).await?;
         let skew_ms = i128::from(listening.now_ms) - i128::from(now_ms());
         Ok(Self { host, connection, listening, skew_ms })
@@ -236,8 +236,8 @@ impl Member {
 
     fn node(&self, secret: u64, certificate: &[u8]) -> Node {
         let Listening { addresses, port, .. } = &self.listening;
-        let addresses = match &self.host.advertise {
-            Some(advertise) => vec![(advertise.host.clone(), advertise.port.unwrap_or(*port))],
+        let addresses = match self.host.advertise() {
+            Some(advertise) => vec![(advertise.host, advertise.port.unwrap_or(*port))],
             None => addresses.iter().map(|address| (address.to_string(), *port)).collect(),
         };
         let (host, daemon) = (self.host.name.clone(), daemon_name(secret, &self.host.name));

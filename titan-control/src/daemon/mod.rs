@@ -31,7 +31,7 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 use titan_engine::faults::lock;
 use titan_engine::launch::Transport;
-use titan_engine::state::disk;
+use titan_engine::state::{disk, make_folders};
 use titan_engine::system::{BoxFuture, System};
 use titan_raft::{Raft, Stream};
 use titan_wal::Storage;
@@ -175,6 +175,7 @@ impl Daemon {
     }
 
     fn configure(&self, membership: Membership) -> io::Result<()> {
+        make_folders(self.directory.path())?;
         self.platform.configure(&membership)?;
         *lock(&self.membership) = Some(Arc::new(membership));
         Ok(())

@@ -11,7 +11,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
 use super::{Driver, REFRESH_INTERVAL};
-use crate::request::{Refusal, Response};
+use crate::request::{Call, Refusal, Request, Response};
 use crate::state::detached::Detached;
 use crate::state::lock;
 
@@ -85,9 +85,7 @@ impl Driver<'_> {
                 let _ = reply.send(Ok(()));
             }
             (Handover::Draining { reply, adopted }, None) => {
-                if self.pause(reply).await {
-                    return Some(adopted);
-                }
+                return self.pause(reply).await.then_some(adopted);
             }
             (Handover::None, _) => {}
         }
@@ -117,29 +115,48 @@ impl Driver<'_> {
     }
 
     fn abandon_handover(&mut self) {
-        self.handover = Handover::None;
+        if let Handover::ReadingValues { reply, .. } | Handover::Draining { reply, .. } =
+            std::mem::take(&mut self.handover)
+        {
+            let _ = reply.send(Err(Refusal::new("another handover has started")));
+        }
         self.sources.iter().for_each(|source| source.set_unbounded(false));
         self.handle(Event::Drain { hosts: BTreeSet::new() });
     }
 
     /// Stops deciding and acknowledging, so that the directory holds all state that the next manager needs. Returns true if
-    /// the handover was then committed. Signals and requests stay queued meanwhile.
+    /// the handover was then committed. Signals and requests wait meanwhile.
     async fn pause(&mut self, reply: Reply) -> bool {
         self.pause.send_replace(true);
         while self.recorder.flush() && !self.recorder.is_idle() && !self.is_over() {
             let progress = self.recorder.progress().await;
             self.on_progress(progress);
         }
-        let mut is_committed = false;
+        let mut deferred = Vec::new();
         if self.recorder.flush() && !self.is_over() && reply.send(Ok(())).is_ok() {
             tracing::info!("paused for a handover");
-            while lock::handover(self.directory.path()).is_some() && Detached::of(self.directory.path()).is_none() {
-                sleep(REFRESH_INTERVAL / 4).await;
+            deferred = self.wait_for_client().await;
+            if Detached::of(self.directory.path()).is_some() {
+                return true;
             }
-            is_committed = Detached::of(self.directory.path()).is_some();
         }
-        tracing::info!(is_committed, "the handover has ended");
-        self.pause.send_replace(is_committed);
-        is_committed
+        tracing::info!("the handover was abandoned");
+        self.pause.send_replace(false);
+        self.abandon_handover();
+        deferred.into_iter().for_each(|call| self.on_request(call));
+        false
+    }
+
+    /// Waits until the client has committed the handover or is gone. Returns the requests that arrived meanwhile.
+    async fn wait_for_client(&mut self) -> Vec<Call> {
+        let (path, mut deferred) = (self.directory.path(), Vec::new());
+        // The next client may have taken the lock before its release was seen. Then only its requests give it away.
+        let is_of_next_client = |call: &Call| matches!(call.request, Request::ReadAllValues | Request::Pause { .. });
+        while lock::handover(path).is_some() && Detached::of(path).is_none() && !deferred.iter().any(is_of_next_client)
+        {
+            sleep(REFRESH_INTERVAL / 4).await;
+            deferred.extend(self.inputs.requests.try_recv());
+        }
+        deferred
     }
 }

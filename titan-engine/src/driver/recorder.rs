@@ -88,6 +88,11 @@ impl<'a> Recorder<'a> {
         self.events.push_back(event);
     }
 
+    /// Appends an entry that is not the manager's own. Later effects wait for it as they do for records.
+    pub(super) fn append(&mut self, entry: Entry) {
+        self.appended = self.journal.append([entry], None);
+    }
+
     /// Passes queued events to the manager until an effect is due. The caller must carry it out before it calls again.
     pub(super) fn next_effect(&mut self, now: Timestamp) -> Option<Effect> {
         loop {
@@ -205,7 +210,6 @@ impl<'a> Recorder<'a> {
 
     /// Waits until the sinks have written all results, or a signal arrives. Returns true if it was not the first signal.
     pub(super) async fn finish_sinks(&mut self, endings: &mut Endings) -> bool {
-        self.ended.is_open = self.manager.counts().is_growing;
         if self.ended.write_error.is_some() {
             return false;
         }

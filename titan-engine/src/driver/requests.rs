@@ -19,7 +19,7 @@ impl Driver<'_> {
         let applied = match request {
             Request::Cancel => {
                 tracing::info!("cancel requested");
-                self.recorder.journal.append([Entry::CancelRequested], None);
+                self.recorder.append(Entry::CancelRequested);
                 self.cancel();
                 Ok(())
             }

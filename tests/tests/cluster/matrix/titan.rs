@@ -5,9 +5,9 @@ use titan_tests::cli::PATIENCE;
 use titan_tests::cli::terminal::Terminal;
 use titan_tests::matrix::{Pace, Recovery, Row, Stage, version};
 use titan_tests::program;
+use titan_tests::random::Random;
 use titan_tests::rig::{Host, Signal, holds_within, wait_until};
 use titan_tests::scene::{CLEAN_SPAN, Run, SHORT_LEASE};
-use titan_tests::random::Random;
 
 /// Variable with the seed from which the moments of kills are drawn.
 const SEED_VARIABLE: &str = "TITAN_MATRIX_SEED";
