@@ -13,7 +13,7 @@ use serde_json::Value;
 use crate::figure::{Subject, Target};
 use crate::memory;
 use crate::runner::Runner;
-use crate::{Bench, Place};
+use crate::{Bench, Targets};
 use titan_config::cluster::{Cluster, Host, Reach};
 use titan_engine::launch::ssh_options::{Destination, SSH};
 use titan_engine::launch::{binaries, script};
@@ -49,7 +49,7 @@ enum Flow {
     OutputHere,
 }
 
-pub(crate) fn measure(bench: &mut Bench, place: &Place) -> io::Result<()> {
+pub(crate) fn measure(bench: &mut Bench, place: &Targets) -> io::Result<()> {
     let site = Site::new(&place.cluster, place.file.as_deref(), &bench.runner)?;
     start(bench, &site)?;
     copies(bench, &site)?;

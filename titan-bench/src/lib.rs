@@ -59,14 +59,14 @@ pub struct Options {
     /// True if other programs are measured too.
     pub peers: bool,
     /// Hosts for the section of that name.
-    pub place: Option<Place>,
+    pub place: Option<Targets>,
     /// Receives each figure as a sentence, as soon as it is there.
     pub tell: fn(&str),
 }
 
 /// Hosts to measure.
 #[derive(Debug)]
-pub struct Place {
+pub struct Targets {
     /// The hosts.
     pub cluster: Cluster,
     /// The cluster file that they are from, if they are from one.

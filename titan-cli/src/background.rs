@@ -82,7 +82,7 @@ pub(crate) fn leave_word(batch: &Path, words: &str) -> io::Result<()> {
     std::fs::write(batch.join(PRINTED), "")
 }
 
-/// Starts a titan in the background that brings a batch home, until its stdin is closed.
+/// Starts a background process that downloads a batch's results until its stdin is closed.
 pub(crate) fn fetch(batch: &Stored, batch_dir: Option<&Path>) -> io::Result<Child> {
     let mut command = Command::new("/proc/self/exe");
     command.arg0(std::env::args_os().next().unwrap_or_else(|| "titan".into()));

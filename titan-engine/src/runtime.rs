@@ -56,13 +56,13 @@ fn start() -> io::Result<Runtime> {
 
 /// Checks that as many threads can be started as the runtime will start. The runtime panics where they can't.
 fn check_room() -> io::Result<()> {
-    let door = Mutex::new(());
-    let shut = door.lock();
+    let barrier = Mutex::new(());
+    let guard = barrier.lock();
     thread::scope(|scope| {
         // The threads wait for the lock, so that all are there at the same time.
-        let start = |_| thread::Builder::new().spawn_scoped(scope, || drop(door.lock()));
+        let start = |_| thread::Builder::new().spawn_scoped(scope, || drop(barrier.lock()));
         let started = (0..=WORKERS).map(start).collect::<io::Result<Vec<_>>>();
-        drop(shut);
+        drop(guard);
         started.map(drop)
     })
 }

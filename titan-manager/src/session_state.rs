@@ -1,5 +1,5 @@
-//! titan's side of one session with a worker. It knows which attempts the worker was given, and refuses what the worker
-//! may not send. Like the session below it, it does no I/O: the driver and the simulator both feed it their streams.
+//! The manager's side of one session with a worker. It tracks the worker's attempts and rejects messages that the
+//! worker may not send. It does no I/O: the driver and the simulator both feed it their streams.
 
 use std::collections::BTreeMap;
 
@@ -12,40 +12,40 @@ use titan_proto::time::Timestamp;
 
 /// Store for the results that attempts send.
 pub trait Results {
-    /// Keeps the next bytes of an attempt's result.
+    /// Stores the next bytes of an attempt's result.
     ///
     /// # Errors
-    /// The bytes can't be kept.
-    fn append(&mut self, attempt: AttemptId, data: &[u8]) -> Result<(), Unkept>;
+    /// The bytes cannot be stored.
+    fn append(&mut self, attempt: AttemptId, data: &[u8]) -> Result<(), StoreError>;
 
-    /// Ends the result of an attempt that has told its outcome. Returns the outcome that counts, which is a failure if
-    /// the result isn't whole.
+    /// Finishes the result of an attempt that has reported its outcome. Returns the effective outcome, which is a
+    /// failure if the result is incomplete.
     fn finish(&mut self, attempt: AttemptId, outcome: Outcome, summary: ResultSummary) -> Outcome;
 
-    /// Drops the result of an attempt: it doesn't count, and nothing more comes.
+    /// Discards the result of an attempt. No more bytes follow.
     fn abandon(&mut self, attempt: AttemptId);
 }
 
-/// Reason why bytes can't be kept.
+/// Reason why bytes cannot be stored.
 #[derive(Debug)]
-pub enum Unkept {
-    /// The sender does something that no agent does.
+pub enum StoreError {
+    /// The sender violated the protocol.
     Sender(String),
-    /// This machine can't keep them. The attempt fails with this reason.
-    Here(String),
+    /// Local storage failed. The attempt fails with this reason.
+    Local(String),
 }
 
-/// Way in which a worker does something that no agent does. Its session is over.
+/// A protocol violation by a worker, which ends its session.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Broken {
-    /// Its frames aren't in order.
+    /// Its frames are out of order.
     #[error("{0}")]
     Session(#[from] SessionError),
-    /// The worker sends bytes that are no message.
+    /// The worker sent bytes that do not decode as a message.
     #[error("{0}")]
     Codec(#[from] CodecError),
-    /// The worker sends something that it wasn't asked for.
+    /// The worker sent something that was not requested.
     #[error("{0}")]
     Unasked(String),
 }
@@ -55,32 +55,32 @@ pub enum Broken {
 pub enum Heard {
     /// A message, for the manager.
     Message(ToManager),
-    /// Only a sign of life.
+    /// Only a proof of liveness.
     Nothing,
 }
 
-/// State of an attempt that the worker was given.
+/// State of an attempt assigned to the worker.
 #[derive(Debug)]
-enum Given {
+enum AttemptState {
     /// The attempt may send its result.
     Open,
-    /// The attempt counts as this when it has ended, and nothing of its result is kept.
-    Unkept(Outcome),
-    /// The attempt has told its outcome: nothing more comes.
-    Over,
+    /// The attempt gets this outcome when it ends, and its result is discarded.
+    Discarded(Outcome),
+    /// The attempt has reported its outcome; nothing more follows.
+    Ended,
 }
 
 /// One session, as titan sees it.
 #[derive(Debug)]
 pub struct SessionState {
-    /// The session itself: what is to be written, when, and whether it is over.
+    /// The underlying session: what to transmit, when, and whether it has ended.
     pub session: Session,
-    /// The attempts that the worker was given and that it hasn't been told to forget.
-    given: BTreeMap<AttemptId, Given>,
+    /// Attempts assigned to the worker and not yet acknowledged.
+    given: BTreeMap<AttemptId, AttemptState>,
 }
 
 impl SessionState {
-    /// Makes a desk for a session that has just begun.
+    /// Creates the state for a new session.
     pub fn new(session: Session) -> Self {
         Self { session, given: BTreeMap::new() }
     }
@@ -94,7 +94,7 @@ impl SessionState {
         let bytes = codec::encode(message)?;
         match message {
             ToAgent::Start { attempt, .. } | ToAgent::Adopt { attempt, .. } => {
-                self.given.insert(*attempt, Given::Open);
+                self.given.insert(*attempt, AttemptState::Open);
             }
             ToAgent::Acknowledge { attempt } => self.forget(*attempt, results),
             _ => {}
@@ -103,9 +103,9 @@ impl SessionState {
         Ok(())
     }
 
-    /// Keeps nothing of an attempt that was just adopted. It counts as CANCELLED when it has ended.
+    /// Discards the result of an attempt that was just adopted. It counts as CANCELLED when it ends.
     pub fn ignore(&mut self, attempt: AttemptId) {
-        self.given.insert(attempt, Given::Unkept(Outcome::Cancelled));
+        self.given.insert(attempt, AttemptState::Discarded(Outcome::Cancelled));
     }
 
     /// Handles a frame that has arrived.
@@ -135,17 +135,17 @@ impl SessionState {
             }
             other => return Ok(other),
         };
-        let given = self.given.get_mut(&attempt).map(|given| std::mem::replace(given, Given::Over));
+        let given = self.given.get_mut(&attempt).map(|given| std::mem::replace(given, AttemptState::Ended));
         let outcome = match (given, outcome.result()) {
-            (None | Some(Given::Over), _) => {
+            (None | Some(AttemptState::Ended), _) => {
                 return Err(Broken::Unasked(format!(
                     "received an outcome for attempt {attempt}, which the agent is not running"
                 )));
             }
-            (Some(Given::Unkept(_)), _) if outcome == Outcome::Cancelled => outcome,
-            (Some(Given::Unkept(instead)), _) => instead,
-            (Some(Given::Open), Some(summary)) => results.finish(attempt, outcome, summary),
-            (Some(Given::Open), None) => {
+            (Some(AttemptState::Discarded(_)), _) if outcome == Outcome::Cancelled => outcome,
+            (Some(AttemptState::Discarded(instead)), _) => instead,
+            (Some(AttemptState::Open), Some(summary)) => results.finish(attempt, outcome, summary),
+            (Some(AttemptState::Open), None) => {
                 results.abandon(attempt);
                 outcome
             }
@@ -155,9 +155,9 @@ impl SessionState {
 
     fn on_bytes(&mut self, attempt: AttemptId, data: &[u8], results: &mut impl Results) -> Result<(), Broken> {
         match self.given.get(&attempt) {
-            Some(Given::Open) => {}
-            Some(Given::Unkept(_)) => return Ok(()),
-            Some(Given::Over) | None => {
+            Some(AttemptState::Open) => {}
+            Some(AttemptState::Discarded(_)) => return Ok(()),
+            Some(AttemptState::Ended) | None => {
                 return Err(Broken::Unasked(format!(
                     "received a result for attempt {attempt}, which the agent is not running"
                 )));
@@ -165,10 +165,10 @@ impl SessionState {
         }
         match results.append(attempt, data) {
             Ok(()) => Ok(()),
-            Err(Unkept::Sender(reason)) => Err(Broken::Unasked(reason)),
-            Err(Unkept::Here(reason)) => {
+            Err(StoreError::Sender(reason)) => Err(Broken::Unasked(reason)),
+            Err(StoreError::Local(reason)) => {
                 results.abandon(attempt);
-                self.given.insert(attempt, Given::Unkept(Outcome::failed(reason)));
+                self.given.insert(attempt, AttemptState::Discarded(Outcome::failed(reason)));
                 Ok(())
             }
         }
@@ -199,13 +199,13 @@ mod tests {
     }
 
     impl Results for Small {
-        fn append(&mut self, attempt: AttemptId, data: &[u8]) -> Result<(), Unkept> {
+        fn append(&mut self, attempt: AttemptId, data: &[u8]) -> Result<(), StoreError> {
             if self.is_full {
-                return Err(Unkept::Here("no room".to_owned()));
+                return Err(StoreError::Local("no room".to_owned()));
             }
             let part = self.parts.entry(attempt).or_default();
             part.extend_from_slice(data);
-            if part.len() > 4 { Err(Unkept::Sender("too much".to_owned())) } else { Ok(()) }
+            if part.len() > 4 { Err(StoreError::Sender("too much".to_owned())) } else { Ok(()) }
         }
 
         fn finish(&mut self, attempt: AttemptId, outcome: Outcome, summary: ResultSummary) -> Outcome {
@@ -218,9 +218,9 @@ mod tests {
         }
     }
 
-    /// A desk whose worker was given attempt 1, and what it sends next.
+    /// A session whose worker was assigned attempt 1, and what the worker sends next.
     struct Case {
-        desk: SessionState,
+        state: SessionState,
         results: Small,
         sequence: u64,
     }
@@ -235,18 +235,18 @@ mod tests {
 
     impl Case {
         fn new() -> Self {
-            let desk = SessionState::new(Session::new(Timestamp::default(), Duration::from_secs(1)));
-            let mut case = Self { desk, results: Small::default(), sequence: 0 };
+            let state = SessionState::new(Session::new(Timestamp::default(), Duration::from_secs(1)));
+            let mut case = Self { state, results: Small::default(), sequence: 0 };
             let task = TaskId { job: JobId(0), index: 0 };
             let start = ToAgent::Start { attempt: attempt(1), task, tried: 1, part: Part::OfJob };
-            case.desk.say(&start, &mut case.results).unwrap();
+            case.state.say(&start, &mut case.results).unwrap();
             case
         }
 
         fn frame(&mut self, kind: FrameKind, payload: Vec<u8>) -> Result<Heard, String> {
             self.sequence += 1;
             let frame = Frame { kind, sequence: self.sequence, acknowledged: 0, payload: payload.into() };
-            self.desk.on_frame(Timestamp::default(), frame, &mut self.results).map_err(|error| error.to_string())
+            self.state.on_frame(Timestamp::default(), frame, &mut self.results).map_err(|error| error.to_string())
         }
 
         fn bytes(&mut self, number: u32, data: &[u8]) -> Result<Heard, String> {
@@ -315,7 +315,7 @@ mod tests {
         assert!(case.results.parts.is_empty());
         assert_eq!(case.ends(1, completed(3)), Ok(Outcome::failed("no room")));
         let mut case = Case::new();
-        case.desk.ignore(attempt(1));
+        case.state.ignore(attempt(1));
         case.bytes(1, b"abcde").unwrap();
         assert!(case.results.parts.is_empty());
         assert_eq!(case.ends(1, completed(5)), Ok(Outcome::Cancelled));

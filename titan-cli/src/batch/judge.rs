@@ -81,7 +81,7 @@ impl Judged {
             outputs: &self.outputs,
             exit_code: self.code,
             has_phases: !is_command && running.detached.is_none(),
-            came_home: running.detached.is_some(),
+            is_download: running.detached.is_some(),
             ended: Instant::now(),
         };
         let is_empty = ended.verdict.is_some_and(|verdict| verdict.completed + verdict.failed + verdict.cancelled == 0);

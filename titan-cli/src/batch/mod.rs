@@ -1,9 +1,11 @@
-//! Runs a batch for a person: shows its progress, prints what its tasks write, and turns its end into an exit code.
+//! Runs a batch from the command line: shows its progress, prints its tasks' output, and maps its outcome to an exit
+//! code.
 //!
 //! # Layout
 //! - this file: from a batch to its exit code.
-//! - [`begin`]: gives a new batch its directory. [`detached`]: hands it over to its hosts, and ends a download.
-//! - [`judge`]: exit code and messages at the end.
+//! - [`begin`]: creates a new batch's directory.
+//! - [`detached`]: detaches a batch, and finishes a download.
+//! - [`judge`]: the exit code and the final messages.
 
 pub(crate) mod begin;
 pub(crate) mod detached;

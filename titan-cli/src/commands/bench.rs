@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::{process, thread};
 
 use clap::Args;
-use titan_bench::{Bench, Options, Place, Section};
+use titan_bench::{Bench, Options, Section, Targets};
 
 use crate::exit::{self, Failure};
 use crate::host_selection::{HostOptions, HostSelection};
@@ -86,12 +86,12 @@ fn clear_when_ended(clear: impl FnOnce() + Send + 'static) {
 }
 
 /// Resolves the hosts to measure, if any are named.
-fn place(args: &BenchArgs) -> Result<Option<Place>, Failure> {
+fn place(args: &BenchArgs) -> Result<Option<Targets>, Failure> {
     if args.cluster.is_some() || !args.hosts.is_empty() {
         let (cluster, hosts) = (args.cluster.clone(), args.hosts.clone());
         let HostSelection { cluster, choice, .. } =
             HostSelection::of(&HostOptions { cluster, hosts, ..HostOptions::default() })?;
-        return Ok(Some(Place {
+        return Ok(Some(Targets {
             cluster,
             file: choice.file.map(std::path::absolute).transpose().map_err(titan_config::Error::from)?,
         }));

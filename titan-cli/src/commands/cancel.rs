@@ -21,7 +21,7 @@ use titan_config::Error;
 use titan_config::cluster::Host;
 use titan_config::text::printable;
 use titan_control::client::{Client, Delivery};
-use titan_engine::driver::handshake::{farewell, hear_hello, meeting};
+use titan_engine::driver::handshake::{meeting, read_hello, shut_down_agent};
 use titan_engine::launch::{Launching, launcher_for};
 use titan_engine::request::Request;
 use titan_engine::state::detached::Detached;
@@ -149,8 +149,8 @@ fn stop_agents(batch: &Stored, Opened { directory, specification, past }: &Opene
         // The folder of the tasks may be gone, and isn't needed to meet the agent.
         let launcher = launcher_for(&Host { workdir: None, ..host.clone() }, &launching.ssh);
         let mut link = launcher.launch(&launching, &meeting(secret, &host.name)).await?;
-        let (agent, _) = hear_hello(&mut link).await?;
-        farewell(link, agent, epoch).await;
+        let (agent, _) = read_hello(&mut link).await?;
+        shut_down_agent(link, agent, epoch).await;
         Ok(())
     };
     let told =

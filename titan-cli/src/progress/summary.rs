@@ -37,8 +37,8 @@ pub(crate) struct Summary<'a> {
     pub(crate) exit_code: u8,
     /// True if it tells how the time divides.
     pub(crate) has_phases: bool,
-    /// True if others have run the batch, so that only the way home took time here.
-    pub(crate) came_home: bool,
+    /// True if the batch ran detached, so that the elapsed time is only that of the download.
+    pub(crate) is_download: bool,
     pub(crate) ended: Instant,
 }
 
@@ -86,7 +86,7 @@ impl Summary<'_> {
             Some(verdict) => counted(verdict.completed, "task"),
             None => counted(self.progress.tally.completed, "task"),
         };
-        let how = if self.came_home { ", downloaded in" } else { " in" };
+        let how = if self.is_download { ", downloaded in" } else { " in" };
         let mut text = format!("{made}: {tasks}{how} {seconds:.2} s");
         if let Some(Verdict { end: titan_manager::End::Halted(_), cancelled, .. }) = self.verdict {
             text.push_str(&format!(", halted with {cancelled} cancelled"));
@@ -97,7 +97,7 @@ impl Summary<'_> {
         if self.progress.tally.retries > 0 {
             text.push_str(&format!(", {} retried", self.progress.tally.retries));
         }
-        for (name, total) in self.written.filter(|_| !self.came_home).map(|of| &of.totals[..]).unwrap_or_default() {
+        for (name, total) in self.written.filter(|_| !self.is_download).map(|of| &of.totals[..]).unwrap_or_default() {
             text.push_str(&format!(", {}{name}/s", metric(*total as f64 / seconds.max(1e-9))));
         }
         text

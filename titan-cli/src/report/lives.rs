@@ -1,11 +1,12 @@
-//! When titans worked on the batch, and when none did: it was interrupted, or handed over. One that only brings results home does no work.
+//! The periods in which a manager ran the batch, and the gaps caused by interruptions and handovers. A download does
+//! not count as running.
 
 use titan_manager::journal::Boot;
 
-/// Least time between two events that are remembered, in milliseconds.
+/// Minimum interval between two remembered events, in milliseconds.
 const GRAIN_MS: u64 = 100;
 
-/// Times are in milliseconds since 1970. Entries of a batch that comes home are older than the titan that brings it.
+/// Times are Unix milliseconds. Downloaded entries are older than the process that downloads them.
 #[derive(Debug, Default)]
 pub(super) struct Lives {
     lives: Vec<Life>,
@@ -18,32 +19,33 @@ pub(super) struct Lives {
 #[derive(Debug)]
 struct Life {
     began_ms: u64,
-    /// True if it belongs to the hosts of a batch that was left to them.
+    /// True if the manager ran on the hosts of a detached batch.
     is_of_hosts: bool,
-    may_only_bring: bool,
-    only_brings: bool,
+    may_be_download: bool,
+    is_download: bool,
 }
 
 impl Lives {
     pub(super) fn begin(&mut self, boot: &Boot, began_ms: u64) {
         let is_of_hosts = *boot == Boot::Replicated;
         // Titan 0.2.0 logged a start for each download. Such a start follows one on the hosts, or another download.
-        let follows_hosts = self.lives.last().is_some_and(|life| life.is_of_hosts || life.only_brings);
-        let may_only_bring = !is_of_hosts && follows_hosts && !std::mem::take(&mut self.is_local_again);
-        self.lives.push(Life { began_ms, is_of_hosts, may_only_bring, only_brings: false });
+        let follows_hosts = self.lives.last().is_some_and(|life| life.is_of_hosts || life.is_download);
+        let may_be_download = !is_of_hosts && follows_hosts && !std::mem::take(&mut self.is_local_again);
+        self.lives.push(Life { began_ms, is_of_hosts, may_be_download, is_download: false });
         self.is_downloading &= is_of_hosts;
     }
 
-    /// Notes that the replicated log was downloaded up to a position. A manager resets that to 0 when it starts locally.
+    /// Records that the replicated log was downloaded up to a position. A manager resets that to 0 when it starts
+    /// locally.
     pub(super) fn bring(&mut self, until: u64) {
         (self.is_downloading, self.is_local_again) = (until > 0, until == 0);
         if let Some(local) = self.lives.iter_mut().rev().find(|life| !life.is_of_hosts) {
-            local.only_brings |= local.may_only_bring && until > 0;
+            local.is_download |= local.may_be_download && until > 0;
         }
     }
 
     /// Returns true if the last entries were downloaded, so that an end that follows is only that of the download.
-    pub(super) fn only_brings(&self) -> bool {
+    pub(super) fn is_download(&self) -> bool {
         self.is_downloading
     }
 
@@ -53,15 +55,15 @@ impl Lives {
         }
     }
 
-    /// Returns when titans began to work, in order.
+    /// Returns the start times of the managers, in order.
     pub(super) fn began_ms(&self) -> Vec<u64> {
         let mut began: Vec<u64> =
-            self.lives.iter().filter(|life| !life.only_brings).map(|life| life.began_ms).collect();
+            self.lives.iter().filter(|life| !life.is_download).map(|life| life.began_ms).collect();
         began.sort_unstable();
         began
     }
 
-    /// Returns how long no titan worked, in milliseconds.
+    /// Returns how long no manager was running, in milliseconds.
     pub(super) fn paused_ms(&self) -> u64 {
         let began = self.began_ms();
         let mut events = [&self.events_ms[..], &began].concat();
@@ -89,19 +91,19 @@ mod tests {
     }
 
     #[test]
-    fn hosts_that_ran_the_batch_alone_made_no_pause_until_it_came_home() {
+    fn a_detached_run_is_no_pause() {
         let mut lives = Lives::default();
         lives.begin(&Boot::Replicated, 1_000);
-        // In the morning their entries come, with their own times.
+        // The entries are downloaded later, with their original times.
         lives.begin(&"here".into(), 90_000);
         lives.begin(&Boot::Replicated, 3_000);
         [4_000, 80_000].iter().for_each(|at| lives.note(*at));
         lives.bring(9);
-        assert!(lives.only_brings());
+        assert!(lives.is_download());
         assert_eq!((lives.began_ms(), lives.paused_ms()), (vec![1_000, 3_000], 2_000));
-        // What is tried again here is work.
+        // Local retries count as running.
         lives.begin(&"here".into(), 95_000);
-        assert!(!lives.only_brings());
+        assert!(!lives.is_download());
         assert_eq!(lives.paused_ms(), 2_000 + 15_000);
     }
 
@@ -112,7 +114,7 @@ mod tests {
             lives.begin(&"here".into(), began_ms);
             lives.begin(&Boot::Replicated, began_ms + 500);
             lives.bring(9);
-            assert!(lives.only_brings());
+            assert!(lives.is_download());
             lives.bring(0);
         }
         assert_eq!(lives.began_ms(), [1_000, 1_500, 50_000, 50_500]);

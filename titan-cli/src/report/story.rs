@@ -145,8 +145,8 @@ impl Story {
                 }
             }
             Entry::Downloaded { until, .. } => self.lives.bring(until),
-            Entry::Ended { at_ms, .. } if !self.lives.only_brings() => self.pass(at_ms),
-            // A titan that only brings results home notes these too.
+            Entry::Ended { at_ms, .. } if !self.lives.is_download() => self.pass(at_ms),
+            // A download records these too.
             Entry::Manager { record: Record::Grown { .. } | Record::Closed { .. }, .. } => {}
             Entry::Manager { record, at_ms } => {
                 self.pass(at_ms);

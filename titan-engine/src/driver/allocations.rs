@@ -1,4 +1,4 @@
-//! Hosts that an engine such as Slurm lends: asked for when tasks wait, and given back when they have nothing to do.
+//! Hosts that a scheduler such as Slurm allocates: requested when tasks wait, and released when idle.
 
 use std::time::Duration;
 
@@ -8,98 +8,99 @@ use tokio::time::Instant;
 
 use titan_config::cluster::{Host, Reach};
 
-/// Most hosts of a pool that stand in the queue at once: others of the same user wait there too.
-const MOST_ASKED: usize = 2;
+/// Maximum number of a pool's requests in the scheduler's queue, which the user's other jobs share.
+const MAX_PENDING: usize = 2;
 
-/// What a host's task knows of the need for it.
+/// Demand for a host, as its host task sees it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Wanted {
     pub(crate) is_wanted: bool,
-    /// Number of times that it was given back.
-    pub(crate) turns: u32,
+    /// Number of times the allocation has been released.
+    pub(crate) releases: u32,
 }
 
-/// A host that is allocated.
+/// A host that the scheduler allocates on demand.
 #[derive(Debug)]
-struct Seat {
+struct PoolHost {
     host: HostId,
     name: String,
-    /// Time after which it is given back if it has nothing to do. None: never.
+    /// Idle time after which the allocation is released. `None` means never.
     idle: Option<Duration>,
-    /// Number of tasks that it runs at once, as far as that is known.
+    /// Number of slots, as far as it is known.
     slots: u32,
-    /// Tells the host's task whether the host is wanted.
+    /// Signals the demand to the host task.
     wanted: watch::Sender<Wanted>,
     worker: Option<WorkerId>,
     idle_since: Option<Instant>,
 }
 
-impl Seat {
+impl PoolHost {
     fn is_wanted(&self) -> bool {
         self.wanted.borrow().is_wanted
     }
 
-    fn give_back(&self) {
-        self.wanted.send_modify(|wanted| *wanted = Wanted { is_wanted: false, turns: wanted.turns + 1 });
+    fn release(&self) {
+        self.wanted.send_modify(|wanted| *wanted = Wanted { is_wanted: false, releases: wanted.releases + 1 });
     }
 }
 
-/// Hosts that are alike.
+/// A group of identical hosts.
 #[derive(Debug)]
 struct Pool {
     name: String,
-    /// What one of them has, once one was there.
+    /// Capacity of each host, known once one has joined.
     like: Option<Capacity>,
-    seats: Vec<Seat>,
+    members: Vec<PoolHost>,
 }
 
-/// All hosts that are allocations.
+/// All hosts that are allocated on demand.
 #[derive(Debug, Default)]
 pub(crate) struct Allocations(Vec<Pool>);
 
 impl Allocations {
-    /// Adds a host if it is allocated. Its task may start it as long as the receiver says so.
+    /// Adds a host if it is allocated on demand. Its task may launch it while the receiver says that it is wanted.
     pub(crate) fn add(&mut self, id: HostId, host: &Host) -> Option<watch::Receiver<Wanted>> {
         let Reach::Slurm(node) = &host.reach else { return None };
-        // The nodes of titan's own job are there anyway.
+        // The nodes of the job in which titan runs are already allocated.
         let is_own = node.node.is_some();
-        let (wanted, receiver) = watch::channel(Wanted { is_wanted: is_own, turns: 0 });
+        let (wanted, receiver) = watch::channel(Wanted { is_wanted: is_own, releases: 0 });
         let idle = (!is_own).then_some(node.idle);
         let name = host.name.clone();
-        let seat = Seat { host: id, name, idle, slots: host.guessed_slots(), wanted, worker: None, idle_since: None };
+        let member =
+            PoolHost { host: id, name, idle, slots: host.guessed_slots(), wanted, worker: None, idle_since: None };
         match self.0.iter_mut().find(|pool| pool.name == node.pool) {
-            Some(pool) => pool.seats.push(seat),
-            None => self.0.push(Pool { name: node.pool.clone(), like: None, seats: vec![seat] }),
+            Some(pool) => pool.members.push(member),
+            None => self.0.push(Pool { name: node.pool.clone(), like: None, members: vec![member] }),
         }
         Some(receiver)
     }
 
     pub(crate) fn hosts(&self) -> impl Iterator<Item = HostId> {
-        self.0.iter().flat_map(|pool| &pool.seats).map(|seat| seat.host)
+        self.0.iter().flat_map(|pool| &pool.members).map(|member| member.host)
     }
 
-    /// Notes that a host is there.
+    /// Records that a host has joined.
     pub(crate) fn join(&mut self, host: HostId, worker: WorkerId, capacity: &Capacity) {
         for pool in &mut self.0 {
-            if let Some(seat) = pool.seats.iter_mut().find(|seat| seat.host == host) {
-                (seat.worker, seat.idle_since, seat.slots) = (Some(worker), None, capacity.slots);
+            if let Some(member) = pool.members.iter_mut().find(|member| member.host == host) {
+                (member.worker, member.idle_since, member.slots) = (Some(worker), None, capacity.slots);
                 pool.like = Some(capacity.clone());
             }
         }
     }
 
-    /// Notes that a host has gone. Returns false if it isn't allocations.
+    /// Records that a host has left. Returns false if it is not allocated on demand.
     pub(crate) fn leave(&mut self, host: HostId) -> bool {
-        let seat = self.0.iter_mut().flat_map(|pool| &mut pool.seats).find(|seat| seat.host == host);
-        seat.map(|seat| seat.worker = None).is_some()
+        let member = self.0.iter_mut().flat_map(|pool| &mut pool.members).find(|member| member.host == host);
+        member.map(|member| member.worker = None).is_some()
     }
 
-    /// Forgets a host that is given up.
+    /// Removes a host that titan has given up on.
     pub(crate) fn give_up(&mut self, host: HostId) {
-        self.0.iter_mut().for_each(|pool| pool.seats.retain(|seat| seat.host != host));
+        self.0.iter_mut().for_each(|pool| pool.members.retain(|member| member.host != host));
     }
 
-    /// Asks for hosts as long as tasks wait, and gives back what isn't needed. Returns what the manager has to know.
+    /// Requests hosts while tasks wait, and releases unneeded ones. Returns the events for the manager.
     pub(crate) fn review(&mut self, manager: &Manager, now: Instant) -> Vec<Event> {
         self.0.iter_mut().flat_map(|pool| pool.review(manager, now)).collect()
     }
@@ -109,49 +110,49 @@ impl Pool {
     fn review(&mut self, manager: &Manager, now: Instant) -> Vec<Event> {
         let (waiting, missing) = manager.wanting();
         let like = self.like.as_ref();
-        // All have the same but for their names, and a task may want one of a certain name.
-        let could_help = |seat: &Seat| {
-            missing > 0 || waiting > 0 && like.is_none_or(|like| manager.could_use(&like.of_name(&seat.name)))
+        // The hosts differ only in their names, but a task may require a certain name.
+        let could_help = |member: &PoolHost| {
+            missing > 0 || waiting > 0 && like.is_none_or(|like| manager.could_use(&like.of_name(&member.name)))
         };
         let (mut events, mut has_idle) = (Vec::new(), false);
-        for seat in &mut self.seats {
-            let Some(idle) = seat.idle else { continue };
-            let is_over = match seat.worker {
-                None => seat.is_wanted() && !could_help(seat),
-                // Another one in its place has more time left.
+        for member in &mut self.members {
+            let Some(idle) = member.idle else { continue };
+            let is_over = match member.worker {
+                None => member.is_wanted() && !could_help(member),
+                // A new allocation would have more time left.
                 Some(worker) if manager.is_spent(worker) => true,
                 Some(worker) if manager.is_idle(worker) && missing == 0 => {
-                    has_idle |= could_help(seat);
-                    now - *seat.idle_since.get_or_insert(now) >= idle
+                    has_idle |= could_help(member);
+                    now - *member.idle_since.get_or_insert(now) >= idle
                 }
                 Some(_) => {
-                    seat.idle_since = None;
+                    member.idle_since = None;
                     false
                 }
             };
             if is_over {
-                seat.give_back();
-                events.extend(seat.worker.take().map(|worker| Event::LetGo { worker }));
+                member.release();
+                events.extend(member.worker.take().map(|worker| Event::LetGo { worker }));
             }
         }
-        // While one has nothing to do, another one would help nobody.
+        // While one host is idle, another would not help.
         if !has_idle {
-            let able = self.seats.iter().filter(|seat| could_help(seat)).collect::<Vec<_>>();
-            ask(&able, waiting, missing);
+            let able = self.members.iter().filter(|member| could_help(member)).collect::<Vec<_>>();
+            request(&able, waiting, missing);
         }
         events
     }
 }
 
-/// Asks for as many of these hosts as tasks need.
-fn ask(seats: &[&Seat], waiting: u64, missing: u64) {
+/// Requests as many of these hosts as the tasks need.
+fn request(members: &[&PoolHost], waiting: u64, missing: u64) {
     loop {
-        let asked: Vec<_> = seats.iter().filter(|seat| seat.is_wanted() && seat.worker.is_none()).collect();
-        let room: u64 = asked.iter().map(|seat| u64::from(seat.slots)).sum();
-        if asked.len() >= MOST_ASKED || (waiting <= room && missing <= asked.len() as u64) {
+        let asked: Vec<_> = members.iter().filter(|member| member.is_wanted() && member.worker.is_none()).collect();
+        let room: u64 = asked.iter().map(|member| u64::from(member.slots)).sum();
+        if asked.len() >= MAX_PENDING || (waiting <= room && missing <= asked.len() as u64) {
             return;
         }
-        let Some(next) = seats.iter().find(|seat| !seat.is_wanted()) else { return };
+        let Some(next) = members.iter().find(|member| !member.is_wanted()) else { return };
         next.wanted.send_modify(|wanted| wanted.is_wanted = true);
     }
 }
@@ -165,7 +166,7 @@ mod tests {
     use super::*;
     use titan_config::cluster::slurm::Asked;
 
-    fn lent(nodes: u32) -> (Allocations, Vec<watch::Receiver<Wanted>>) {
+    fn allocated(nodes: u32) -> (Allocations, Vec<watch::Receiver<Wanted>>) {
         let (mut allocations, like) = (Allocations::default(), Host::new("slurm", Reach::Local));
         let hosts = Asked::parse("-c 2").unwrap().hosts(&like, nodes);
         let wanted = hosts.iter().zip(0..).map(|(host, id)| allocations.add(HostId(id), host).unwrap()).collect();
@@ -173,8 +174,8 @@ mod tests {
     }
 
     #[test]
-    fn hosts_are_asked_for_as_tasks_need_them_and_given_back() {
-        let (mut allocations, wanted) = lent(4);
+    fn hosts_are_requested_as_tasks_need_them_and_released() {
+        let (mut allocations, wanted) = allocated(4);
         let now = Instant::now();
         let asked = || wanted.iter().map(|wanted| wanted.borrow().is_wanted).collect::<Vec<_>>();
         let mut manager = Manager::new(Config::default());

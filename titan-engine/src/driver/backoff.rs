@@ -1,27 +1,28 @@
-//! Decides when a host is started again after a failure, and when it is given up.
+//! Decides when to relaunch a host's agent after a failure, and when to give up.
 
 use std::time::Duration;
 
 use crate::launch::Lasting;
 use tokio::time::Instant;
 
-/// First wait before another start. It doubles each time, up to `LAST_WAIT`.
-const FIRST_WAIT: Duration = Duration::from_millis(250);
-const LAST_WAIT: Duration = Duration::from_secs(5);
-/// Length of a series of failures after which waits may grow to `LONG_WAIT`: a host that was switched off is asked seldom.
-const LONG_ROW: Duration = Duration::from_secs(600);
-const LONG_WAIT: Duration = Duration::from_secs(30);
-/// A session that lives longer than this ends a series of failures.
-const STEADY_SPAN: Duration = Duration::from_secs(10);
+/// Initial retry delay. It doubles each time, up to `MAX_DELAY`.
+const INITIAL_DELAY: Duration = Duration::from_millis(250);
+const MAX_DELAY: Duration = Duration::from_secs(5);
+/// Duration of a failure streak after which delays may grow to `LONG_DELAY`, so that a powered-off host is rarely
+/// polled.
+const LONG_STREAK: Duration = Duration::from_secs(600);
+const LONG_DELAY: Duration = Duration::from_secs(30);
+/// A session that lasts longer than this ends a failure streak.
+const STABLE_SESSION: Duration = Duration::from_secs(10);
 
-/// Number of short sessions in a row from which on they are no accident.
+/// Number of consecutive short sessions that indicates a persistent problem.
 const SHORT_SESSIONS: u32 = 3;
 
 /// Limits on how long a host's failures are tolerated.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Patience {
+pub(crate) struct RetryPolicy {
     pub lease: Duration,
-    /// True if hosts that aren't there at the beginning are waited for.
+    /// Whether to wait for hosts that are unreachable at the start.
     pub waits_at_start: bool,
     pub start_timeout: Duration,
 }
@@ -30,49 +31,48 @@ pub(crate) struct Patience {
 #[derive(Debug, Default)]
 pub(crate) struct History {
     has_joined: bool,
-    row: Option<Row>,
+    streak: Option<Streak>,
     /// Short sessions since the last steady session or failed start.
     short_sessions: u32,
 }
 
-/// A series of failed starts and short sessions.
+/// A streak of failed launches and short sessions.
 #[derive(Debug)]
-struct Row {
+struct Streak {
     since: Instant,
     wait: Duration,
 }
 
 impl History {
-    /// Notes the end of a session that lived this long.
+    /// Records the end of a session with this duration.
     pub(crate) fn on_session_ended(&mut self, lived: Duration) {
         self.has_joined = true;
-        if lived > STEADY_SPAN {
-            (self.row, self.short_sessions) = (None, 0);
+        if lived > STABLE_SESSION {
+            (self.streak, self.short_sessions) = (None, 0);
         } else {
             self.short_sessions += 1;
         }
     }
 
-    /// Notes a failed start. The count of short sessions begins again, since they are another kind of trouble.
+    /// Records a failed launch. This resets the count of short sessions, which are a different kind of failure.
     pub(crate) fn on_start_failed(&mut self) {
         self.short_sessions = 0;
     }
 
-    /// Returns how long to wait before the next start, or None if the host is given up. A host that has joined before
-    /// is tried as long as the batch goes on, and the manager decides when it has been too long without any host. It is
-    /// still given up if its sessions end at once, again and again for the length of the lease. A host that has never
-    /// joined is tried again only if such hosts are waited for, or for `start_timeout` if the obstacle goes away by
-    /// itself.
+    /// Returns the delay before the next launch, or `None` to give up. A host that has joined before is retried while
+    /// the batch runs, unless its sessions keep ending immediately for the length of the lease; the manager decides
+    /// when the batch has had no host for too long. A host that has never joined is retried only if such hosts are
+    /// waited for, or for `start_timeout` if the error is transient.
     pub(crate) fn next_wait(
         &mut self,
         now: Instant,
         lasting: Lasting,
-        Patience { lease, waits_at_start, start_timeout }: Patience,
+        RetryPolicy { lease, waits_at_start, start_timeout }: RetryPolicy,
     ) -> Option<Duration> {
         let is_waited_for = self.has_joined || waits_at_start;
-        let row = self.row.get_or_insert(Row { since: now, wait: FIRST_WAIT });
-        let lasted = now.duration_since(row.since);
-        let is_useless = self.short_sessions >= SHORT_SESSIONS && lasted >= lease.max(STEADY_SPAN);
+        let streak = self.streak.get_or_insert(Streak { since: now, wait: INITIAL_DELAY });
+        let lasted = now.duration_since(streak.since);
+        let is_useless = self.short_sessions >= SHORT_SESSIONS && lasted >= lease.max(STABLE_SESSION);
         let is_given_up = match lasting {
             _ if is_useless => true,
             Lasting::Permanent => true,
@@ -83,8 +83,8 @@ impl History {
         if is_given_up {
             return None;
         }
-        let wait = row.wait;
-        row.wait = (wait * 2).min(if lasted < LONG_ROW { LAST_WAIT } else { LONG_WAIT });
+        let wait = streak.wait;
+        streak.wait = (wait * 2).min(if lasted < LONG_STREAK { MAX_DELAY } else { LONG_DELAY });
         Some(wait)
     }
 }
@@ -95,18 +95,18 @@ mod tests {
 
     const LEASE: Duration = Duration::from_secs(60);
     const START: Duration = Duration::from_secs(30);
-    const USUAL: Patience = Patience { lease: LEASE, waits_at_start: false, start_timeout: START };
+    const USUAL: RetryPolicy = RetryPolicy { lease: LEASE, waits_at_start: false, start_timeout: START };
 
     #[test]
     fn a_host_that_was_never_there_is_given_up_at_once_unless_sshd_was_busy_or_it_is_waited_for() {
         let now = Instant::now();
         assert_eq!(History::default().next_wait(now, Lasting::Away, USUAL), None);
         assert_eq!(
-            History::default().next_wait(now, Lasting::Away, Patience { waits_at_start: true, ..USUAL }),
-            Some(FIRST_WAIT)
+            History::default().next_wait(now, Lasting::Away, RetryPolicy { waits_at_start: true, ..USUAL }),
+            Some(INITIAL_DELAY)
         );
         let mut busy = History::default();
-        assert_eq!(busy.next_wait(now, Lasting::Busy, USUAL), Some(FIRST_WAIT));
+        assert_eq!(busy.next_wait(now, Lasting::Busy, USUAL), Some(INITIAL_DELAY));
         assert_eq!(busy.next_wait(now + START, Lasting::Busy, USUAL), None);
     }
 
@@ -117,7 +117,7 @@ mod tests {
         let mut now = Instant::now();
         let begun = now;
         let mut waits = Vec::new();
-        while now - begun < LONG_ROW * 2 {
+        while now - begun < LONG_STREAK * 2 {
             let wait = history.next_wait(now, Lasting::Away, USUAL).unwrap();
             waits.push(wait.as_millis());
             now += wait;
@@ -127,34 +127,34 @@ mod tests {
     }
 
     #[test]
-    fn a_steady_session_begins_a_new_row() {
+    fn a_stable_session_ends_a_failure_streak() {
         let mut history = History::default();
         let now = Instant::now();
         history.on_session_ended(Duration::from_secs(1));
-        assert_eq!(history.next_wait(now, Lasting::Away, USUAL), Some(FIRST_WAIT));
-        assert_eq!(history.next_wait(now, Lasting::Away, USUAL), Some(FIRST_WAIT * 2));
-        history.on_session_ended(STEADY_SPAN * 2);
-        assert_eq!(history.next_wait(now + START, Lasting::Away, USUAL), Some(FIRST_WAIT));
+        assert_eq!(history.next_wait(now, Lasting::Away, USUAL), Some(INITIAL_DELAY));
+        assert_eq!(history.next_wait(now, Lasting::Away, USUAL), Some(INITIAL_DELAY * 2));
+        history.on_session_ended(STABLE_SESSION * 2);
+        assert_eq!(history.next_wait(now + START, Lasting::Away, USUAL), Some(INITIAL_DELAY));
     }
 
     #[test]
-    fn what_only_a_person_can_mend_is_not_tried_again() {
+    fn a_permanent_error_is_not_retried() {
         let mut history = History::default();
         history.on_session_ended(Duration::from_secs(1));
         assert_eq!(
-            history.next_wait(Instant::now(), Lasting::Permanent, Patience { waits_at_start: true, ..USUAL }),
+            history.next_wait(Instant::now(), Lasting::Permanent, RetryPolicy { waits_at_start: true, ..USUAL }),
             None
         );
     }
 
     #[test]
     fn a_host_that_was_there_is_no_stranger() {
-        let (now, waits) = (Instant::now(), Patience { waits_at_start: true, ..USUAL });
+        let (now, waits) = (Instant::now(), RetryPolicy { waits_at_start: true, ..USUAL });
         assert_eq!(History::default().next_wait(now, Lasting::Stranger, waits), None, "a name that was mistyped");
-        assert_eq!(History::default().next_wait(now, Lasting::Passing, USUAL), Some(FIRST_WAIT));
+        assert_eq!(History::default().next_wait(now, Lasting::Passing, USUAL), Some(INITIAL_DELAY));
         let mut history = History::default();
-        history.on_session_ended(STEADY_SPAN * 2);
-        assert_eq!(history.next_wait(now, Lasting::Stranger, USUAL), Some(FIRST_WAIT));
+        history.on_session_ended(STABLE_SESSION * 2);
+        assert_eq!(history.next_wait(now, Lasting::Stranger, USUAL), Some(INITIAL_DELAY));
         assert!(history.next_wait(now + LEASE * 9, Lasting::Stranger, USUAL).is_some());
     }
 
@@ -169,6 +169,6 @@ mod tests {
                 None => break,
             }
         }
-        assert!(now - begun >= LEASE && now - begun < LEASE + LAST_WAIT);
+        assert!(now - begun >= LEASE && now - begun < LEASE + MAX_DELAY);
     }
 }

@@ -30,36 +30,36 @@ use crate::files::check::OutputCheck;
 use crate::state::spool::Spool;
 use titan_config::units::human_duration;
 
-/// Bytes read at once.
+/// Size of one read.
 const READ_BYTES: usize = 64 << 10;
-/// Time between two checks whether anything was heard.
-const LOOK_SPAN: Duration = Duration::from_millis(500);
-/// Shortest time between two reports of signs of life that carry no message.
-const HEARD_SPAN: Duration = Duration::from_millis(200);
+/// Interval between two checks for an idle connection.
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// Minimum interval between two liveness reports for frames that carry no message.
+const LIVENESS_INTERVAL: Duration = Duration::from_millis(200);
 /// Maximum time to keep reading after a write has failed.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Most messages passed to the driver together, so that what waits for it is bounded.
-const MESSAGES_AT_ONCE: usize = 64;
+/// Maximum number of messages in one event, which bounds the driver's queue.
+const MAX_MESSAGES_PER_EVENT: usize = 64;
 
-/// Most bytes of files that are sent and not yet acknowledged: enough for any link's round trip.
+/// Maximum unacknowledged file data. It covers the bandwidth-delay product of any link.
 const MAX_BULK_BYTES: u64 = 8 << 20;
 
 /// Maximum number of bytes that are read while acknowledgments are held back.
 const MAX_HELD_BYTES: usize = 4 << 20;
-/// Most messages that may wait for an agent. An agent answers each attempt, and may hold fewer attempts than this.
+/// Maximum number of messages queued for an agent. An agent holds fewer attempts than this, and answers each.
 const MAX_QUEUED: usize = 1 << 16;
 
 /// Reason why a connection ended.
 #[derive(Debug)]
 pub(crate) enum End {
-    /// The connection broke, or was silent for too long. Another connection may do better.
+    /// The connection broke or timed out. Reconnecting may help.
     Lost(String),
-    /// The agent broke the protocol, or has ended the session.
+    /// The agent violated the protocol or closed the session.
     Broken(String),
-    /// The manager gave the worker up.
+    /// The manager gave up on the worker.
     GivenUp,
-    /// titan ends, and the goodbye has been sent.
+    /// titan is exiting, and the goodbye has been sent.
     Stopped,
 }
 
@@ -68,14 +68,14 @@ enum Step {
     Wrote(usize),
     WriteFailed(End),
     Read(usize),
-    Told(Option<Vec<WorkerCommand>>),
+    Commands(Option<Vec<WorkerCommand>>),
     Stop,
     Due,
-    Look,
+    IdleCheck,
     Piece { stream: u64, piece: Result<Vec<u8>, String> },
 }
 
-/// Everything that one connection needs.
+/// State of a session's connection, kept across reconnects.
 pub(crate) struct Connection {
     pub worker: WorkerId,
     pub state: SessionState,
@@ -83,19 +83,20 @@ pub(crate) struct Connection {
     pub results: ResultWriter,
     /// The host's own setup, run before a command's first task.
     pub setup: Option<String>,
-    /// Files that the agent may ask for.
+    /// Files that the agent may request.
     pub offers: Offers,
     pub clock: Clock,
     pub events: mpsc::Sender<HostEvent>,
     pub commands: mpsc::UnboundedReceiver<Vec<WorkerCommand>>,
-    /// Number of bytes that are already here, for each attempt of an earlier titan. None: some are lost that the agent has forgotten.
+    /// Bytes already stored for each attempt from an earlier epoch. `None` if bytes that the agent has dropped are
+    /// missing.
     pub have: BTreeMap<AttemptId, Option<u64>>,
-    /// Orders to carry out next, among them those that came while there was no connection.
+    /// Pending commands, including those that arrived while disconnected.
     pub waiting: VecDeque<WorkerCommand>,
-    /// Bytes of which the driver hasn't heard yet.
+    /// Traffic not yet reported to the driver.
     pub traffic: Traffic,
-    /// Silence after which a connection counts as dead. Either side sends something more often than this.
-    pub silence: Duration,
+    /// Idle timeout. Both sides send heartbeats more often than this.
+    pub idle_timeout: Duration,
     pub gate: AckGate,
     pub stop: watch::Receiver<bool>,
 }
@@ -107,12 +108,12 @@ impl Connection {
         reader: &mut (dyn AsyncRead + Send + Unpin),
         writer: &mut (dyn AsyncWrite + Send + Unpin),
     ) -> End {
-        match self.converse(reader, writer).await {
+        match self.exchange(reader, writer).await {
             Ok(end) | Err(end) => end,
         }
     }
 
-    async fn converse(
+    async fn exchange(
         &mut self,
         reader: &mut (dyn AsyncRead + Send + Unpin),
         writer: &mut (dyn AsyncWrite + Send + Unpin),
@@ -122,13 +123,13 @@ impl Connection {
         // The log position that `out` acknowledges, and the bytes that were read while it was held back.
         let (mut acknowledged, mut held_bytes) = (0, 0);
         let mut stopping = false;
-        let mut last_heard = self.now();
-        // Silence is counted in looks, not measured: time that this machine has slept must not count as the agent's
-        // silence.
-        let mut quiet_looks = 0;
-        let mut looks = interval(LOOK_SPAN);
-        looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        self.receive(&mut last_heard).await?;
+        let mut last_liveness = self.now();
+        // Idle time is counted in ticks, not measured, so that time this machine spent suspended is not blamed on the
+        // agent.
+        let mut idle_ticks = 0;
+        let mut idle_checks = interval(IDLE_CHECK_INTERVAL);
+        idle_checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        self.receive(&mut last_liveness).await?;
         loop {
             while let Some(command) = self.waiting.pop_front() {
                 self.on_command(command).await?;
@@ -156,10 +157,10 @@ impl Connection {
                 read = reader.read_buf(self.decoder.room(READ_BYTES)), if held_bytes < MAX_HELD_BYTES => {
                     Step::Read(checked(read)?)
                 }
-                commands = self.commands.recv() => Step::Told(commands),
+                commands = self.commands.recv() => Step::Commands(commands),
                 (stream, piece) = self.offers.next_piece(has_room) => Step::Piece { stream, piece },
                 _ = self.stop.wait_for(|stop| *stop), if !stopping => Step::Stop,
-                _ = looks.tick() => Step::Look,
+                _ = idle_checks.tick() => Step::IdleCheck,
                 // During a write no new frames can be added, so the session's deadline waits for its end.
                 () = sleep_until(wake), if written == out.len() => Step::Due,
             };
@@ -170,25 +171,25 @@ impl Connection {
                     if written == out.len()
                         && let Err(error) = writer.flush().await
                     {
-                        return self.drain(reader, &mut last_heard).await.and(Err(broke(error)));
+                        return self.drain(reader, &mut last_liveness).await.and(Err(broke(error)));
                     }
                 }
-                Step::WriteFailed(end) => return self.drain(reader, &mut last_heard).await.and(Err(end)),
+                Step::WriteFailed(end) => return self.drain(reader, &mut last_liveness).await.and(Err(end)),
                 Step::Read(length) => {
-                    (quiet_looks, held_bytes) = (0, held_bytes + length);
+                    (idle_ticks, held_bytes) = (0, held_bytes + length);
                     self.traffic.received_bytes += length as u64;
-                    self.receive(&mut last_heard).await?;
+                    self.receive(&mut last_liveness).await?;
                 }
-                Step::Look if held_bytes >= MAX_HELD_BYTES => {}
-                Step::Look => {
-                    quiet_looks += 1;
-                    if LOOK_SPAN * quiet_looks > self.silence {
-                        return Err(End::Lost(format!("no heartbeat for {}", human_duration(self.silence))));
+                Step::IdleCheck if held_bytes >= MAX_HELD_BYTES => {}
+                Step::IdleCheck => {
+                    idle_ticks += 1;
+                    if IDLE_CHECK_INTERVAL * idle_ticks > self.idle_timeout {
+                        return Err(End::Lost(format!("no heartbeat for {}", human_duration(self.idle_timeout))));
                     }
                 }
-                // Orders that came together are sent together.
-                Step::Told(Some(commands)) => self.waiting.extend(commands),
-                Step::Told(None) => return Ok(End::GivenUp),
+                // Commands that came together are sent together.
+                Step::Commands(Some(commands)) => self.waiting.extend(commands),
+                Step::Commands(None) => return Ok(End::GivenUp),
                 Step::Piece { stream, piece } => self.send_piece(stream, piece),
                 Step::Stop => {
                     stopping = true;
@@ -204,12 +205,12 @@ impl Connection {
     async fn drain(
         &mut self,
         reader: &mut (dyn AsyncRead + Send + Unpin),
-        last_heard: &mut Timestamp,
+        last_liveness: &mut Timestamp,
     ) -> Result<(), End> {
         let deadline = Instant::now() + DRAIN_TIMEOUT;
         while let Ok(Ok(length @ 1..)) = timeout_at(deadline, reader.read_buf(self.decoder.room(READ_BYTES))).await {
             self.traffic.received_bytes += length as u64;
-            self.receive(last_heard).await?;
+            self.receive(last_liveness).await?;
             if Instant::now() >= deadline {
                 break;
             }
@@ -219,7 +220,7 @@ impl Connection {
 
     async fn on_command(&mut self, command: WorkerCommand) -> Result<(), End> {
         match command {
-            // The agent makes titan send messages, and doesn't read them.
+            // The agent causes messages to be sent but does not read them.
             WorkerCommand::Send(_) | WorkerCommand::Start(_) if self.state.session.queued() > MAX_QUEUED => {
                 return Err(broken(format!("the agent is not reading messages ({MAX_QUEUED} queued)")));
             }
@@ -231,7 +232,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Continues an attempt of an earlier titan, and tells its agent how many of its bytes are already here.
+    /// Adopts an attempt from an earlier epoch, and sends its agent the number of bytes already stored.
     async fn adopt(&mut self, attempt: AttemptId, task: TaskId, check: Option<OutputCheck>) {
         let Some(have) = self.have.remove(&attempt).unwrap_or(Some(0)) else {
             self.send(ToAgent::Adopt { attempt, task, have: u64::MAX });
@@ -242,13 +243,13 @@ impl Connection {
             Ok(()) => self.send(ToAgent::Adopt { attempt, task, have }),
             Err(error) => {
                 self.send(ToAgent::Forget { attempt });
-                self.tell_failed(attempt, format!("cannot read the task's downloaded output: {error}")).await;
+                self.emit_failed(attempt, format!("cannot read the task's downloaded output: {error}")).await;
             }
         }
     }
 
-    /// Hears the first message of an agent that is taken over: the attempts that it holds.
-    pub(crate) async fn hear_held(
+    /// Reads the first message of an adopted agent: the attempts that it holds.
+    pub(crate) async fn read_held(
         &mut self,
         spool: &Spool,
         reader: &mut (dyn AsyncRead + Send + Unpin),
@@ -275,7 +276,7 @@ impl Connection {
         for Held { attempt, state, from, .. } in &mut held {
             let have = Some(spool.part_bytes(*attempt)).filter(|have| have >= from);
             self.have.insert(*attempt, have);
-            // The task of an attempt that has ended may have its result already, and then nothing is lost.
+            // If the attempt has finished, its task may already have its result, and nothing is lost.
             if have.is_none() && *state == HeldState::Runs {
                 *state = HeldState::Stops;
             }
@@ -283,7 +284,7 @@ impl Connection {
         Ok(held)
     }
 
-    /// Queues the commands that come while there is no connection. Returns when the worker is given up.
+    /// Queues commands while disconnected. Returns when the manager gives up on the worker.
     pub(crate) async fn given_up(&mut self) {
         while let Some(commands) = self.commands.recv().await {
             for command in commands {
@@ -309,12 +310,12 @@ impl Connection {
         said.expect("jobs were checked against the bound before the batch began");
     }
 
-    /// Tells the agent to start a task, after the files that the task is given.
+    /// Sends a task's input files, then its start message.
     async fn start(&mut self, FullStart { message, sets, check }: FullStart) {
         let ToAgent::Start { attempt, .. } = message else { return };
         if let Err(error) = codec::encode(&message) {
-            // The agent hasn't heard of this attempt, so it is ended here.
-            return self.tell_failed(attempt, format!("cannot send the task's arguments: {error}")).await;
+            // The agent does not know this attempt, so it is failed locally.
+            return self.emit_failed(attempt, format!("cannot send the task's arguments: {error}")).await;
         }
         for (set, listing) in sets {
             for files in self.offers.offer(attempt, set, listing) {
@@ -323,7 +324,7 @@ impl Connection {
         }
         self.send(message);
         if let Some(check) = check {
-            self.results.look_through(attempt, check);
+            self.results.set_check(attempt, check);
         }
     }
 
@@ -341,16 +342,16 @@ impl Connection {
     }
 
     /// Handles all frames that are complete.
-    async fn receive(&mut self, last_heard: &mut Timestamp) -> Result<(), End> {
+    async fn receive(&mut self, last_liveness: &mut Timestamp) -> Result<(), End> {
         let (mut messages, mut frames) = (Vec::new(), 0);
-        let received = self.take_frames(&mut messages, &mut frames, last_heard).await;
-        self.tell_messages(&mut messages).await;
+        let received = self.take_frames(&mut messages, &mut frames, last_liveness).await;
+        self.emit_messages(&mut messages).await;
         received?;
-        // Bytes count as a sign of life only if they make a frame.
-        if frames > 0 && self.now().since(*last_heard) >= HEARD_SPAN {
-            *last_heard = self.now();
+        // Only complete frames count as liveness.
+        if frames > 0 && self.now().since(*last_liveness) >= LIVENESS_INTERVAL {
+            *last_liveness = self.now();
             let traffic = take(&mut self.traffic);
-            self.tell(HostEvent::Heard { worker: self.worker, traffic }).await;
+            self.emit(HostEvent::Heard { worker: self.worker, traffic }).await;
         }
         Ok(())
     }
@@ -360,7 +361,7 @@ impl Connection {
         &mut self,
         messages: &mut Vec<ToManager>,
         frames: &mut u32,
-        last_heard: &mut Timestamp,
+        last_liveness: &mut Timestamp,
     ) -> Result<(), End> {
         while let Some(received) = self.decoder.next_frame().map_err(damaged)? {
             *frames += 1;
@@ -368,10 +369,10 @@ impl Connection {
                 return Err(End::Broken("the agent closed the session".to_owned()));
             };
             let heard = self.state.on_frame(self.clock.now(), frame, &mut self.results).map_err(broken)?;
-            if let Some(error) = self.results.take_unkept() {
+            if let Some(error) = self.results.take_storage_error() {
                 // `CannotKeep` may end the batch, so the messages before it are passed on first.
-                self.tell_messages(messages).await;
-                self.tell(HostEvent::CannotKeep { error }).await;
+                self.emit_messages(messages).await;
+                self.emit(HostEvent::CannotKeep { error }).await;
             }
             match heard {
                 Heard::Message(ToManager::Want { stream, blob, offset, bytes }) => {
@@ -382,9 +383,9 @@ impl Connection {
                         self.offers.withdraw(attempt);
                     }
                     messages.push(message);
-                    *last_heard = self.now();
-                    if messages.len() >= MESSAGES_AT_ONCE {
-                        self.tell_messages(messages).await;
+                    *last_liveness = self.now();
+                    if messages.len() >= MAX_MESSAGES_PER_EVENT {
+                        self.emit_messages(messages).await;
                     }
                 }
                 Heard::Nothing => {}
@@ -393,26 +394,25 @@ impl Connection {
         Ok(())
     }
 
-    /// Ends an attempt in place of the agent.
-    async fn tell_failed(&self, attempt: AttemptId, reason: String) {
+    /// Fails an attempt on behalf of the agent.
+    async fn emit_failed(&self, attempt: AttemptId, reason: String) {
         let message = ToManager::Finished { attempt, outcome: Outcome::failed(reason), process: None };
-        self.tell(HostEvent::Messages { worker: self.worker, messages: vec![message], traffic: Traffic::default() })
+        self.emit(HostEvent::Messages { worker: self.worker, messages: vec![message], traffic: Traffic::default() })
             .await;
     }
 
-    /// Passes the collected messages to the driver, if there are any. Results are in files before that, and before anything is sent that
-    /// acknowledges them.
-    async fn tell_messages(&mut self, messages: &mut Vec<ToManager>) {
+    /// Forwards the collected messages to the driver. Results are written first, before anything acknowledges them.
+    async fn emit_messages(&mut self, messages: &mut Vec<ToManager>) {
         self.results.settle();
         if !messages.is_empty() {
             let (messages, traffic) = (take(messages), take(&mut self.traffic));
-            self.tell(HostEvent::Messages { worker: self.worker, messages, traffic }).await;
+            self.emit(HostEvent::Messages { worker: self.worker, messages, traffic }).await;
         }
     }
 
-    async fn tell(&self, events: HostEvent) {
-        // Sending fails only when the driver has ended, and then `stop` is set too.
-        let _ = self.events.send(events).await;
+    async fn emit(&self, event: HostEvent) {
+        // Sending fails only after the driver has exited, and then `stop` is set too.
+        let _ = self.events.send(event).await;
     }
 }
 
@@ -425,7 +425,7 @@ fn add_setup(work: &mut Work, setup: Option<&str>) {
 }
 
 /// True if the job, with the host's setup added, fits into a message to an agent.
-pub(crate) fn can_be_told(work: &Work, setup: Option<&str>) -> bool {
+pub(crate) fn fits_in_message(work: &Work, setup: Option<&str>) -> bool {
     let mut work = work.clone();
     add_setup(&mut work, setup);
     codec::encode(&ToAgent::Job { job: JobId(0), work }).is_ok()
@@ -447,13 +447,13 @@ fn broken(error: impl std::fmt::Display) -> End {
     End::Broken(format!("protocol violation: {error}"))
 }
 
-/// Ends a connection whose bytes arrived damaged. What they carried is sent again over another connection.
+/// Ends a connection that delivered corrupt bytes. Their content is retransmitted on the next connection.
 fn damaged(error: impl std::fmt::Display) -> End {
     End::Lost(format!("received corrupt data: {error}"))
 }
 
 impl End {
-    /// Describes the end for people. The text is empty if titan itself has stopped.
+    /// Describes the end for the user. The text is empty if titan itself stopped.
     pub(crate) fn reason(&self) -> String {
         match self {
             Self::Lost(reason) | Self::Broken(reason) => reason.clone(),

@@ -1,4 +1,4 @@
-//! Carries out the manager's effects that involve agents, and passes the others to the recorder.
+//! Applies the manager's effects that involve agents, and forwards the others to the recorder.
 
 use titan_manager::journal::{Entry, Identity};
 use titan_manager::{Effect, Event, Lifecycle, Record, WorkerId};
@@ -11,7 +11,7 @@ use super::messages::WorkerCommand;
 use super::staging::{StagedStart, Start};
 
 impl Driver<'_> {
-    pub(super) fn carry_out(&mut self, effect: Effect) {
+    pub(super) fn apply(&mut self, effect: Effect) {
         match effect {
             Effect::Send { worker, message } => {
                 self.notify_message(worker, true, &message);
@@ -40,21 +40,21 @@ impl Driver<'_> {
     pub(super) fn on_staged(&mut self, staged: StagedStart) {
         if self.staging.withdraw(staged.attempt) {
             self.on_ready(staged);
-            self.carry_out_due(self.recorder.clock.now());
+            self.apply_due(self.recorder.clock.now());
         }
     }
 
     fn on_ready(&mut self, staged: StagedStart) {
         let StagedStart { worker, attempt, task, identity, start } = staged;
         match start {
-            Ok(_) if self.needs_not_run(task, identity) => self.answer_done(worker, attempt),
+            Ok(_) if self.is_up_to_date(task, identity) => self.answer_done(worker, attempt),
             Ok(start) => self.pass_on(worker, WorkerCommand::Start(start)),
             Err(reason) => self.answer_ended(worker, attempt, Outcome::failed(reason)),
         }
     }
 
-    /// True if the task's outputs are there already. Records the task's identity.
-    fn needs_not_run(&mut self, task: TaskId, identity: Option<BlobId>) -> bool {
+    /// Returns true if the task's outputs already exist. Records the task's identity.
+    fn is_up_to_date(&mut self, task: TaskId, identity: Option<BlobId>) -> bool {
         let identity = identity.map(Identity::of);
         self.recorder.journal.append(identity.map(|identity| Entry::Identified { task, identity }), None);
         self.settings.reuse.take(task, identity, self.sources[task.job.0 as usize].follows())
@@ -70,12 +70,12 @@ impl Driver<'_> {
         self.answer(worker, ToManager::Finished { attempt, outcome, process: None });
     }
 
-    /// Answers the manager in place of a worker that hasn't heard of the attempt yet.
+    /// Answers the manager on behalf of a worker that has not received the attempt yet.
     fn answer(&mut self, worker: WorkerId, message: ToManager) {
         self.recorder.push(Event::Message { worker, message });
     }
 
-    /// Sends a message to a worker. An attempt that its worker hasn't heard of yet is stopped here instead.
+    /// Sends a message to a worker. An attempt that the worker has not received yet is stopped locally instead.
     fn send(&mut self, worker: WorkerId, message: ToAgent) {
         match message {
             ToAgent::Start { attempt, task, tried, part: Part::OfJob } => self.start(worker, attempt, task, tried),
@@ -101,11 +101,10 @@ impl Driver<'_> {
         }
     }
 
-    /// Writes the records of the last events, then sends the messages that follow from them. If the records can't be
-    /// written, nothing is sent. Sending fails only if a connection has just ended, and then `HostEvent::Lost` is on its
-    /// way.
+    /// Writes the records of the last events, then sends the messages that follow from them. If the write fails,
+    /// nothing is sent. Sending fails only if a connection has just ended, and then `HostEvent::Lost` follows.
     pub(super) fn send_out(&mut self) {
-        // Until a request is committed, the next manager might not know what agents were told because of it.
+        // Until a request is committed, the next manager might not know about the messages that it caused.
         if !self.recorder.flush() || !self.uncommitted.is_empty() {
             return;
         }
@@ -114,7 +113,7 @@ impl Driver<'_> {
         }
     }
 
-    /// Prepares a task, and tells its worker to start it.
+    /// Stages a task and sends its start to the worker.
     fn start(&mut self, worker: WorkerId, attempt: AttemptId, task: TaskId, tried: u32) {
         let Some(is_local) = self.connections.get(&worker).map(|connected| connected.is_local) else { return };
         self.recorder.sink.begun(attempt, task);
@@ -127,7 +126,7 @@ impl Driver<'_> {
                     self.on_ready(staged);
                 }
             }
-            _ if files.is_ok() && self.needs_not_run(task, identity) => self.answer_done(worker, attempt),
+            _ if files.is_ok() && self.is_up_to_date(task, identity) => self.answer_done(worker, attempt),
             part => match files {
                 Ok(_) => self.pass_on(worker, WorkerCommand::Send(ToAgent::Start { attempt, task, tried, part })),
                 Err(reason) => self.answer_ended(worker, attempt, Outcome::failed(reason)),

@@ -1,4 +1,4 @@
-//! The end of a batch, as its driver tells of it.
+//! The outcome of a batch, as its driver reports it.
 
 use std::io;
 use std::path::PathBuf;
@@ -8,30 +8,30 @@ use titan_manager::Verdict;
 
 use crate::ending::Ending;
 
-/// A batch's end, and what led to it.
+/// How a batch ended, and why.
 #[derive(Debug)]
 pub struct Ended {
-    /// The manager's verdict; None if the batch never came to an end.
+    /// The manager's verdict, or `None` if the batch did not finish.
     pub verdict: Option<Verdict>,
-    /// Signal, or bug of titan, that ended the batch.
+    /// The signal or internal error that ended the batch.
     pub ending: Option<Ending>,
-    /// True if somebody has cancelled the batch for good.
+    /// True if the batch was cancelled permanently.
     pub is_cancelled: bool,
     /// True if a download found that the hosts no longer have the batch.
     pub is_lost: bool,
     /// True if the batch keeps running on its hosts: it was detached, or the download was interrupted.
     pub is_left: bool,
-    /// Write error on this machine that ended the batch.
+    /// Local write error that ended the batch.
     pub write_error: Option<io::Error>,
-    /// Write error on this machine that failed a task.
+    /// Local write error that failed a task.
     pub unwritten: Option<io::Error>,
-    /// Reports of the sinks, if they came to their end.
+    /// The sinks' reports, if they finished.
     pub written: Option<Vec<SinkReport>>,
-    /// Reason why no more tasks could be made.
+    /// Reason why no more tasks could be created.
     pub feed_error: Option<String>,
     /// True if there would have been more tasks.
     pub is_open: bool,
-    /// Files that are in their places, if the batch has ended well.
+    /// Output files that were committed, if the batch succeeded.
     pub files: io::Result<Vec<PathBuf>>,
 }
 

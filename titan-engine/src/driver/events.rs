@@ -33,7 +33,7 @@ impl Driver<'_> {
         let is_full = matches!(progress, Progress::Sink(SinkEvent::Committed { is_full: true, .. }));
         self.recorder.on_progress(progress);
         self.acknowledge_committed();
-        self.carry_out_due(self.recorder.clock.now());
+        self.apply_due(self.recorder.clock.now());
         if is_full {
             self.count_unstored();
         }
@@ -44,8 +44,7 @@ impl Driver<'_> {
             HostEvent::Joined { host, worker, capacity, commands, joined, is_local, is_alone, held } => {
                 self.connections
                     .insert(worker, Connected { host, commands, outbox: Vec::new(), is_local, slots: capacity.slots });
-                // Each attempt's result may be an open file of the spool until it is whole, so titan needs enough file
-                // descriptors.
+                // Each incomplete result may hold a spool file open, so titan needs enough file descriptors.
                 let slots = self.connections.values().map(|connected| u64::from(connected.slots)).sum();
                 descriptors::make_room(slots, u64::from(titan_manager::MAX_DEPTH));
                 let asides = self.timeline.join(host, capacity.slots);
@@ -58,7 +57,7 @@ impl Driver<'_> {
             }
             HostEvent::Messages { worker, messages, traffic } => {
                 self.count(worker, traffic);
-                // What a service writes is a sign of life too.
+                // A service's output also counts as liveness.
                 self.handle_at(now, Event::Heard { worker });
                 for message in messages {
                     if self.is_over() {
@@ -128,7 +127,7 @@ impl Driver<'_> {
         }
     }
 
-    /// Adds newly made tasks to their jobs. Successive additions to one job are made together.
+    /// Adds newly created tasks to their jobs, merging consecutive additions to one job.
     pub(super) fn on_fed(&mut self, fed: &mut Vec<Fed>) {
         let mut feds = fed.drain(..).peekable();
         while let Some(fed) = feds.next() {
@@ -158,13 +157,13 @@ impl Driver<'_> {
 
     fn handle_at(&mut self, now: Timestamp, event: Event) {
         self.recorder.push(event);
-        self.carry_out_due(now);
+        self.apply_due(now);
     }
 
-    /// Lets the manager handle all queued events, and carries out the effects that need not wait for the log.
-    pub(super) fn carry_out_due(&mut self, now: Timestamp) {
+    /// Lets the manager handle all queued events, and applies the effects that need not wait for the log.
+    pub(super) fn apply_due(&mut self, now: Timestamp) {
         while let Some(effect) = self.recorder.next_effect(now) {
-            self.carry_out(effect);
+            self.apply(effect);
         }
     }
 }

@@ -72,14 +72,14 @@ impl<'a> Follower<'a> {
                 },
                 progress = self.recorder.progress() => {
                     self.recorder.on_progress(progress);
-                    self.carry_out_due();
+                    self.apply_due();
                 }
                 _ = refreshes.tick() => self.recorder.refresh(),
                 _ = endings.next() => return self.recorder.leave().await,
             }
         }
         drop(download);
-        self.recorder.abandon().into_iter().for_each(|effect| self.carry_out(effect));
+        self.recorder.abandon().into_iter().for_each(|effect| self.apply(effect));
         self.recorder.flush();
         self.recorder.finish_sinks(endings).await;
         self.recorder.ended
@@ -137,16 +137,16 @@ impl<'a> Follower<'a> {
 
     fn handle(&mut self, event: Event) {
         self.recorder.push(event);
-        self.carry_out_due();
+        self.apply_due();
     }
 
-    fn carry_out_due(&mut self) {
+    fn apply_due(&mut self) {
         while let Some(effect) = self.recorder.next_effect(self.recorder.clock.now()) {
-            self.carry_out(effect);
+            self.apply(effect);
         }
     }
 
-    fn carry_out(&mut self, effect: Effect) {
+    fn apply(&mut self, effect: Effect) {
         let at_ms = match &effect {
             Effect::Record(Record::Kept(Kept { task, .. }) | Record::Ended { end: TaskEnd { task, .. }, .. }) => {
                 self.ended_at_ms.get(task).copied()

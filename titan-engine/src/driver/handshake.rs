@@ -1,5 +1,4 @@
-//! The first and last messages to an agent: the name under which it is met, its hello, and the farewell to an agent
-//! that isn't needed any more.
+//! Opens and closes a session with an agent: its rendezvous name, the exchange of hellos, and the goodbye.
 
 use std::time::Duration;
 
@@ -15,21 +14,20 @@ use tokio::time::timeout;
 use super::host::HostTask;
 use crate::launch::{Lasting, LaunchError, Link};
 
-/// Time that a refused agent may take to end. It is a part of the time that a start may take.
-const REFUSE_SPAN: Duration = Duration::from_millis(500);
+/// Time a rejected agent has to exit. It counts towards the start timeout.
+const REJECT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Bytes of the hash that make the name under which an agent is met.
-const MEETING_BYTES: usize = 12;
+/// Number of hash bytes in a rendezvous name.
+const RENDEZVOUS_BYTES: usize = 12;
 
-/// Returns the name under which a batch's agent is met on the host of that name.
+/// Returns the rendezvous name of a batch's agent on the given host.
 pub fn meeting(secret: u64, host: &str) -> String {
     let hash = Sha256::new().chain_update(secret.to_le_bytes()).chain_update(host).finalize();
-    hash.iter().take(MEETING_BYTES).map(|byte| format!("{byte:02x}")).collect()
+    hash.iter().take(RENDEZVOUS_BYTES).map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Receives an agent's hello. Fails if none comes, or if this titan can't talk to the agent, which is then told
-/// goodbye.
-pub async fn hear_hello(link: &mut Link) -> Result<(Hello, Decoder), LaunchError> {
+/// Reads an agent's hello. Fails if none arrives, or if the agent is incompatible, in which case it is shut down.
+pub async fn read_hello(link: &mut Link) -> Result<(Hello, Decoder), LaunchError> {
     let mut bytes = Vec::new();
     loop {
         let opening = Opening::decode(&bytes).map_err(|error| LaunchError::handshake(&error))?;
@@ -37,11 +35,11 @@ pub async fn hear_hello(link: &mut Link) -> Result<(Hello, Decoder), LaunchError
             if let Err(error) = hello.check(&titan_agent::build()) {
                 // Agents of other versions understand this goodbye too.
                 let _ = link.writer.write_all(GOODBYE).await;
-                // If the connection were closed at once, the goodbye could be lost with it.
-                let _ = timeout(REFUSE_SPAN, link.way.closed()).await;
+                // Closing the connection immediately could lose the goodbye.
+                let _ = timeout(REJECT_TIMEOUT, link.way.closed()).await;
                 let refusal = LaunchError::handshake(&error);
-                // An agent with a session was left there by another build of titan. It ends now, and the next one is of
-                // this build.
+                // An agent with a session was left by another build of titan. It exits now, and the next one is of this
+                // build.
                 let lasting = if hello.session.is_some() { Lasting::Busy } else { refusal.lasting };
                 return Err(LaunchError { lasting, ..refusal });
             }
@@ -60,7 +58,7 @@ pub async fn hear_hello(link: &mut Link) -> Result<(Hello, Decoder), LaunchError
     }
 }
 
-/// Lists what people should know about the place where an agent runs.
+/// Lists warnings about an agent's environment.
 pub fn remarks(surroundings: &Surroundings, lease: Duration, is_local: bool) -> Vec<String> {
     let locale = surroundings.locale.as_ref().and_then(|locale| locale.split_once(' ')).map(|(has, lacks)| {
         format!(
@@ -68,7 +66,7 @@ pub fn remarks(surroundings: &Surroundings, lease: Duration, is_local: bool) -> 
              LC_ALL=C.UTF-8)"
         )
     });
-    // On this machine titan itself ends with the same logout, so there is nothing to warn of.
+    // Locally, the same logout kills titan too, so there is nothing to warn about.
     let end = surroundings.end_after_logout.filter(|end| !is_local && *end < lease).map(|end| {
         let when = if end.is_zero() { "immediately".to_owned() } else { format!("{} s", end.as_secs_f32()) };
         format!(
@@ -79,8 +77,8 @@ pub fn remarks(surroundings: &Surroundings, lease: Duration, is_local: bool) -> 
     locale.into_iter().chain(end).collect()
 }
 
-/// Tells an agent to end, whether it is in a session or not.
-pub async fn farewell(mut link: Link, agent: Hello, epoch: Epoch) {
+/// Shuts an agent down, whether or not it has a session.
+pub async fn shut_down_agent(mut link: Link, agent: Hello, epoch: Epoch) {
     let bytes = match agent.session {
         Some(_) => Hello { role: Role::Manager, session: Some(SessionId(0)), epoch, last_seen: 0, ..agent }.encode(),
         None => GOODBYE.to_vec(),
@@ -89,8 +87,8 @@ pub async fn farewell(mut link: Link, agent: Hello, epoch: Epoch) {
     link.way.closed().await;
 }
 
-/// Returns the last line that the other end wrote to stderr, worded as the end of a sentence.
-pub async fn last_words(link: &mut Link) -> String {
+/// Returns the last line of the peer's stderr, formatted as a suffix for an error message.
+pub async fn stderr_suffix(link: &mut Link) -> String {
     match link.stderr.last_words().await.trim() {
         "" => String::new(),
         words => format!("; stderr: {}", words.lines().next_back().unwrap_or_default()),
@@ -140,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_that_ends_tasks_before_their_lease_is_told_of() {
+    fn a_host_that_kills_tasks_before_their_lease_expires_causes_a_warning() {
         let said = |end_ms, lease, is_local| {
             let end_after_logout = Some(Duration::from_millis(end_ms));
             remarks(&Surroundings { end_after_logout, locale: None }, Duration::from_secs(lease), is_local).concat()

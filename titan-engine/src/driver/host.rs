@@ -1,5 +1,5 @@
-//! Looks after one host from the batch's beginning to its end. An agent is started and talked to. If its session is
-//! lost, the host is started afresh, and if that doesn't help, it is given up.
+//! Supervises one host for the whole batch: launches its agent, serves the session, relaunches the agent when the
+//! session is lost, and gives up on the host when that keeps failing.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::{BuildHasher, RandomState};
@@ -24,10 +24,10 @@ use titan_proto::session::Session;
 
 use super::ack_gate::AckGate;
 use super::allocations::Wanted;
-use super::backoff::{History, Patience};
+use super::backoff::{History, RetryPolicy};
 use super::clock::Clock;
 use super::connection::{Connection, End};
-use super::handshake::{farewell, hear_hello, last_words, meeting, remarks};
+use super::handshake::{meeting, read_hello, remarks, shut_down_agent, stderr_suffix};
 use super::messages::{HostEvent, Joined};
 use super::notification::Notification;
 use super::offers::Offers;
@@ -40,13 +40,13 @@ use crate::system::Network;
 use titan_config::cluster::Host;
 use titan_config::cluster::labels::labels;
 
-/// Time that the other end may take to close after the goodbye.
-const CLOSE_SPAN: Duration = Duration::from_secs(2);
-/// The shortest silence that makes a connection suspect.
-const SHORTEST_SILENCE: Duration = Duration::from_secs(2);
-/// First and longest wait between two tries to reach an agent again.
-const FIRST_WAIT: Duration = Duration::from_millis(200);
-const LAST_WAIT: Duration = Duration::from_secs(5);
+/// Time the peer has to close the connection after the goodbye.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Lower limit of the idle timeout of a connection.
+const MIN_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Initial and maximum delay between two attempts to reconnect to an agent.
+const INITIAL_DELAY: Duration = Duration::from_millis(200);
+const MAX_DELAY: Duration = Duration::from_secs(5);
 
 /// Settings and channels that the tasks of all hosts share.
 pub(crate) struct Common {
@@ -59,37 +59,37 @@ pub(crate) struct Common {
     pub stop: watch::Receiver<bool>,
     pub batch: BatchId,
     pub epoch: Epoch,
-    /// True if hosts that aren't there at the beginning are waited for.
+    /// Whether to wait for hosts that are unreachable at the start.
     pub waits_at_start: bool,
     pub network: Network,
-    /// Random secret of the batch. Without it nobody can guess where the batch's agents are met.
+    /// Random secret of the batch, which makes the agents' rendezvous names unguessable.
     pub secret: u64,
     pub heartbeat: Duration,
     pub lease: Duration,
     pub start_timeout: Duration,
     pub max_result_bytes: u64,
-    /// Most bytes of files that a host keeps for later batches.
+    /// Maximum size of a host's file cache.
     pub cache_bytes: u64,
-    /// True if agents report how busy their machines are.
+    /// Whether agents report their machine's load.
     pub reports_load: bool,
     pub next_worker: AtomicU32,
-    /// Names of fixed ports of services. Each host has them once.
+    /// Resource names of the services' fixed ports. Each host has one of each.
     pub ports: Vec<String>,
 }
 
-/// Task that looks after one host.
+/// The task that supervises one host.
 pub(crate) struct HostTask {
     pub id: HostId,
     pub host: Host,
     /// Limit on the host's memory, in bytes.
     pub memory_bytes: Option<u64>,
     pub launcher: Arc<dyn Launcher>,
-    /// Says whether the host is wanted, if an engine lends it.
+    /// Whether the host is needed. Set only for hosts that a scheduler allocates.
     pub wanted: Option<watch::Receiver<Wanted>>,
     pub common: Arc<Common>,
 }
 
-/// An agent that has said hello.
+/// An agent whose hello has been received.
 struct Agent {
     link: Link,
     hello: Hello,
@@ -97,15 +97,16 @@ struct Agent {
     took: Duration,
 }
 
-/// End of a session.
-enum Over {
+/// How a session ended.
+enum SessionEnd {
     Stopped,
-    /// The host isn't wanted any more, and was given back.
-    GivenBack,
-    /// The session is lost. The host is started afresh, unless a new agent is already there.
+    /// The host is no longer needed, and its allocation was released.
+    Released,
+    /// The session is lost. A new agent is launched, unless one is already connected.
     Lost(LaunchError, Option<Box<Agent>>),
-    /// The connection was lost before the agent could tell what it has of an earlier titan. It can still tell that, out of this session.
-    Untold(LaunchError, SessionId),
+    /// The connection was lost before the agent reported the attempts it holds from an earlier epoch. It can still
+    /// report them if it is found in this session.
+    Unreported(LaunchError, SessionId),
 }
 
 impl HostTask {
@@ -115,27 +116,27 @@ impl HostTask {
         let mut network = self.common.network.clone();
         let mut history = History::default();
         let mut next: Option<Agent> = None;
-        let mut untold = None;
-        // True if an agent may be there that titan isn't connected to: one of an earlier titan, or of a connection that broke.
-        let mut may_be_there = self.common.epoch > Epoch(1) && wanted.is_none();
+        let mut unreported = None;
+        // True if a disconnected agent may be running: one from an earlier epoch, or one whose connection broke.
+        let mut may_be_running = self.common.epoch > Epoch(1) && wanted.is_none();
         if wanted.is_some() && self.common.epoch > Epoch(1) && self.launcher.end_left(&self.common.launching).await {
-            self.tell(HostEvent::Emptied { host: self.id }).await;
+            self.emit(HostEvent::Emptied { host: self.id }).await;
         }
         loop {
             tokio::select! {
-                () = becomes(&mut wanted, true) => {}
+                () = wait_for_demand(&mut wanted, true) => {}
                 () = stopped(&mut stop) => return,
             }
             let started = match next.take() {
                 Some(agent) => Ok(agent),
                 None => {
-                    let mut start = pin!(self.start(untold));
+                    let mut start = pin!(self.start(unreported));
                     tokio::select! {
                         started = &mut start => started,
-                        () = becomes(&mut wanted, false) => continue,
+                        () = wait_for_demand(&mut wanted, false) => continue,
                         () = stopped(&mut stop) => {
-                            if may_be_there {
-                                self.part_after(start).await;
+                            if may_be_running {
+                                self.shut_down_after(start).await;
                             }
                             return;
                         }
@@ -143,46 +144,46 @@ impl HostTask {
                 }
             };
             let is_start = started.is_err();
-            let over = match started {
+            let session_end = match started {
                 Ok(agent) => self.serve(agent, &mut history, wanted.as_ref()).await,
                 Err(error) => {
                     history.on_start_failed();
-                    Over::Lost(error, None)
+                    SessionEnd::Lost(error, None)
                 }
             };
-            let error = match over {
-                Over::Untold(error, session) => {
-                    untold = Some(session);
+            let error = match session_end {
+                SessionEnd::Unreported(error, session) => {
+                    unreported = Some(session);
                     error
                 }
-                Over::Lost(error, another) => {
+                SessionEnd::Lost(error, another) => {
                     next = another.map(|agent| *agent);
                     error
                 }
-                Over::GivenBack => {
-                    self.tell(HostEvent::Notification(Notification::Unneeded { host: self.id })).await;
+                SessionEnd::Released => {
+                    self.emit(HostEvent::Notification(Notification::Unneeded { host: self.id })).await;
                     continue;
                 }
-                Over::Stopped => return,
+                SessionEnd::Stopped => return,
             };
-            // A lent host ends with its connection.
-            may_be_there |= !is_start && wanted.is_none();
+            // An allocation ends with its connection.
+            may_be_running |= !is_start && wanted.is_none();
             let Common { lease, waits_at_start, start_timeout, .. } = *self.common;
-            let patience = Patience { lease, waits_at_start, start_timeout };
-            let Some(wait) = history.next_wait(Instant::now(), error.lasting, patience) else {
-                self.tell(HostEvent::Down { host: self.id, error }).await;
+            let policy = RetryPolicy { lease, waits_at_start, start_timeout };
+            let Some(wait) = history.next_wait(Instant::now(), error.lasting, policy) else {
+                self.emit(HostEvent::Down { host: self.id, error }).await;
                 return;
             };
             if is_start {
-                self.tell(HostEvent::Trouble { host: self.id, error }).await;
+                self.emit(HostEvent::Trouble { host: self.id, error }).await;
             }
             network.forget();
             tokio::select! {
                 () = sleep(jittered(wait)) => {}
-                () = network.changed() => sleep(jittered(FIRST_WAIT)).await,
+                () = network.changed() => sleep(jittered(INITIAL_DELAY)).await,
                 () = stopped(&mut stop) => {
-                    if may_be_there {
-                        self.part().await;
+                    if may_be_running {
+                        self.shut_down().await;
                     }
                     return;
                 }
@@ -190,37 +191,37 @@ impl HostTask {
         }
     }
 
-    /// Tells the agent to end that is being started.
-    async fn part_after(&self, start: impl Future<Output = Result<Agent, LaunchError>>) {
+    /// Waits for a launch in progress, then shuts the agent down.
+    async fn shut_down_after(&self, start: impl Future<Output = Result<Agent, LaunchError>>) {
         match start.await {
-            Ok(agent) => farewell(agent.link, agent.hello, self.common.epoch).await,
-            // The last connection of a killed titan may have come between.
-            Err(_) => self.part().await,
+            Ok(agent) => shut_down_agent(agent.link, agent.hello, self.common.epoch).await,
+            // The last connection of a killed titan process may have interfered.
+            Err(_) => self.shut_down().await,
         }
     }
 
-    /// Connects to the agent once more, and tells it to end.
-    async fn part(&self) {
-        if let Ok(agent) = self.launch(Instant::now() + CLOSE_SPAN).await {
-            farewell(agent.link, agent.hello, self.common.epoch).await;
+    /// Reconnects to the agent once to shut it down.
+    async fn shut_down(&self) {
+        if let Ok(agent) = self.launch(Instant::now() + CLOSE_TIMEOUT).await {
+            shut_down_agent(agent.link, agent.hello, self.common.epoch).await;
         }
     }
 
-    /// Launches an agent and hears its hello, all within the time that a start may take. The agent returned has no
-    /// session yet, or is in one of an earlier titan or in the `untold` one. An agent in a session that this titan has
-    /// given up is told to end, and another one is launched when it has.
-    async fn start(&self, untold: Option<SessionId>) -> Result<Agent, LaunchError> {
-        let tell = |reason| {
-            // A person reads the next one if this one finds no room.
+    /// Launches an agent and completes its handshake within the start timeout. The returned agent has no session, one
+    /// from an earlier epoch, or the `unreported` one. An agent in a session that this process has abandoned is shut
+    /// down and replaced.
+    async fn start(&self, unreported: Option<SessionId>) -> Result<Agent, LaunchError> {
+        let on_queued = |reason| {
+            // If the queue is full, dropping this is harmless: another one follows.
             let _ =
                 self.common.events.try_send(HostEvent::Notification(Notification::Queued { host: self.id, reason }));
         };
-        self.launcher.reserve(&self.common.launching, &tell).await?;
+        self.launcher.reserve(&self.common.launching, &on_queued).await?;
         let deadline = Instant::now() + self.common.start_timeout;
         loop {
             let mut agent = self.launch(deadline).await?;
             let Hello { session, epoch, .. } = agent.hello;
-            if session.is_none() || epoch < self.common.epoch || session == untold {
+            if session.is_none() || epoch < self.common.epoch || session == unreported {
                 return Ok(agent);
             }
             let hello = self.hello(SessionId(random()), 0, false);
@@ -229,20 +230,20 @@ impl HostTask {
         }
     }
 
-    /// Launches an agent, or connects to the one that is there, and hears its hello.
+    /// Launches an agent, or connects to the running one, and reads its hello.
     async fn launch(&self, deadline: Instant) -> Result<Agent, LaunchError> {
         let common = &self.common;
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let attempt = async {
             let mut link = self.launcher.launch(&common.launching, &meeting(common.secret, &self.host.name)).await?;
-            let (hello, decoder) = hear_hello(&mut link).await?;
-            Ok(Agent { link, hello, decoder, took: begun.elapsed() })
+            let (hello, decoder) = read_hello(&mut link).await?;
+            Ok(Agent { link, hello, decoder, took: started_at.elapsed() })
         };
         timeout_at(deadline, attempt).await.unwrap_or_else(|_| Err(LaunchError::too_slow(common.start_timeout)))
     }
 
-    /// Talks to an agent until its session is over.
-    async fn serve(&self, agent: Agent, history: &mut History, wanted: Option<&watch::Receiver<Wanted>>) -> Over {
+    /// Serves an agent until its session ends.
+    async fn serve(&self, agent: Agent, history: &mut History, wanted: Option<&watch::Receiver<Wanted>>) -> SessionEnd {
         let common = &self.common;
         let Agent { mut link, hello, decoder, took } = agent;
         let worker = WorkerId(common.next_worker.fetch_add(1, Ordering::Relaxed));
@@ -254,14 +255,14 @@ impl HostTask {
         session.send(self.configuration(slots));
         let adopts = hello.session.is_some();
         if let Err(error) = link.writer.write_all(&self.hello(id, 0, adopts).encode()).await {
-            return Over::Untold(LaunchError::ended(&error.to_string(), ""), id);
+            return SessionEnd::Unreported(LaunchError::ended(&error.to_string(), ""), id);
         }
         let mut connection = Connection {
             worker,
             state: SessionState::new(session),
             decoder,
             results: ResultWriter::new(
-                common.spool.writer(common.max_result_bytes, most_parts(slots)),
+                common.spool.writer(common.max_result_bytes, max_results_in_flight(slots)),
                 common.journal.clone(),
             ),
             setup: self.host.setup.clone(),
@@ -272,78 +273,84 @@ impl HostTask {
             have: BTreeMap::new(),
             waiting: VecDeque::new(),
             traffic: Traffic::default(),
-            silence: (common.heartbeat * 2).max(SHORTEST_SILENCE),
+            idle_timeout: (common.heartbeat * 2).max(MIN_IDLE_TIMEOUT),
             gate: common.gate.clone(),
             stop: common.stop.clone(),
         };
         let held = match adopts {
-            true => self.hear_held(&mut connection, &mut link, id).await,
+            true => self.read_held(&mut connection, &mut link, id).await,
             false => Ok(Vec::new()),
         };
         let held = match held {
             Ok(held) => held,
-            Err(over) => {
+            Err(session_end) => {
                 history.on_session_ended(Duration::ZERO);
-                return over;
+                return session_end;
             }
         };
         let remarks = remarks(&hello.surroundings, self.lease(), self.launcher.is_local());
         let Hello { build, target, cores, .. } = hello;
         let joined = Joined { build, target, cores, took, story: link.story, remarks };
-        let turn = turn_of(wanted);
+        let releases_at_start = release_count(wanted);
         let (is_local, is_alone) = (self.launcher.is_local(), hello.is_alone && held.len() < MAX_HELD);
-        self.tell(HostEvent::Joined { host: self.id, worker, capacity, commands, joined, is_local, is_alone, held })
+        self.emit(HostEvent::Joined { host: self.id, worker, capacity, commands, joined, is_local, is_alone, held })
             .await;
-        let begun = Instant::now();
-        let is_given_back = || turn_of(wanted) != turn;
-        let over = self.talk(link, connection, id, begun, is_given_back).await;
-        history.on_session_ended(begun.elapsed());
-        over
+        let started_at = Instant::now();
+        let is_released = || release_count(wanted) != releases_at_start;
+        let session_end = self.run_session(link, connection, id, started_at, is_released).await;
+        history.on_session_ended(started_at.elapsed());
+        session_end
     }
 
-    /// Returns what the agent still has of an earlier titan.
-    async fn hear_held(&self, connection: &mut Connection, link: &mut Link, id: SessionId) -> Result<Vec<Held>, Over> {
+    /// Returns the attempts that the agent holds from an earlier epoch.
+    async fn read_held(
+        &self,
+        connection: &mut Connection,
+        link: &mut Link,
+        id: SessionId,
+    ) -> Result<Vec<Held>, SessionEnd> {
         let common = &self.common;
-        let hearing = connection.hear_held(&common.spool, &mut *link.reader);
-        match timeout(common.start_timeout, hearing).await {
+        let reading = connection.read_held(&common.spool, &mut *link.reader);
+        match timeout(common.start_timeout, reading).await {
             Ok(Ok(held)) => Ok(held),
-            Ok(Err(end @ End::Lost(_))) => Err(Over::Untold(LaunchError::lost(&end.reason()), id)),
+            Ok(Err(end @ End::Lost(_))) => Err(SessionEnd::Unreported(LaunchError::lost(&end.reason()), id)),
             Ok(Err(end)) => {
-                // The agent works for this titan now, and would wait for it for the length of its lease.
-                part_from(link).await;
-                Err(Over::Lost(LaunchError::lost(&end.reason()), None))
+                // The agent now belongs to this process, and would otherwise wait for it until its lease expires.
+                send_goodbye(link).await;
+                Err(SessionEnd::Lost(LaunchError::lost(&end.reason()), None))
             }
-            Err(_) => Err(Over::Untold(LaunchError::too_slow(common.start_timeout), id)),
+            Err(_) => Err(SessionEnd::Unreported(LaunchError::too_slow(common.start_timeout), id)),
         }
     }
 
-    /// Carries messages until the session is over, over one connection after another.
-    async fn talk(
+    /// Exchanges messages until the session ends, reconnecting as needed.
+    async fn run_session(
         &self,
         mut link: Link,
         mut connection: Connection,
         id: SessionId,
-        begun: Instant,
-        is_given_back: impl Fn() -> bool,
-    ) -> Over {
+        started_at: Instant,
+        is_released: impl Fn() -> bool,
+    ) -> SessionEnd {
         let worker = connection.worker;
         loop {
             let end = connection.run(&mut *link.reader, &mut *link.writer).await;
-            let is_over = |terms: &Terms| terms.loan.left.is_some_and(|left| begun.elapsed() + Loan::NEAR_END >= left);
-            let reason = match (&end, self.launcher.terms().filter(is_over)) {
+            let is_expired =
+                |terms: &Terms| terms.loan.left.is_some_and(|left| started_at.elapsed() + Loan::NEAR_END >= left);
+            let reason = match (&end, self.launcher.terms().filter(is_expired)) {
                 (End::Lost(_), Some(terms)) => format!("the allocation reached its time limit ({})", terms.loan.asked),
-                (End::Lost(_), None) => format!("{}{}", end.reason(), last_words(&mut link).await),
+                (End::Lost(_), None) => format!("{}{}", end.reason(), stderr_suffix(&mut link).await),
                 _ => end.reason(),
             };
             match end {
                 End::Stopped => {
                     drop(link.writer);
-                    let _ = timeout(CLOSE_SPAN, link.way.closed()).await;
-                    return Over::Stopped;
+                    let _ = timeout(CLOSE_TIMEOUT, link.way.closed()).await;
+                    return SessionEnd::Stopped;
                 }
-                End::GivenUp if is_given_back() => {
-                    part_from(&mut link).await;
-                    return Over::GivenBack;
+                End::GivenUp if is_released() => {
+                    send_goodbye(&mut link).await;
+                    return SessionEnd::Released;
                 }
                 End::GivenUp | End::Broken(_) => return self.lost(worker, &reason, false).await,
                 End::Lost(_) if self.lease().is_zero() => {
@@ -353,23 +360,23 @@ impl HostTask {
                 End::Lost(_) => {}
             }
             drop(link);
-            match self.reach_again(&mut connection, id, &reason).await {
+            match self.reconnect(&mut connection, id, &reason).await {
                 Ok(agent) => {
                     (link, connection.decoder) = (agent.link, agent.decoder);
-                    self.tell(HostEvent::Notification(Notification::Back { host: self.id })).await;
+                    self.emit(HostEvent::Notification(Notification::Back { host: self.id })).await;
                 }
-                Err(over) => return over,
+                Err(session_end) => return session_end,
             }
         }
     }
 
-    /// Connects to the same agent again, however long that takes. The manager decides when it has taken too long.
-    async fn reach_again(&self, connection: &mut Connection, id: SessionId, reason: &str) -> Result<Agent, Over> {
+    /// Reconnects to the same agent. There is no overall timeout: the manager decides when to give up.
+    async fn reconnect(&self, connection: &mut Connection, id: SessionId, reason: &str) -> Result<Agent, SessionEnd> {
         let worker = connection.worker;
         let mut wait = Duration::ZERO;
-        let mut is_told = false;
-        // A launch that began before the network changed may wait for an answer that can't come, so it is begun again.
-        // A launch that began after the change (`is_fresh`) is left alone.
+        let mut is_reported = false;
+        // A launch that started before a network change may wait for a reply that cannot arrive, so it is restarted.
+        // One that started after the change (`is_fresh`) is left alone.
         let (mut network, mut is_fresh) = (self.common.network.clone(), false);
         loop {
             network.forget();
@@ -384,7 +391,7 @@ impl HostTask {
                     return Err(self.lost(worker, "heartbeat timed out", false).await);
                 }
                 () = network.changed(), if !is_fresh => {
-                    (wait, is_fresh) = (FIRST_WAIT, true);
+                    (wait, is_fresh) = (INITIAL_DELAY, true);
                     continue;
                 }
             };
@@ -402,11 +409,11 @@ impl HostTask {
                         Err(error) => return Err(self.lost(worker, &error.to_string(), false).await),
                     }
                 }
-                // An agent without a session is a new one, and the one that was there has ended. An agent in another
-                // session belongs to another titan.
+                // An agent without a session is new, so the previous one has exited. An agent in another session
+                // belongs to another titan process.
                 Ok(agent) if agent.hello.session.is_none() => {
-                    let error = self.tell_lost(worker, reason, agent.hello.is_alone).await;
-                    return Err(Over::Lost(error, Some(Box::new(agent))));
+                    let error = self.emit_lost(worker, reason, agent.hello.is_alone).await;
+                    return Err(SessionEnd::Lost(error, Some(Box::new(agent))));
                 }
                 Ok(agent) => {
                     let owner = agent.hello.epoch;
@@ -418,32 +425,32 @@ impl HostTask {
                     return Err(self.lost(worker, &error.reason, false).await);
                 }
                 Err(error) => {
-                    if !std::mem::replace(&mut is_told, true) {
-                        self.tell(HostEvent::Notification(Notification::Away {
+                    if !std::mem::replace(&mut is_reported, true) {
+                        self.emit(HostEvent::Notification(Notification::Away {
                             host: self.id,
                             reason: reason.to_owned(),
                         }))
                         .await;
-                        self.tell(HostEvent::Trouble { host: self.id, error }).await;
+                        self.emit(HostEvent::Trouble { host: self.id, error }).await;
                     }
                 }
             }
-            wait = (wait * 2).clamp(FIRST_WAIT, LAST_WAIT);
+            wait = (wait * 2).clamp(INITIAL_DELAY, MAX_DELAY);
         }
     }
 
-    /// Reports that the session is lost; the host is to be started afresh. `is_dead`: all that the agent ran has ended.
-    async fn lost(&self, worker: WorkerId, reason: &str, is_dead: bool) -> Over {
-        Over::Lost(self.tell_lost(worker, reason, is_dead).await, None)
+    /// Reports that the session is lost. `is_dead` means that all of the agent's processes have exited.
+    async fn lost(&self, worker: WorkerId, reason: &str, is_dead: bool) -> SessionEnd {
+        SessionEnd::Lost(self.emit_lost(worker, reason, is_dead).await, None)
     }
 
-    /// Returns the time for which the agent goes on without a connection. A lent one ends with it, and so does its job.
+    /// Returns how long the agent keeps running without a connection. An allocation ends with its connection.
     fn lease(&self) -> Duration {
         if self.launcher.is_lent() { Duration::ZERO } else { self.common.lease }
     }
 
-    async fn tell_lost(&self, worker: WorkerId, reason: &str, is_dead: bool) -> LaunchError {
-        self.tell(HostEvent::Lost { host: self.id, worker, reason: reason.to_owned(), is_dead }).await;
+    async fn emit_lost(&self, worker: WorkerId, reason: &str, is_dead: bool) -> LaunchError {
+        self.emit(HostEvent::Lost { host: self.id, worker, reason: reason.to_owned(), is_dead }).await;
         LaunchError::lost(reason)
     }
 
@@ -466,14 +473,14 @@ impl HostTask {
         }
     }
 
-    async fn tell(&self, events: HostEvent) {
-        // Sending fails only when the driver has ended.
-        let _ = self.common.events.send(events).await;
+    async fn emit(&self, event: HostEvent) {
+        // Sending fails only after the driver has exited.
+        let _ = self.common.events.send(event).await;
     }
 }
 
-/// Waits until a lent host is wanted, or isn't. One that is always there stays wanted.
-async fn becomes(wanted: &mut Option<watch::Receiver<Wanted>>, is_wanted: bool) {
+/// Waits until the demand for an allocated host equals `is_wanted`. A permanent host is always wanted.
+async fn wait_for_demand(wanted: &mut Option<watch::Receiver<Wanted>>, is_wanted: bool) {
     let ended = match wanted {
         Some(wanted) => wanted.wait_for(|wanted| wanted.is_wanted == is_wanted).await.is_err(),
         None => !is_wanted,
@@ -483,15 +490,15 @@ async fn becomes(wanted: &mut Option<watch::Receiver<Wanted>>, is_wanted: bool) 
     }
 }
 
-/// Returns the number of times that a lent host was given back.
-fn turn_of(wanted: Option<&watch::Receiver<Wanted>>) -> Option<u32> {
-    wanted.map(|wanted| wanted.borrow().turns)
+/// Returns how many times the host's allocation has been released.
+fn release_count(wanted: Option<&watch::Receiver<Wanted>>) -> Option<u32> {
+    wanted.map(|wanted| wanted.borrow().releases)
 }
 
-/// Tells an agent to end.
-async fn part_from(link: &mut Link) {
+/// Sends the goodbye and waits for the connection to close.
+async fn send_goodbye(link: &mut Link) {
     let _ = link.writer.write_all(GOODBYE).await;
-    let _ = timeout(CLOSE_SPAN, link.way.closed()).await;
+    let _ = timeout(CLOSE_TIMEOUT, link.way.closed()).await;
 }
 
 /// Waits until titan stops.
@@ -503,8 +510,8 @@ fn random() -> u64 {
     RandomState::new().hash_one(0)
 }
 
-/// Returns the most results that an agent with that many slots may be sending: those of the attempts that it runs and
-/// has queued, and two that cross with news of their end.
-fn most_parts(slots: u32) -> usize {
+/// Returns the maximum number of results that an agent may have in flight: one for each running or queued attempt, and
+/// two that cross with the message that ends them.
+fn max_results_in_flight(slots: u32) -> usize {
     (slots as usize).saturating_mul(1 + titan_manager::MAX_DEPTH as usize) + 2
 }

@@ -1,4 +1,4 @@
-//! Messages between the driver and the tasks that look after its hosts.
+//! Messages between the driver and its host tasks.
 
 use std::io;
 use std::time::Duration;
@@ -16,10 +16,10 @@ use super::staging::FullStart;
 use crate::files::check::OutputCheck;
 use crate::launch::{LaunchError, Story};
 
-/// Message from a host's task to the driver.
+/// Event from a host task to the driver.
 #[derive(Debug)]
 pub(crate) enum HostEvent {
-    /// An agent has said hello.
+    /// An agent has completed its handshake.
     Joined {
         host: HostId,
         worker: WorkerId,
@@ -30,26 +30,25 @@ pub(crate) enum HostEvent {
         is_alone: bool,
         held: Vec<Held>,
     },
-    /// Nothing of an earlier titan runs on a host.
+    /// No process from an earlier epoch is running on the host.
     Emptied { host: HostId },
-    /// Messages of a worker that came together. They are passed on together, because waking the driver costs more than
-    /// a message.
+    /// A worker's messages, batched because waking the driver costs more than handling a message.
     Messages { worker: WorkerId, messages: Vec<ToManager>, traffic: Traffic },
-    /// A worker has given a sign of life.
+    /// A worker is alive.
     Heard { worker: WorkerId, traffic: Traffic },
-    /// A worker's session is over; its host is being started afresh.
+    /// A worker's session has ended; its agent is being relaunched.
     Lost { host: HostId, worker: WorkerId, reason: String, is_dead: bool },
-    /// Something that changes nothing for the manager.
+    /// A notification that does not affect the manager.
     Notification(Notification),
-    /// A start failed and will be tried again.
+    /// A launch failed and will be retried.
     Trouble { host: HostId, error: LaunchError },
-    /// A host is given up.
+    /// titan has given up on a host.
     Down { host: HostId, error: LaunchError },
-    /// This machine can't store what an attempt sends.
+    /// An attempt's result cannot be stored locally.
     CannotKeep { error: io::Error },
 }
 
-/// Facts about an agent that has joined, for people.
+/// Details of an agent that has joined, for display.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Joined {
     pub build: String,
@@ -57,17 +56,17 @@ pub struct Joined {
     pub cores: u32,
     pub took: Duration,
     pub story: Story,
-    /// Sentences about the place where the agent runs.
+    /// Warnings about the agent's environment.
     pub remarks: Vec<String>,
 }
 
-/// Message from the driver to a worker's connection.
+/// Command from the driver to a worker's connection.
 #[derive(Debug)]
 pub(crate) enum WorkerCommand {
     Send(ToAgent),
     /// Starts a command's task, with its files.
     Start(Box<FullStart>),
-    /// Continues an attempt of an earlier titan. The check is applied to what it sends.
+    /// Adopts an attempt from an earlier epoch. The check applies to its result.
     Adopt {
         attempt: AttemptId,
         task: TaskId,

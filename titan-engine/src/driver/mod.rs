@@ -257,7 +257,7 @@ impl<'a> Driver<'a> {
     async fn finish(mut self, tasks: JoinSet<()>, mut is_aborted: bool, endings: &mut Endings) -> Ended {
         self.acknowledge_committed();
         self.uncommitted.clear();
-        self.recorder.abandon().into_iter().for_each(|effect| self.carry_out(effect));
+        self.recorder.abandon().into_iter().for_each(|effect| self.apply(effect));
         self.send_out();
         // No host is needed any more, although the sinks may still have much to do.
         self.stop.send_replace(true);

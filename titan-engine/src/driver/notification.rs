@@ -11,46 +11,46 @@ use super::messages::Joined;
 use crate::ending::Ending;
 use crate::launch::LaunchError;
 
-/// An event that a person may want to know of.
+/// An event that may be shown to the user.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Notification {
-    /// A host's agent has said hello.
+    /// A host's agent has completed its handshake.
     Joined { host: HostId, joined: Joined },
-    /// A sentence about a host that people should know once.
+    /// A warning about a host, shown once.
     Remark { host: HostId, remark: String },
-    /// A start failed and will be tried again.
+    /// A launch failed and will be retried.
     Trouble { host: HostId, error: LaunchError },
-    /// An engine hasn't lent the host yet, for this reason.
+    /// The scheduler has not allocated the host yet, for this reason.
     Queued { host: HostId, reason: String },
-    /// No task needs a host that an engine would lend.
+    /// No task needs this host, so it has no allocation.
     Unneeded { host: HostId },
-    /// A host's session is lost; it is being started afresh.
+    /// A host's session is lost; its agent is being relaunched.
     Lost { host: HostId, reason: String },
-    /// A host's connection is gone; its agent goes on, and is being reached again.
+    /// A host is disconnected; its agent keeps running while titan reconnects.
     Away { host: HostId, reason: String },
-    /// An agent has been reached again, over another connection.
+    /// An agent has reconnected.
     Back { host: HostId },
-    /// A host is given up for this batch.
+    /// titan has given up on a host for this batch.
     Down { host: HostId, error: LaunchError },
-    /// A task has left programs of these names running, which were ended with it.
+    /// A task left processes with these names running, and they were killed.
     Left { host: HostId, task: TaskId, names: String },
-    /// A task has ended, but not well.
+    /// A task has ended unsuccessfully.
     Missed(TaskEnd),
-    /// A report of the manager.
+    /// A report from the manager.
     Manager(Report),
-    /// No more tasks can be made; those that were made run on.
+    /// No more tasks can be created; the existing ones keep running.
     NoMoreTasks { reason: String },
-    /// A message on a session, for observers that want to see them. `is_ours`: titan sent it.
+    /// A protocol message, for observers that trace them. `is_ours` means that titan sent it.
     Said { host: HostId, is_ours: bool, message: String },
-    /// A signal asks titan to end.
+    /// A signal has asked titan to exit.
     Stopping(Ending),
     /// No manager replica can be reached; the download keeps trying.
     ManagersUnreachable { problem: String },
     /// The download has caught up with the replicated log.
     UpToDate,
-    /// Somebody has cancelled the batch for good.
+    /// The batch has been cancelled permanently.
     Cancelling,
-    /// This much more has gone to a host, and come from it.
+    /// Traffic to and from a host since the last such notification.
     Moved { host: HostId, traffic: Traffic },
     /// A detached batch cannot make progress for this reason.
     Blocked { reason: String },

@@ -23,7 +23,7 @@ impl Driver<'_> {
 
     pub(super) fn notify(&mut self, notification: &Notification) {
         tracing::debug!(?notification);
-        let asides = self.timeline.note(Instant::now(), notification);
+        let asides = self.timeline.on_notification(Instant::now(), notification);
         self.append_asides(asides);
         self.recorder.observer.note(notification);
     }
@@ -35,7 +35,7 @@ impl Driver<'_> {
             waits.extend(
                 manager.lease_wait().map(|_| "tasks are waiting for an unresponsive host's lease to expire".to_owned()),
             );
-            let asides = self.timeline.look(&manager.counts(), waits);
+            let asides = self.timeline.sample(&manager.counts(), waits);
             self.notify_traffic();
             self.append_asides(asides);
         }
@@ -49,7 +49,7 @@ impl Driver<'_> {
     }
 
     fn notify_traffic(&mut self) {
-        self.timeline.news().iter().for_each(|notification| self.recorder.observer.note(notification));
+        self.timeline.take_traffic().iter().for_each(|notification| self.recorder.observer.note(notification));
     }
 
     pub(super) fn append_asides(&mut self, asides: Vec<Aside>) {

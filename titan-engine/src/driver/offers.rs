@@ -1,4 +1,4 @@
-//! The files that one worker may ask for: those that its tasks are given, and no others.
+//! The files that one worker may request: the inputs of its tasks, and no others.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -10,22 +10,22 @@ use tokio::task::{JoinHandle, spawn_blocking};
 
 use crate::files::contents::{HashedFile, Listing};
 
-/// Bytes of entries in one message: far below the bound on messages.
+/// Size of the entries in one message, far below the message size limit.
 const MESSAGE_BYTES: usize = 256 << 10;
 /// Upper estimate of an entry's bytes without its paths.
 const ENTRY_BYTES: usize = 128;
-/// Most pieces that an agent may ask for ahead, with some reserve.
+/// Maximum number of chunks that an agent may request ahead, with a margin.
 const MAX_WANTS: usize = 1_024;
 
-/// Bytes of a file, or the reason why they can't be read.
+/// A chunk of a file, or the reason why it cannot be read.
 type Piece = Result<Vec<u8>, String>;
 
-/// Files that were offered to a worker, and the pieces that it has asked for.
+/// Files offered to a worker, and the chunks that it has requested.
 #[derive(Debug, Default)]
 pub(crate) struct Offers {
     /// Contents, each with the number of sets that hold it.
     sources: BTreeMap<BlobId, (HashedFile, u32)>,
-    /// Sets of jobs that the agent knows. Each is told once.
+    /// Per-job sets that the agent knows. Each is sent once.
     told: BTreeSet<FileSet>,
     /// Sets that belong to a single attempt.
     attempts: BTreeMap<AttemptId, Arc<Listing>>,
@@ -58,7 +58,7 @@ impl Offers {
         messages
     }
 
-    /// Withdraws the files of an attempt that is over, except those that others still need.
+    /// Withdraws the files of a finished attempt, except those that other attempts still need.
     pub(crate) fn withdraw(&mut self, attempt: AttemptId) {
         let Some(listing) = self.attempts.remove(&attempt) else { return };
         for (blob, _) in &listing.sources {
@@ -71,7 +71,7 @@ impl Offers {
         }
     }
 
-    /// Queues the agent's request for a piece of a file. Refuses to read more than an agent ever asks for.
+    /// Queues a request for a chunk. Fails if the request exceeds what a correct agent asks for.
     pub(crate) fn ask(&mut self, stream: u64, blob: BlobId, offset: u64, bytes: u64) -> Result<(), String> {
         if self.wants.len() >= MAX_WANTS || bytes > MAX_PIECE_BYTES {
             return Err("the agent requested too much file data at once".to_owned());
@@ -80,8 +80,7 @@ impl Offers {
         Ok(())
     }
 
-    /// Waits for the next piece that was read. Never returns if there is no room for one. Cancelling the wait loses
-    /// nothing.
+    /// Waits for the next chunk. Never returns if there is no room for one. Cancel safe.
     pub(crate) async fn next_piece(&mut self, has_room: bool) -> (u64, Piece) {
         if self.reading.is_none()
             && has_room

@@ -1,9 +1,9 @@
-//! Stores what the attempts of one session send in the spool, and checks it against what their tasks declared.
+//! Writes the results of one session to the spool, and checks them against their tasks' declared outputs.
 
 use std::collections::BTreeMap;
 use std::io;
 
-use titan_manager::session_state::{Results, Unkept};
+use titan_manager::session_state::{Results, StoreError};
 use titan_proto::id::AttemptId;
 use titan_proto::message::{Fault, Outcome, ResultSummary};
 
@@ -19,23 +19,23 @@ pub(crate) struct ResultWriter {
     /// Log position of the last bytes that arrived, and of the last ones that were flushed.
     logged: u64,
     flushed: u64,
-    /// Checks for attempts that are to leave files.
+    /// Checks for attempts that have output files.
     checks: BTreeMap<AttemptId, OutputCheck>,
-    /// Error of this machine's storage that hasn't been reported yet.
-    unkept: Option<io::Error>,
+    /// Local storage error that has not been reported yet.
+    storage_error: Option<io::Error>,
 }
 
 impl ResultWriter {
     pub(crate) fn new(spool: Writer, journal: Journal) -> Self {
-        Self { spool, journal, logged: 0, flushed: 0, checks: BTreeMap::new(), unkept: None }
+        Self { spool, journal, logged: 0, flushed: 0, checks: BTreeMap::new(), storage_error: None }
     }
 
-    /// Checks everything that the attempt is going to send.
-    pub(crate) fn look_through(&mut self, attempt: AttemptId, check: OutputCheck) {
+    /// Registers the check for an attempt's result.
+    pub(crate) fn set_check(&mut self, attempt: AttemptId, check: OutputCheck) {
         self.checks.insert(attempt, check);
     }
 
-    /// Continues an attempt of an earlier titan, of which `have` bytes are already here.
+    /// Adopts an attempt from an earlier epoch, of which `have` bytes are already stored.
     pub(crate) fn adopt(&mut self, attempt: AttemptId, have: u64, mut check: Option<OutputCheck>) -> io::Result<()> {
         self.spool
             .adopt(attempt, have, |bytes| {
@@ -61,44 +61,44 @@ impl ResultWriter {
         self.logged
     }
 
-    /// Converts a spool error for the sender, and remembers it if this machine is the cause.
-    fn unkept(&mut self, error: SpoolError) -> Unkept {
+    /// Converts a spool error for the sender, and remembers it if the cause is local.
+    fn convert_error(&mut self, error: SpoolError) -> StoreError {
         match error {
-            SpoolError::Sender { reason } => Unkept::Sender(reason),
+            SpoolError::Sender { reason } => StoreError::Sender(reason),
             SpoolError::Here { path, cause } => {
-                self.journal.storage_failed(self.unkept.insert(named(&path, &cause)));
-                Unkept::Here(format!("cannot store the task's output locally: {cause}"))
+                self.journal.storage_failed(self.storage_error.insert(named(&path, &cause)));
+                StoreError::Local(format!("cannot store the task's output locally: {cause}"))
             }
         }
     }
 
     /// Returns the storage error since the last call, if there was one.
-    pub(crate) fn take_unkept(&mut self) -> Option<io::Error> {
-        self.unkept.take()
+    pub(crate) fn take_storage_error(&mut self) -> Option<io::Error> {
+        self.storage_error.take()
     }
 }
 
 impl Results for ResultWriter {
-    fn append(&mut self, attempt: AttemptId, data: &[u8]) -> Result<(), Unkept> {
+    fn append(&mut self, attempt: AttemptId, data: &[u8]) -> Result<(), StoreError> {
         if let Some(check) = self.checks.get_mut(&attempt) {
             check.push(data);
         }
         let offset = self.spool.received(attempt);
-        self.spool.append(attempt, data).map_err(|error| self.unkept(error))?;
+        self.spool.append(attempt, data).map_err(|error| self.convert_error(error))?;
         self.logged = self.journal.append_output(attempt, offset, data);
         Ok(())
     }
 
-    /// Ends an attempt's result. The attempt has failed if its result didn't arrive whole or isn't what was declared.
+    /// Finishes an attempt's result. The attempt fails if the result is incomplete or does not match the declaration.
     fn finish(&mut self, attempt: AttemptId, outcome: Outcome, summary: ResultSummary) -> Outcome {
         let check = self.checks.remove(&attempt).map(OutputCheck::finish);
-        let is_whole = match self.spool.finish(attempt, summary).map_err(|error| self.unkept(error)) {
+        let is_whole = match self.spool.finish(attempt, summary).map_err(|error| self.convert_error(error)) {
             Ok(is_whole) => is_whole,
-            Err(Unkept::Sender(reason) | Unkept::Here(reason)) => return Outcome::failed(reason),
+            Err(StoreError::Sender(reason) | StoreError::Local(reason)) => return Outcome::failed(reason),
         };
         match (outcome, check) {
             _ if !is_whole => Outcome::failed("the downloaded result is corrupt"),
-            // The result stays with the failure, so that what the task has printed is still shown.
+            // The failure keeps the result, so that the task's output is still shown.
             (Outcome::Completed(_), Some(Err(Refused::OfTask(reason)))) => {
                 Outcome::Failed { reason, fault: Fault::Task, result: Some(summary) }
             }

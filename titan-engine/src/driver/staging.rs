@@ -1,5 +1,5 @@
-//! Prepares a task after the manager has decided to start it, and before its worker is told. Its files are put together
-//! off the driver's thread, since they have to be read for their hashes.
+//! Prepares a task between the manager's decision to start it and the message to its worker. Input files are listed and
+//! hashed off the driver's thread.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -20,17 +20,17 @@ use crate::files::check::{Claims, OutputCheck};
 use crate::files::contents::{Contents, Listing};
 use crate::files::{Committed, Input, Output, TaskFiles, listing};
 
-/// Most times that an attempt's inputs are read while others write there.
+/// Maximum number of times an attempt's inputs are read while they are being modified.
 const MAX_READS: u32 = 4;
-/// Time for which a file has to stay in place after one has moved. It is multiplied by the number of such moves.
-const SETTLING_SPAN: Duration = Duration::from_millis(50);
-/// Largest number by which `SETTLING_SPAN` is multiplied.
-const MAX_SPANS: u32 = 10;
+/// Time for which files must stay unchanged after one has moved, multiplied by the number of moves.
+const SETTLE_DELAY: Duration = Duration::from_millis(50);
+/// Maximum multiplier of `SETTLE_DELAY`.
+const MAX_SETTLE_FACTOR: u32 = 10;
 
 /// Attempts whose start is being prepared.
 pub(crate) struct Staging {
     shared: Arc<Shared>,
-    /// Attempts that their workers haven't been told of, with these workers.
+    /// Attempts not yet sent to their workers.
     pending: BTreeMap<AttemptId, WorkerId>,
     staged: mpsc::UnboundedReceiver<StagedStart>,
     done: mpsc::UnboundedSender<StagedStart>,
@@ -43,11 +43,11 @@ struct Shared {
     committed: Committed,
     /// Limits how many threads read files at once.
     readers: Semaphore,
-    /// Files that all tasks of a job are given, listed once for agents on this machine and once for others.
+    /// Inputs shared by all tasks of a job, listed once for local agents and once for remote ones.
     bases: tokio::sync::Mutex<BTreeMap<(JobId, bool), Listed>>,
 }
 
-/// Files that were listed, or the reason why they can't be.
+/// A file listing, or the reason why it failed.
 type Listed = Result<Arc<Listing>, String>;
 
 /// A start that has to be prepared.
@@ -59,16 +59,16 @@ pub(crate) struct Start {
     pub tried: u32,
     pub command: Box<CommandTask>,
     pub files: Result<TaskFiles, String>,
-    /// Hash that identifies the task, apart from the contents that it is given.
+    /// Hash that identifies the task, excluding the contents of its inputs.
     pub identity: Option<BlobId>,
 }
 
-/// A start that was prepared, or the reason why it can't be.
+/// A prepared start, or the reason why staging failed.
 pub(crate) struct StagedStart {
     pub worker: WorkerId,
     pub attempt: AttemptId,
     pub task: TaskId,
-    /// Hash that identifies the task, with the contents that it is given.
+    /// Hash that identifies the task, including the contents of its inputs.
     pub identity: Option<BlobId>,
     pub start: Result<Box<FullStart>, String>,
 }
@@ -83,8 +83,8 @@ pub(crate) struct FullStart {
 }
 
 impl Staging {
-    /// Prepares starts for a batch whose files are relative to `root`, and whose sinks note in `committed` what they
-    /// have put in place. `identifies`: contents are hashed even for agents that read them where they are.
+    /// Creates the staging for a batch whose paths are relative to `root`, and whose sinks record their output files in
+    /// `committed`. With `identifies`, contents are hashed even for agents that read them in place.
     pub(crate) fn new(root: PathBuf, committed: Committed, identifies: bool) -> Self {
         let (done, staged) = mpsc::unbounded_channel();
         let shared = Shared {
@@ -98,7 +98,7 @@ impl Staging {
         Self { shared: Arc::new(shared), pending: BTreeMap::new(), staged, done }
     }
 
-    /// Begins to prepare a start. Returns it at once if no files have to be read.
+    /// Starts staging. Returns the result immediately if no files have to be read.
     pub(crate) fn begin(&mut self, start: Start, base: &[Input]) -> Option<StagedStart> {
         let Start { worker, is_local, attempt, task, tried, mut command, files, identity } = start;
         let staged = move |identity, start| StagedStart { worker, attempt, task, identity, start };
@@ -133,7 +133,7 @@ impl Staging {
         None
     }
 
-    /// Returns the check for what an attempt sends, if its task is to leave files.
+    /// Returns the check for an attempt's result, if its task has output files.
     pub(crate) fn check(&self, task: TaskId, outputs: Vec<Output>) -> Option<OutputCheck> {
         (!outputs.is_empty()).then(|| OutputCheck::new(task, Arc::new(outputs), self.shared.claims.clone()))
     }
@@ -148,7 +148,7 @@ impl Staging {
         self.pending.remove(&attempt).is_some()
     }
 
-    /// Withdraws all attempts of a worker whose session is over.
+    /// Withdraws all attempts of a worker whose session has ended.
     pub(crate) fn forget(&mut self, worker: WorkerId) {
         self.pending.retain(|_, of| *of != worker);
     }
@@ -185,11 +185,11 @@ impl Shared {
         let read = move || {
             let mut reads = 1;
             loop {
-                // A file that was named and is gone is an error here. A file that was only found may have been renamed
-                // since an earlier try, so later tries take only files that stay in place.
+                // A missing file that was named explicitly is an error. One that was only discovered may have been
+                // renamed since the previous pass, so later passes take only files that stay in place.
                 let locals = match (tried + reads).saturating_sub(2) {
                     0 => listing::list(&self.root, &inputs)?,
-                    moves => listing::list_settled(&self.root, &inputs, SETTLING_SPAN * moves.min(MAX_SPANS))?,
+                    moves => listing::list_settled(&self.root, &inputs, SETTLE_DELAY * moves.min(MAX_SETTLE_FACTOR))?,
                 };
                 match self.contents.describe(locals, is_local) {
                     // Files may also have moved while they were read, so they are listed again.

@@ -1,5 +1,5 @@
-//! Notes what the journal's records don't say and people ask for later: why tasks waited, when hosts were away, what ran in vain, and how much
-//! went to each host. Decides nothing.
+//! Records what reports need beyond the manager's records: why tasks waited, when hosts were disconnected, which work
+//! was wasted, and the traffic of each host. It makes no decisions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
@@ -13,46 +13,46 @@ use tokio::time::Instant;
 use super::notification::Notification;
 use titan_config::text::cut;
 
-/// Time between two looks at what has changed.
-const LOOK_SPAN: Duration = Duration::from_secs(1);
-/// Most changes, and most attempts, that one titan notes. Later ones are left out.
+/// Interval between two samples.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum numbers of changes and of wasted attempts that one process records. Later ones are dropped.
 const MAX_CHANGES: u32 = 10_000;
-const MAX_IN_VAIN: u32 = 20_000;
-/// Most characters of a reason.
+const MAX_WASTED: u32 = 20_000;
+/// Maximum length of a reason, in characters.
 const MAX_CHARS: usize = 200;
-/// Least traffic that is noted before the end, and the part by which it has to have grown each time. So a host has few entries, and a titan
-/// that is killed loses little of the count.
-const LEAST_TRAFFIC_BYTES: u64 = 1 << 20;
+/// Minimum traffic for an intermediate entry, and the fraction by which it must have grown since the last one. A host
+/// thus has few entries, and little of the count is lost if titan is killed.
+const MIN_TRAFFIC_BYTES: u64 = 1 << 20;
 const GROWTH: u64 = 10;
 
-/// State of what was noted last.
+/// The most recently recorded state.
 pub(super) struct Timeline {
-    next_look: Instant,
+    next_sample: Instant,
     /// The last reasons for waiting, without their numbers, which change all the time.
     waits: Vec<String>,
-    /// Hosts that don't take part at the moment.
+    /// Hosts that are currently unavailable.
     out: BTreeSet<HostId>,
     slots: BTreeMap<HostId, u32>,
     running: BTreeMap<(TaskId, HostId), (AttemptId, Instant)>,
     traffic: BTreeMap<HostId, Counted>,
     is_stopping: bool,
     changes_left: u32,
-    in_vain_left: u32,
+    wasted_left: u32,
 }
 
 /// Traffic of a host.
 #[derive(Debug, Default, Clone, Copy)]
 struct Counted {
-    noted_bytes: u64,
-    unnoted: Traffic,
-    /// Part of which nobody was told.
-    untold: Traffic,
+    recorded_bytes: u64,
+    unrecorded: Traffic,
+    /// Traffic not yet reported to the observer.
+    unreported: Traffic,
 }
 
 impl Timeline {
     pub(super) fn new(now: Instant) -> Self {
         Self {
-            next_look: now + LOOK_SPAN,
+            next_sample: now + SAMPLE_INTERVAL,
             waits: Vec::new(),
             out: BTreeSet::new(),
             slots: BTreeMap::new(),
@@ -60,13 +60,13 @@ impl Timeline {
             traffic: BTreeMap::new(),
             is_stopping: false,
             changes_left: MAX_CHANGES,
-            in_vain_left: MAX_IN_VAIN,
+            wasted_left: MAX_WASTED,
         }
     }
 
-    /// Returns what a note means for the timeline.
-    pub(super) fn note(&mut self, now: Instant, note: &Notification) -> Vec<Aside> {
-        match note {
+    /// Returns the timeline entries for a notification.
+    pub(super) fn on_notification(&mut self, now: Instant, notification: &Notification) -> Vec<Aside> {
+        match notification {
             Notification::Lost { host, .. }
             | Notification::Away { host, .. }
             | Notification::Down { host, .. }
@@ -75,11 +75,11 @@ impl Timeline {
             Notification::Joined { host, joined } => {
                 let sent_bytes = joined.story.sent_bytes.unwrap_or(0);
                 self.count(*host, Traffic { sent_bytes, received_bytes: 0 });
-                self.come_back(*host)
+                self.rejoin(*host)
             }
             Notification::Back { host }
             | Notification::Manager(Report::Released { host, .. } | Report::HealthyAgain { host }) => {
-                self.come_back(*host)
+                self.rejoin(*host)
             }
             Notification::Manager(report) => self.report(now, report),
             Notification::Missed(end) => self.end_all(now, end.task, Why::Stopped),
@@ -101,7 +101,7 @@ impl Timeline {
                 self.running.remove(&(*task, *host));
                 self.end_all(now, *task, Why::Slower)
             }
-            // The end of a FAILED task says how long its last try ran.
+            // The end of a FAILED task includes the duration of its last attempt.
             Report::AttemptFailed { task, host, attempt, of, process: Some(_), .. } if attempt >= of => {
                 self.running.remove(&(*task, *host));
                 Vec::new()
@@ -124,30 +124,30 @@ impl Timeline {
         }
     }
 
-    /// Notes how many tasks a host may run at once, if that is new.
+    /// Records a host's number of slots, if it has changed.
     pub(super) fn join(&mut self, host: HostId, slots: u32) -> Vec<Aside> {
         let before = self.slots.insert(host, slots);
         if before == Some(slots) { Vec::new() } else { vec![Aside::Slots { host, slots }] }
     }
 
-    /// Counts what went to a host and came from it.
+    /// Counts traffic to and from a host.
     pub(super) fn count(&mut self, host: HostId, traffic: Traffic) {
         let counted = self.traffic.entry(host).or_default();
-        counted.unnoted += traffic;
-        counted.untold += traffic;
+        counted.unrecorded += traffic;
+        counted.unreported += traffic;
     }
 
-    /// Returns true if it is time to look at what has changed.
+    /// Returns true if the next sample is due.
     pub(super) fn is_due(&mut self, now: Instant) -> bool {
-        let is_due = now >= self.next_look;
+        let is_due = now >= self.next_sample;
         if is_due {
-            self.next_look = now + LOOK_SPAN;
+            self.next_sample = now + SAMPLE_INTERVAL;
         }
         is_due
     }
 
-    /// Returns what has changed since the last look. `waits` are the manager's reasons why tasks wait.
-    pub(super) fn look(&mut self, counts: &Counts, mut waits: Vec<String>) -> Vec<Aside> {
+    /// Returns the changes since the last sample. `waits` are the manager's reasons why tasks wait.
+    pub(super) fn sample(&mut self, counts: &Counts, mut waits: Vec<String>) -> Vec<Aside> {
         let Counts { total, scheduled, running, completed, failed, cancelled, is_growing } = *counts;
         let pending = total.saturating_sub(scheduled + running + completed + failed + cancelled);
         if is_growing && pending + scheduled == 0 {
@@ -170,30 +170,30 @@ impl Timeline {
         asides
     }
 
-    /// Returns the traffic that has grown enough to be noted.
+    /// Returns the traffic that has grown enough to be recorded.
     fn grown(&mut self) -> Vec<Aside> {
         let is_worth =
-            |counted: &Counted| counted.unnoted.bytes() >= LEAST_TRAFFIC_BYTES.max(counted.noted_bytes / GROWTH);
-        self.traffic.iter_mut().filter(|(_, counted)| is_worth(counted)).map(noted).collect()
+            |counted: &Counted| counted.unrecorded.bytes() >= MIN_TRAFFIC_BYTES.max(counted.recorded_bytes / GROWTH);
+        self.traffic.iter_mut().filter(|(_, counted)| is_worth(counted)).map(record_traffic).collect()
     }
 
-    /// Returns all traffic that isn't noted yet, since nothing more comes.
+    /// Returns all unrecorded traffic, at the end of the batch.
     pub(super) fn close(&mut self) -> Vec<Aside> {
-        self.traffic.iter_mut().filter(|(_, counted)| counted.unnoted.bytes() > 0).map(noted).collect()
+        self.traffic.iter_mut().filter(|(_, counted)| counted.unrecorded.bytes() > 0).map(record_traffic).collect()
     }
 
-    /// Returns the traffic since the last time, for those who show it.
-    pub(super) fn news(&mut self) -> Vec<Notification> {
-        let moved = self.traffic.iter_mut().filter(|(_, counted)| counted.untold.bytes() > 0);
-        moved.map(|(&host, counted)| Notification::Moved { host, traffic: take(&mut counted.untold) }).collect()
+    /// Returns the traffic since the last call, for display.
+    pub(super) fn take_traffic(&mut self) -> Vec<Notification> {
+        let moved = self.traffic.iter_mut().filter(|(_, counted)| counted.unreported.bytes() > 0);
+        moved.map(|(&host, counted)| Notification::Moved { host, traffic: take(&mut counted.unreported) }).collect()
     }
 
     fn leave(&mut self, host: HostId, aside: Aside) -> Vec<Aside> {
-        // What isn't noted needs no end either.
+        // A change that was not recorded needs no end either.
         if self.changes_left > 0 && self.out.insert(host) { self.change(aside) } else { Vec::new() }
     }
 
-    fn come_back(&mut self, host: HostId) -> Vec<Aside> {
+    fn rejoin(&mut self, host: HostId) -> Vec<Aside> {
         if self.out.remove(&host) { vec![Aside::Back(host)] } else { Vec::new() }
     }
 
@@ -210,21 +210,21 @@ impl Timeline {
         hosts.into_iter().flat_map(|host| self.end(now, task, host, None, why)).collect()
     }
 
-    /// Ends an attempt that ran in vain. `ran` is its time, if its host has measured that.
+    /// Ends a wasted attempt. `ran` is its duration, if its host measured it.
     fn end(&mut self, now: Instant, task: TaskId, host: HostId, ran: Option<Duration>, why: Why) -> Vec<Aside> {
         let Some((attempt, since)) = self.running.remove(&(task, host)) else { return Vec::new() };
-        if self.in_vain_left == 0 {
+        if self.wasted_left == 0 {
             return Vec::new();
         }
-        self.in_vain_left -= 1;
+        self.wasted_left -= 1;
         let ran = ran.unwrap_or_else(|| now.saturating_duration_since(since));
         vec![Aside::InVain { task, attempt, host, ran_ms: ran.as_millis() as u64, why }]
     }
 }
 
-fn noted((&host, counted): (&HostId, &mut Counted)) -> Aside {
-    let traffic = take(&mut counted.unnoted);
-    counted.noted_bytes += traffic.bytes();
+fn record_traffic((&host, counted): (&HostId, &mut Counted)) -> Aside {
+    let traffic = take(&mut counted.unrecorded);
+    counted.recorded_bytes += traffic.bytes();
     Aside::Moved { host, traffic }
 }
 
@@ -255,25 +255,29 @@ mod tests {
         Notification::Manager(Report::Completed { task, attempt, host, compute, process: None })
     }
 
-    /// Tells a timeline of these notes, a second after each other.
-    fn chronicled(notes: impl IntoIterator<Item = Note>) -> Vec<Aside> {
+    /// Feeds these notifications to a timeline, one second apart.
+    fn recorded(notifications: impl IntoIterator<Item = Note>) -> Vec<Aside> {
         let begun = Instant::now();
         let mut timeline = Timeline::new(begun);
-        let notes = notes.into_iter().zip(0..);
-        notes.flat_map(|(note, second)| timeline.note(begun + Duration::from_secs(second), &note)).collect()
+        let notifications = notifications.into_iter().zip(0..);
+        notifications
+            .flat_map(|(notification, second)| {
+                timeline.on_notification(begun + Duration::from_secs(second), &notification)
+            })
+            .collect()
     }
 
-    fn in_vain(number: u32, host: HostId, ran_ms: u64, why: Why) -> Aside {
+    fn wasted(number: u32, host: HostId, ran_ms: u64, why: Why) -> Aside {
         Aside::InVain { task: task(number / 10), attempt: attempt(number), host, ran_ms, why }
     }
 
     #[test]
-    fn work_that_came_to_nothing_is_noted_with_its_time() {
+    fn wasted_work_is_recorded_with_its_duration() {
         let lost = Notification::Manager(Report::Lost { host: HOST, given_back: 1 });
-        let notes = [started(10, HOST), started(20, OTHER), lost, started(11, OTHER), completed(11, OTHER)];
-        assert_eq!(chronicled(notes), [in_vain(10, HOST, 2_000, Why::Lost)]);
-        let notes = [started(10, HOST), started(11, OTHER), completed(11, OTHER)];
-        assert_eq!(chronicled(notes), [in_vain(10, HOST, 2_000, Why::Slower)]);
+        let notifications = [started(10, HOST), started(20, OTHER), lost, started(11, OTHER), completed(11, OTHER)];
+        assert_eq!(recorded(notifications), [wasted(10, HOST, 2_000, Why::Lost)]);
+        let notifications = [started(10, HOST), started(11, OTHER), completed(11, OTHER)];
+        assert_eq!(recorded(notifications), [wasted(10, HOST, 2_000, Why::Slower)]);
         let end = TaskEnd {
             task: task(1),
             state: Lifecycle::Cancelled,
@@ -284,10 +288,7 @@ mod tests {
             process: None,
             reason: None,
         };
-        assert_eq!(
-            chronicled([started(10, HOST), Notification::Missed(end)]),
-            [in_vain(10, HOST, 1_000, Why::Stopped)]
-        );
+        assert_eq!(recorded([started(10, HOST), Notification::Missed(end)]), [wasted(10, HOST, 1_000, Why::Stopped)]);
     }
 
     #[test]
@@ -295,30 +296,30 @@ mod tests {
         let away = || Notification::Away { host: HOST, reason: String::new() };
         let back = |host| Notification::Back { host };
         assert_eq!(
-            chronicled([away(), away(), back(HOST), back(HOST), back(OTHER)]),
+            recorded([away(), away(), back(HOST), back(HOST), back(OTHER)]),
             [Aside::Away(HOST), Aside::Back(HOST)]
         );
     }
 
     #[test]
-    fn slots_are_noted_when_they_change() {
+    fn slots_are_recorded_when_they_change() {
         let mut timeline = Timeline::new(Instant::now());
-        let noted = [4, 4, 2].map(|slots| timeline.join(HOST, slots));
+        let record_traffic = [4, 4, 2].map(|slots| timeline.join(HOST, slots));
         assert_eq!(
-            noted,
+            record_traffic,
             [vec![Aside::Slots { host: HOST, slots: 4 }], vec![], vec![Aside::Slots { host: HOST, slots: 2 }]]
         );
     }
 
     #[test]
-    fn reasons_for_waiting_are_noted_when_they_change_in_more_than_numbers() {
+    fn reasons_for_waiting_are_recorded_when_they_change_in_more_than_numbers() {
         let mut timeline = Timeline::new(Instant::now());
-        let mut look =
-            |waits: &[&str]| timeline.look(&Counts::default(), waits.iter().map(|why| (*why).into()).collect());
-        assert_eq!(look(&[]), []);
-        assert_eq!(look(&["3 wait for b"]), [Aside::Waits(vec!["3 wait for b".to_owned()])]);
-        assert_eq!(look(&["2 wait for b"]), []);
-        assert_eq!(look(&[]), [Aside::Waits(vec![])]);
+        let mut sample =
+            |waits: &[&str]| timeline.sample(&Counts::default(), waits.iter().map(|why| (*why).into()).collect());
+        assert_eq!(sample(&[]), []);
+        assert_eq!(sample(&["3 wait for b"]), [Aside::Waits(vec!["3 wait for b".to_owned()])]);
+        assert_eq!(sample(&["2 wait for b"]), []);
+        assert_eq!(sample(&[]), [Aside::Waits(vec![])]);
     }
 
     #[test]
@@ -326,7 +327,7 @@ mod tests {
         let mut timeline = Timeline::new(Instant::now());
         let now = Instant::now();
         timeline.changes_left = 2;
-        timeline.in_vain_left = 0;
+        timeline.wasted_left = 0;
         let (away, quarantined) = (
             Notification::Away { host: HOST, reason: String::new() },
             Notification::Manager(Report::Quarantined {
@@ -336,29 +337,29 @@ mod tests {
                 span: Duration::ZERO,
             }),
         );
-        assert_eq!(timeline.note(now, &away), [Aside::Away(HOST)]);
-        assert_eq!(timeline.look(&Counts::default(), vec!["a".to_owned()]), [Aside::Waits(vec!["a".to_owned()])]);
-        assert_eq!(timeline.note(now, &quarantined), []);
-        assert_eq!(timeline.note(now, &Notification::Back { host: HOST }), [Aside::Back(HOST)]);
-        assert_eq!(timeline.look(&Counts::default(), vec!["b".to_owned()]), [Aside::Waits(vec![])]);
-        assert_eq!(timeline.look(&Counts::default(), vec!["c".to_owned()]), []);
-        timeline.note(now, &started(10, HOST));
-        assert_eq!(timeline.note(now, &Notification::Manager(Report::Lost { host: HOST, given_back: 1 })), []);
+        assert_eq!(timeline.on_notification(now, &away), [Aside::Away(HOST)]);
+        assert_eq!(timeline.sample(&Counts::default(), vec!["a".to_owned()]), [Aside::Waits(vec!["a".to_owned()])]);
+        assert_eq!(timeline.on_notification(now, &quarantined), []);
+        assert_eq!(timeline.on_notification(now, &Notification::Back { host: HOST }), [Aside::Back(HOST)]);
+        assert_eq!(timeline.sample(&Counts::default(), vec!["b".to_owned()]), [Aside::Waits(vec![])]);
+        assert_eq!(timeline.sample(&Counts::default(), vec!["c".to_owned()]), []);
+        timeline.on_notification(now, &started(10, HOST));
+        assert_eq!(
+            timeline.on_notification(now, &Notification::Manager(Report::Lost { host: HOST, given_back: 1 })),
+            []
+        );
     }
 
     #[test]
-    fn traffic_is_told_each_time_and_noted_when_it_has_grown() {
+    fn traffic_is_reported_each_time_and_recorded_when_it_has_grown() {
         let mut timeline = Timeline::new(Instant::now());
         let traffic = |sent_bytes| Traffic { sent_bytes, received_bytes: 0 };
         let moved = |sent_bytes| vec![Aside::Moved { host: HOST, traffic: traffic(sent_bytes) }];
         timeline.count(HOST, traffic(1));
-        assert_eq!((timeline.news().len(), timeline.news().len(), timeline.grown()), (1, 0, vec![]));
-        timeline.count(HOST, traffic(20 * LEAST_TRAFFIC_BYTES));
-        assert_eq!(timeline.grown(), moved(20 * LEAST_TRAFFIC_BYTES + 1));
-        timeline.count(HOST, traffic(LEAST_TRAFFIC_BYTES));
-        assert_eq!(
-            (timeline.grown(), timeline.close(), timeline.close()),
-            (vec![], moved(LEAST_TRAFFIC_BYTES), vec![])
-        );
+        assert_eq!((timeline.take_traffic().len(), timeline.take_traffic().len(), timeline.grown()), (1, 0, vec![]));
+        timeline.count(HOST, traffic(20 * MIN_TRAFFIC_BYTES));
+        assert_eq!(timeline.grown(), moved(20 * MIN_TRAFFIC_BYTES + 1));
+        timeline.count(HOST, traffic(MIN_TRAFFIC_BYTES));
+        assert_eq!((timeline.grown(), timeline.close(), timeline.close()), (vec![], moved(MIN_TRAFFIC_BYTES), vec![]));
     }
 }

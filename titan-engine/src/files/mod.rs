@@ -1,13 +1,10 @@
-//! Files of tasks on this machine: those that are sent with a task, and those that it leaves.
+//! Local files of tasks: their inputs and their outputs.
 //!
 //! # Layout
 //! - this file: the inputs and outputs that a task declares.
-//! - [`listing`]: finds the files, folders and links that declared inputs mean.
-//! - [`needed`]: lists the files that hosts need which go on without this machine.
-//! - [`contents`]: hashes files, and reads pieces of them.
-//! - [`check`]: checks that a host sends only what its task declared.
-//! - [`commit`]: puts the files that a task left in their places here.
-//! - [`reuse`]: finds what an earlier batch has left and needn't be made again.
+//! - [`listing`]: expands declared inputs into files, directories and links.
+//! - `contents`: hashes files and reads chunks of them.
+//! - `check`: checks that a host sends only the declared outputs.
 
 pub(crate) mod check;
 pub(crate) mod contents;

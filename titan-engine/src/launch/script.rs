@@ -177,7 +177,7 @@ titan_clean; }}
     .replace("CANDIDATES", CANDIDATES)
 }
 
-/// Leaves a folder alone from which an agent runs: its tasks may need what is kept there. Deputies need nothing of it.
+/// Skips a directory from which an agent is running, since its tasks may need the cached files. Host daemons do not.
 const LOOK_FOR_AGENTS: &str = r#"b=no
 for p in $(ls -l /proc/[0-9]*/exe 2>/dev/null | grep -F -e " -> $d/agent-" | sed 's|.* /proc/\([0-9]*\)/exe -> .*|\1|'); do
 tr '\000' ' ' 2>/dev/null <"/proc/$p/cmdline" | grep -q ' watched ' && b=yes

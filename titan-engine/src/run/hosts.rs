@@ -25,10 +25,10 @@ use titan_config::Error;
 use titan_config::cluster::Scheduler;
 use titan_config::cluster::{Host, Reach};
 
-/// Most bytes of files that a host keeps for later batches.
+/// Maximum size of a host's file cache.
 const CACHE_BYTES: u64 = 10 << 30;
-/// Shortest time for which hosts are waited for by default.
-const LEAST_WAIT: Duration = Duration::from_secs(10);
+/// Minimum of the default time to wait for hosts.
+const MIN_HOST_WAIT: Duration = Duration::from_secs(10);
 
 impl Ready<'_> {
     pub(super) fn manager_config(&self) -> titan_manager::Config {
@@ -43,7 +43,7 @@ impl Ready<'_> {
             heartbeat,
             unhealthy_after,
             lease,
-            wait_for_hosts: wait_for_hosts.unwrap_or(lease.max(LEAST_WAIT)),
+            wait_for_hosts: wait_for_hosts.unwrap_or(lease.max(MIN_HOST_WAIT)),
             waits_at_start: self.past.may_have_agents || wait_for_hosts.is_some_and(|span| !span.is_zero()),
             quarantine,
             crash_limit,
@@ -113,19 +113,20 @@ impl Ready<'_> {
     fn launching(&self) -> Result<Launching, Error> {
         let cluster = &self.batch.cluster;
         let temporaries = self.directory.temporaries();
-        // The process id is part of the name: the guard of a killed titan may still be about to remove that process's folder.
+        // The name includes the process id, because the guard of a killed titan process may still remove that process's
+        // directory.
         let name = format!("{}-{}", self.directory.id(), std::process::id());
         let has_commands = self.jobs.iter().any(|job| matches!(job.spec.work, Work::Command(_)));
         let launching = self.options.transport.launching(cluster, &name, Some(&temporaries))?;
         Ok(Launching {
             locale: launching.locale.filter(|_| has_commands),
-            folder: other_folder(&self.batch.folder),
+            folder: unless_current_dir(&self.batch.folder),
             batch: self.directory.id().to_string(),
             ..launching
         })
     }
 
-    /// Returns the longest result that a task can have, in bytes.
+    /// Returns the maximum size of a task's result, in bytes.
     fn max_result_bytes(&self) -> u64 {
         let most = |job: &ReadyJob| match &job.tasks {
             ReadyTasks::Kernel(plan) => (0..plan.tasks()).map(|task| plan.result_bytes(task)).max().unwrap_or(0),
@@ -135,7 +136,7 @@ impl Ready<'_> {
     }
 }
 
-/// Returns the folder if this process isn't there anyway.
-fn other_folder(folder: &Path) -> Option<PathBuf> {
+/// Returns the directory, unless it is the current one.
+fn unless_current_dir(folder: &Path) -> Option<PathBuf> {
     std::env::current_dir().map_or(true, |here| here != folder).then(|| folder.to_owned())
 }

@@ -1,4 +1,4 @@
-//! What is known of jobs before any of them runs.
+//! Validates and fingerprints jobs before any of them runs.
 
 use std::time::Duration;
 
@@ -15,10 +15,10 @@ use titan_config::Error;
 use titan_config::cluster::{Host, Reach};
 use titan_config::units::human_duration;
 
-/// Refuses jobs that are too long to be sent to a host.
+/// Rejects jobs that are too large to send to a host.
 pub(super) fn check_jobs(batch: &Batch, jobs: &[ReadyJob]) -> Result<(), Error> {
     let is_too_long = |spec: &&JobSpec| {
-        batch.cluster.hosts.iter().any(|host| !connection::can_be_told(&spec.work, host.setup.as_deref()))
+        batch.cluster.hosts.iter().any(|host| !connection::fits_in_message(&spec.work, host.setup.as_deref()))
     };
     for spec in jobs.iter().map(|job| &job.spec) {
         check_time(batch, spec)?;
@@ -31,7 +31,7 @@ pub(super) fn check_jobs(batch: &Batch, jobs: &[ReadyJob]) -> Result<(), Error> 
     Err(Error::asked(problem).with_remedy("put large data in a file, and upload the file with --base or 'inputs'"))
 }
 
-/// Refuses tasks that may take longer than any host is allocated.
+/// Rejects tasks that may outlast every host's allocation.
 fn check_time(batch: &Batch, spec: &JobSpec) -> Result<(), Error> {
     let limit = |host: &Host| if let Reach::Slurm(node) = &host.reach { node.time.clone() } else { None };
     let limits = batch.cluster.hosts.iter().map(limit).collect::<Option<Vec<_>>>().unwrap_or_default();
@@ -52,8 +52,8 @@ fn check_time(batch: &Batch, spec: &JobSpec) -> Result<(), Error> {
     }
 }
 
-/// Returns a hash that stands for the tasks of these jobs. It leaves out what may change when the batch is resumed: hosts, and how often and
-/// how long something is tried.
+/// Returns a hash that identifies the tasks of these jobs. It excludes what may change on resume: hosts, retries and
+/// timeouts.
 pub(super) fn plan_of<'s>(specs: impl Iterator<Item = &'s JobSpec>) -> BlobId {
     let mut hash = Sha256::new();
     for spec in specs {

@@ -1,5 +1,5 @@
-//! The sink of a command's job. It puts the files that tasks have left in their places, and has each end reported: as it comes, or in the
-//! order of the tasks. The spool keeps results that have to wait.
+//! The sink of a command's job. It commits the tasks' output files and reports each end, either immediately or in task
+//! order. Results that have to wait stay in the spool.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ffi::OsStr;

@@ -1,7 +1,6 @@
-//! Puts the files that a task left in their places here. All of them are written under temporary names beside their
-//! places, and renamed when all are on the disk. Until then, files that were there before stay. If titan dies on the
-//! way, the next one makes the same files again from the result that was kept. Only what [`super::check`] has admitted
-//! comes here.
+//! Commits a task's output files. All are written under temporary names beside their destinations and renamed once all
+//! are synced; existing files stay until then. After a crash, the next process repeats this from the stored result.
+//! Only results that passed `files::check` get here.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;

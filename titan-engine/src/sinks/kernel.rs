@@ -1,4 +1,4 @@
-//! The sink of a kernel whose tasks make one thing together.
+//! The sink of a kernel whose tasks produce one combined output.
 
 use std::io;
 

@@ -1,13 +1,14 @@
-//! Puts results where they go. The driver tells a thread which tasks have run well and which have ended. The thread hands each to its
-//! job's sink, which reads the task's result from the spool, and to the reporter.
+//! Delivers results. The driver reports completed and ended tasks to a thread, which passes each to the reporter and to
+//! its job's sink. The sink reads the result from the spool.
 //!
 //! # Layout
 //! - this file: the thread, and the traits of sinks and reporters.
-//! - [`command`]: puts the files of a command's tasks in their places, and has them reported.
-//! - [`kernel`]: writes the outputs that all tasks of a kernel make together; [`runs`]: those of an array of kernel runs.
-//! - [`parts`]: hands results to a program.
-//! - [`outputs`]: files that get their names when they are complete; [`video`]: those that ffmpeg encodes.
-//! - [`commit`]: moves output files into place. [`deferred`]: leaves results for `titan attach`. [`record`]: an ended task, and what it has written.
+//! - `command`: the sink of a command's tasks; `commit`: moves their output files into place.
+//! - `kernel`: the combined output of a kernel's tasks; `runs`: the outputs of an array of kernel runs.
+//! - `parts`: passes results to a program.
+//! - `deferred`: leaves results for `titan attach`.
+//! - [`outputs`]: files that are renamed when complete; [`video`]: those that ffmpeg encodes.
+//! - [`record`]: an ended task and its output.
 
 pub(crate) mod command;
 pub(crate) mod commit;

@@ -1,5 +1,5 @@
-//! Outputs on this machine: written under a temporary name beside their place, flushed to the disk, and renamed when the
-//! batch has ended well. What was there before stays until then.
+//! Local output files: written under a temporary name beside their destination, synced, and renamed when the batch
+//! succeeds. An existing file stays until then.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
@@ -126,7 +126,7 @@ impl Outputs {
         let target = self.folder.join(named_as);
         // If the target is a link, the file that it leads to is replaced, not the link.
         let target = fs::canonicalize(&target).unwrap_or(target);
-        // Two titans may bring the same batch home at once.
+        // Two processes may download the same batch concurrently.
         let (number, process) = (lock(&self.written).len(), std::process::id());
         let temporary = temporary_beside(&target, &self.batch, &format!("-{number}-{process}"));
         let make = || OpenOptions::new().write(true).create_new(true).open(&temporary);

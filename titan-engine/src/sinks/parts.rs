@@ -1,4 +1,4 @@
-//! The sink of parts that a program has asked for. It hands each result to the program, and keeps none.
+//! The sink of parts that a program has submitted. It passes each result to the program and stores none.
 
 use std::io;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! The record of a task that has ended, and what the task has written.
+//! The record of an ended task, and its output.
 
 use std::io;
 use std::path::PathBuf;

@@ -1,4 +1,4 @@
-//! Has a film encoded by ffmpeg while its frames come.
+//! Encodes a video with ffmpeg as its frames arrive.
 
 use std::ffi::OsStr;
 use std::io::{self, Read, Write};

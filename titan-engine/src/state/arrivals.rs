@@ -1,4 +1,4 @@
-//! Results as they arrive from one session. A small one is in memory until it is whole, or until its sender may forget it.
+//! Incoming results of one session. A small result stays in memory until it is complete or has to be acknowledged.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, OpenOptions};

@@ -1,4 +1,4 @@
-//! The directory of one batch, with its journal and its spool. It stays when titan ends, unless nothing was begun.
+//! The directory of one batch, with its journal and spool. It outlives the process, unless nothing was started.
 
 use std::fs::{self, DirBuilder};
 use std::hash::{BuildHasher, RandomState};

@@ -1,4 +1,4 @@
-//! Syncs files that have to stay when the power goes.
+//! Syncs files that must survive a power failure.
 
 use std::collections::BTreeSet;
 use std::fs::File;

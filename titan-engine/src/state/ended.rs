@@ -1,4 +1,4 @@
-//! The mark of a batch that is over: a small file, so that nobody has to read a journal to know that.
+//! The marker file of a finished batch, which saves readers from replaying the journal.
 
 use std::fs;
 use std::io;

@@ -1,4 +1,4 @@
-//! Fuzz target: a batch's specification that isn't as it was written.
+//! Fuzz target for corrupt batch specifications.
 
 use titan_fuzz::{Chance, arbitrary, mutate, run};
 

@@ -1,5 +1,5 @@
-//! Keeps the output of tasks for `titan logs`, as much as fits. Files that tasks left are kept only as part of small results. Small results
-//! stay where they are, many to a file; a longer one has a file of its own here.
+//! Retains task output for `titan logs`, up to a size limit. Small results stay in their pack files, including any
+//! output files in them. For a larger result, only the printed output is retained, in a file of its own.
 
 use std::fs::{self, File};
 use std::io::{self, Cursor, Write};
@@ -32,7 +32,7 @@ impl KeptOutput {
     pub fn new(batch: &Path, spool: Spool) -> io::Result<Self> {
         let folder = batch.join(KEPT);
         make_folders(&folder)?;
-        spool.packs().has_keeper = true;
+        spool.packs().retains_output = true;
         Ok(Self { folder, spool, bytes: 0 })
     }
 

@@ -1,5 +1,5 @@
-//! Progress of a batch that a titan works on. The titan writes it to a small file now and then, for others to read.
-//! Nothing is decided by it.
+//! A snapshot of a running batch's progress, written periodically for other processes to read. No decision depends on
+//! it.
 
 use std::fs;
 use std::io;

@@ -1,4 +1,4 @@
-//! The lock of a batch. A titan holds it while it lives, and writes into it who it is.
+//! The lock file of a batch. The process that runs the batch holds it and writes its identity into it.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};

@@ -1,20 +1,17 @@
-//! Batches on this machine's disk. Each has a directory, from which it can be resumed.
+//! The local store of batches. Each batch has a directory from which it can be resumed.
 //!
 //! # Layout
-//! - this file: the folder of all batches, and how the one that a person means is found.
-//! - [`dir`]: one batch's directory; [`lock`]: who works on it; [`temporaries`]: its files elsewhere.
-//! - [`specification`]: what was asked for; [`journal`]: what has happened since.
-//! - [`spool`]: results, until their sink has them; [`arrivals`]: results that are arriving; [`packs`]: small results,
-//!   many to a file; [`steady`]: files that go to the disk while they are written.
-//! - [`kept`]: output of tasks that is kept, in case somebody asks later.
-//! - [`owner`]: who runs a batch. [`mailbox`]: requests to a local owner. [`detached`]: the hosts that own a batch.
-//! - [`disk`]: syncs files that have to stay when the power goes.
-//! - [`ended`]: the mark of a batch that is over.
-//! - [`logs`]: what services write.
-//! - [`live`]: progress of a batch that a titan works on.
-//! - [`view`]: state and progress of a batch, for whoever asks.
-//! - [`traffic`]: bytes between titan and each host.
-//! - [`prune`]: removes batches that are too old.
+//! - this file: the directory of all batches, and the lookup of a batch.
+//! - [`dir`]: one batch's directory; [`lock`]: its lock; `temporaries`: its temporary files elsewhere.
+//! - [`specification`]: what was submitted; [`journal`]: what has happened since.
+//! - [`spool`]: results that await their sink; [`arrivals`]: incoming results; `packs`: files of small results;
+//!   `steady`: files with incremental writeback.
+//! - [`kept`]: retained task output; [`logs`]: service logs.
+//! - [`owner`]: who runs a batch; [`mailbox`]: requests to a local owner; [`detached`]: the hosts that own a batch.
+//! - [`live`]: progress of a running batch; [`ended`]: the marker of a finished one; [`view`]: the status of either.
+//! - [`traffic`]: bytes exchanged with each host.
+//! - [`disk`]: syncs files that must survive a power failure.
+//! - `prune`: removes old batches.
 
 pub mod arrivals;
 pub mod detached;
@@ -63,8 +60,8 @@ use titan_config::pattern::shell;
 use titan_config::suggest::nearest;
 use titan_config::text::printable;
 
-/// Lock file that is held while batches are made and pruned, so that nobody prunes what isn't locked yet.
-const DOOR: &str = ".lock";
+/// Lock file held while batches are created or pruned, so that a new batch is not pruned before it is locked.
+const STORE_LOCK: &str = ".lock";
 
 /// The folder of all batches.
 #[derive(Debug, Clone)]
@@ -135,8 +132,8 @@ impl Store {
     ) -> Result<BatchDir, Error> {
         let create = || {
             make_folders(&self.folder).map_err(|error| named(&self.folder, &error))?;
-            let door = open_lock(&self.folder.join(DOOR))?;
-            door.lock()?;
+            let store_lock = open_lock(&self.folder.join(STORE_LOCK))?;
+            store_lock.lock()?;
             prune::sweep(self, options);
             make()
         };

@@ -1,6 +1,5 @@
-//! Files that hold many small results each. Results are appended as they come, each with its attempt, its length and a
-//! CRC. A file is deleted when nothing in it is needed or kept. Which task an attempt's result belongs to stands in the
-//! journal alone.
+//! Pack files, which hold many small results each. Results are appended as they arrive, with their attempt, length and
+//! CRC. A pack is deleted when none of its results is needed or retained. Only the journal maps attempts to tasks.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs::{self, File, OpenOptions};
@@ -34,11 +33,11 @@ pub(super) struct Packs {
     /// Number of the next file.
     next: u32,
     /// Results of attempts that don't belong to their tasks yet.
-    attempts: HashMap<AttemptId, Place>,
+    attempts: HashMap<AttemptId, Location>,
     /// Results of tasks that are needed.
-    tasks: HashMap<TaskId, Place>,
-    /// True if what tasks have printed is kept when it isn't needed any more.
-    pub(super) has_keeper: bool,
+    tasks: HashMap<TaskId, Location>,
+    /// True if task output is retained after its sink has read it.
+    pub(super) retains_output: bool,
 }
 
 #[derive(Debug, Default)]
@@ -60,9 +59,9 @@ struct Open {
     bytes: u64,
 }
 
-/// Place of a result.
+/// Location of a result in a pack.
 #[derive(Debug, Clone, Copy)]
-struct Place {
+struct Location {
     pack: u32,
     at: u32,
     bytes: u32,
@@ -78,7 +77,7 @@ impl Packs {
             next: 1,
             attempts: HashMap::new(),
             tasks: HashMap::new(),
-            has_keeper: false,
+            retains_output: false,
         }
     }
 
@@ -91,8 +90,8 @@ impl Packs {
                 read => read.map_err(|error| named(&path, &error))?,
             };
             let is_torn = !each(&bytes, |attempt, at, result| {
-                let place = Place { pack: number, at: at as u32, bytes: result.len() as u32 };
-                self.attempts.insert(attempt, place);
+                let location = Location { pack: number, at: at as u32, bytes: result.len() as u32 };
+                self.attempts.insert(attempt, location);
             });
             self.next = number + 1;
             // The file stays: nothing here knows which of its results are kept.
@@ -102,12 +101,12 @@ impl Packs {
     }
 
     pub(super) fn add(&mut self, attempt: AttemptId, result: &[u8]) -> io::Result<()> {
-        let place = self.append(attempt, result).map_err(|error| {
+        let location = self.append(attempt, result).map_err(|error| {
             let path = self.open.as_ref().map_or_else(|| self.folder.clone(), |open| self.path(open.number));
             named(&path, &error)
         })?;
-        self.packs.entry(place.pack).or_default().needed += 1;
-        let before = self.attempts.insert(attempt, place);
+        self.packs.entry(location.pack).or_default().needed += 1;
+        let before = self.attempts.insert(attempt, location);
         self.release(before, false);
         Ok(())
     }
@@ -115,12 +114,12 @@ impl Packs {
     /// Adds a result that nobody needs, but that is kept.
     pub(super) fn add_kept(&mut self, attempt: AttemptId, result: &[u8]) -> io::Result<()> {
         self.add(attempt, result)?;
-        let place = self.attempts.remove(&attempt);
-        self.release(place, true);
+        let location = self.attempts.remove(&attempt);
+        self.release(location, true);
         Ok(())
     }
 
-    fn append(&mut self, attempt: AttemptId, result: &[u8]) -> io::Result<Place> {
+    fn append(&mut self, attempt: AttemptId, result: &[u8]) -> io::Result<Location> {
         let open = self.open_for_next()?;
         let record = [&header(attempt, result), result].concat();
         if let Err(error) = (&*open.file).write_all(&record) {
@@ -132,7 +131,7 @@ impl Packs {
         }
         let at = open.bytes + HEADER_BYTES as u64;
         open.bytes += record.len() as u64;
-        Ok(Place { pack: open.number, at: at as u32, bytes: result.len() as u32 })
+        Ok(Location { pack: open.number, at: at as u32, bytes: result.len() as u32 })
     }
 
     /// Returns the file that gets the next result.
@@ -153,27 +152,27 @@ impl Packs {
 
     /// Gives an attempt's result to its task. Returns false if the result isn't here.
     pub(super) fn keep(&mut self, attempt: AttemptId, task: TaskId) -> bool {
-        let Some(place) = self.attempts.remove(&attempt) else { return false };
-        let before = self.tasks.insert(task, place);
+        let Some(location) = self.attempts.remove(&attempt) else { return false };
+        let before = self.tasks.insert(task, location);
         self.release(before, false);
         true
     }
 
     /// Drops the result of an attempt, which isn't needed.
     pub(super) fn discard(&mut self, attempt: AttemptId) -> bool {
-        let place = self.attempts.remove(&attempt);
-        self.release(place, false)
+        let location = self.attempts.remove(&attempt);
+        self.release(location, false)
     }
 
     /// Releases the result of a task, which isn't needed any more. Returns its length, if it is here. `keeps`: somebody
     /// may ask for it later.
     pub(super) fn retire(&mut self, task: TaskId, keeps: bool) -> Option<u64> {
-        let place = self.tasks.remove(&task);
-        self.release(place, keeps).then(|| place.map_or(0, |place| place.bytes.into()))
+        let location = self.tasks.remove(&task);
+        self.release(location, keeps).then(|| location.map_or(0, |location| location.bytes.into()))
     }
 
-    fn release(&mut self, place: Option<Place>, keeps: bool) -> bool {
-        let Some(Place { pack: number, .. }) = place else { return false };
+    fn release(&mut self, location: Option<Location>, keeps: bool) -> bool {
+        let Some(Location { pack: number, .. }) = location else { return false };
         if let Some(pack) = self.packs.get_mut(&number) {
             pack.needed = pack.needed.saturating_sub(1);
             pack.keeps |= keeps;
@@ -193,10 +192,10 @@ impl Packs {
 
     /// Releases all results, since the batch is over for good.
     pub(super) fn conclude(&mut self) {
-        let has_keeper = self.has_keeper;
+        let retains_output = self.retains_output;
         (self.open, self.attempts, self.tasks) = (None, HashMap::new(), HashMap::new());
         for pack in self.packs.values_mut() {
-            (pack.needed, pack.keeps) = (0, pack.keeps && has_keeper);
+            (pack.needed, pack.keeps) = (0, pack.keeps && retains_output);
         }
         for number in self.packs.keys().copied().collect::<Vec<_>>() {
             self.remove_unneeded(number);
@@ -204,28 +203,28 @@ impl Packs {
     }
 
     pub(super) fn of_task(&self, task: TaskId) -> io::Result<Option<Vec<u8>>> {
-        self.tasks.get(&task).map(|place| self.read(*place)).transpose()
+        self.tasks.get(&task).map(|location| self.read(*location)).transpose()
     }
 
     /// Returns the result of an attempt, if it doesn't belong to its task yet.
     pub(super) fn of_attempt(&self, attempt: AttemptId) -> io::Result<Option<Vec<u8>>> {
-        self.attempts.get(&attempt).map(|place| self.read(*place)).transpose()
+        self.attempts.get(&attempt).map(|location| self.read(*location)).transpose()
     }
 
     /// Returns the results of attempts that haven't ended according to `has_ended`, and don't belong to their tasks.
     pub(super) fn unnoted(&self, has_ended: impl Fn(AttemptId) -> bool) -> io::Result<Vec<(AttemptId, Vec<u8>)>> {
         let unnoted = self.attempts.iter().filter(|(attempt, _)| !has_ended(**attempt));
-        unnoted.map(|(attempt, place)| Ok((*attempt, self.read(*place)?))).collect()
+        unnoted.map(|(attempt, location)| Ok((*attempt, self.read(*location)?))).collect()
     }
 
     /// Returns the length of such a result.
     pub(super) fn bytes_of_attempt(&self, attempt: AttemptId) -> Option<u64> {
-        self.attempts.get(&attempt).map(|place| place.bytes.into())
+        self.attempts.get(&attempt).map(|location| location.bytes.into())
     }
 
     /// Returns the file that has a task's result.
     pub(super) fn path_of(&self, task: TaskId) -> Option<PathBuf> {
-        self.tasks.get(&task).map(|place| self.path(place.pack))
+        self.tasks.get(&task).map(|location| self.path(location.pack))
     }
 
     /// Returns a file that was cut off or is damaged, if there is any. A result that isn't found may have been in it.
@@ -235,9 +234,9 @@ impl Packs {
 
     /// Syncs the file that has a task's result, if an earlier titan has written it.
     pub(super) fn sync(&mut self, task: TaskId) -> io::Result<()> {
-        let Some(place) = self.tasks.get(&task) else { return Ok(()) };
-        let path = self.path(place.pack);
-        match self.packs.get_mut(&place.pack) {
+        let Some(location) = self.tasks.get(&task) else { return Ok(()) };
+        let path = self.path(location.pack);
+        match self.packs.get_mut(&location.pack) {
             Some(pack) if !pack.is_synced => {
                 File::open(&path).and_then(|file| file.sync_all()).map_err(|error| named(&path, &error))?;
                 pack.is_synced = true;
@@ -247,7 +246,7 @@ impl Packs {
         }
     }
 
-    fn read(&self, Place { pack, at, bytes }: Place) -> io::Result<Vec<u8>> {
+    fn read(&self, Location { pack, at, bytes }: Location) -> io::Result<Vec<u8>> {
         let mut result = vec![0; bytes as usize];
         let path = self.path(pack);
         let file = match self.open.as_ref().filter(|open| open.number == pack) {
@@ -286,8 +285,8 @@ fn files(folder: &Path) -> BTreeMap<u32, PathBuf> {
 fn header(attempt: AttemptId, result: &[u8]) -> [u8; HEADER_BYTES] {
     let mut header = [0; HEADER_BYTES];
     let numbers = [attempt.epoch.0, attempt.number, result.len() as u32];
-    for (place, number) in header.chunks_exact_mut(4).zip(numbers) {
-        place.copy_from_slice(&number.to_le_bytes());
+    for (field, number) in header.chunks_exact_mut(4).zip(numbers) {
+        field.copy_from_slice(&number.to_le_bytes());
     }
     let crc = crc_of(&header, result);
     header[12..].copy_from_slice(&crc.to_le_bytes());
@@ -305,7 +304,7 @@ fn crc_of(header: &[u8; HEADER_BYTES], result: &[u8]) -> u32 {
 fn each(bytes: &[u8], mut take: impl FnMut(AttemptId, usize, &[u8])) -> bool {
     let mut at = 0;
     while let Some(header) = bytes[at..].first_chunk::<HEADER_BYTES>() {
-        let number = |place: usize| u32::from_le_bytes(*header[place * 4..].first_chunk().expect("four are there"));
+        let number = |index: usize| u32::from_le_bytes(*header[index * 4..].first_chunk().expect("four are there"));
         at += HEADER_BYTES;
         let Some(result) = bytes[at..].get(..number(2) as usize) else { return false };
         if crc_of(header, result) != number(3) {
@@ -366,10 +365,10 @@ mod tests {
         }
         assert_eq!(count(folder.path()), 2);
         assert!(find(folder.path(), attempt(in_one)).is_some() && find(folder.path(), attempt(0)).is_none());
-        packs.has_keeper = true;
+        packs.retains_output = true;
         packs.conclude();
         assert_eq!(count(folder.path()), 1);
-        packs.has_keeper = false;
+        packs.retains_output = false;
         packs.conclude();
         assert_eq!(count(folder.path()), 0, "nobody keeps anything");
     }

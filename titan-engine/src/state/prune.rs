@@ -1,5 +1,5 @@
-//! Removes batches that are too old. Ages are those of files by this machine's clock. A clock that is wrong keeps a
-//! batch longer, or not as long, and changes nothing else.
+//! Removes old batches, judged by file times and the local clock. A wrong clock only changes how long a batch is
+//! retained.
 
 use std::fs;
 use std::path::Path;

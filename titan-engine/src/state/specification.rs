@@ -1,7 +1,9 @@
-//! The record of a batch in its directory: a heading, which lists read, and the batch itself. It is written once, before anything is begun.
+//! The stored specification of a batch: a heading for listings, and the batch itself. It is written once, before any
+//! task starts.
 //!
-//! The file is a magic word, whose last byte is the version of the second part, then two parts. Each has its length (u64, little-endian) and
-//! its CRC-32 before it. The batch is JSON: keys that a later titan adds have a default, so that it opens what an earlier one has stored.
+//! The file is a magic number, whose last byte is the version of the second part, followed by two parts. Each is
+//! preceded by its length (u64, little-endian) and its CRC-32. The batch is JSON; new keys have defaults, so that files
+//! from earlier releases still open.
 
 use std::fs::File;
 use std::io::{self, Read, Write};

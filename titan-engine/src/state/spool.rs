@@ -1,8 +1,8 @@
-//! The batch directory's place for results. A result is written while it arrives ([`super::arrivals`]), belongs to its
-//! task once it counts, and is read by the sink, in any order.
+//! Stores results in the batch directory. A result is written as it arrives ([`super::arrivals`]), is assigned to its
+//! task once it is accepted, and is read by the sink in any order.
 //!
-//! Small results are kept many to a file ([`super::packs`]). A longer one has a file of its own, named after its
-//! attempt and then after its task. Memory holds only the beginnings of results that are arriving.
+//! Small results share pack files (`packs`). A larger one has its own file, named first after its attempt and then
+//! after its task. Only the first bytes of incoming results are held in memory.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

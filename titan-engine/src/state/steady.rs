@@ -1,5 +1,5 @@
-//! A file that goes to the disk while it is written, so that a sync at its end has little left to do. If titan may have
-//! only few open files, it is closed between two pieces.
+//! A file that is flushed to disk incrementally, so that the final sync is fast. If file descriptors are scarce, it is
+//! closed between writes.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -30,7 +30,7 @@ static OPEN: AtomicUsize = AtomicUsize::new(0);
 /// A file that goes to the disk while it is written.
 #[derive(Debug)]
 pub(crate) struct Steady {
-    place: Place,
+    handle: Handle,
     folder: PathBuf,
     written_bytes: u64,
     /// Number of these bytes that are on their way to the disk.
@@ -40,7 +40,7 @@ pub(crate) struct Steady {
 }
 
 #[derive(Debug)]
-enum Place {
+enum Handle {
     Open(Counted),
     /// Closed until more is written.
     Closed(PathBuf),
@@ -72,8 +72,8 @@ impl Drop for Counted {
 impl Steady {
     /// Takes a file in that folder, of which so many bytes are there.
     pub(crate) fn new(file: File, folder: PathBuf, bytes: u64) -> Self {
-        let place = Place::Open(Counted::new(file));
-        Self { place, folder, written_bytes: bytes, begun_bytes: bytes, synced_bytes: bytes }
+        let handle = Handle::Open(Counted::new(file));
+        Self { handle, folder, written_bytes: bytes, begun_bytes: bytes, synced_bytes: bytes }
     }
 
     /// Has the disk empty its memory, unless enough threads do that already. This syncs the folder, not the file. If a
@@ -93,10 +93,10 @@ impl Steady {
 
     /// Closes the file until more is written.
     fn rest(&mut self) {
-        if let Place::Open(file) = &self.place
+        if let Handle::Open(file) = &self.handle
             && let Some(path) = file.path()
         {
-            self.place = Place::Closed(path);
+            self.handle = Handle::Closed(path);
         }
     }
 
@@ -108,10 +108,10 @@ impl Steady {
 
 impl Write for Steady {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if let Place::Closed(path) = &self.place {
-            self.place = Place::Open(Counted::new(OpenOptions::new().append(true).open(path)?));
+        if let Handle::Closed(path) = &self.handle {
+            self.handle = Handle::Open(Counted::new(OpenOptions::new().append(true).open(path)?));
         }
-        let Place::Open(Counted(file)) = &mut self.place else { unreachable!("it has just been opened") };
+        let Handle::Open(Counted(file)) = &mut self.handle else { unreachable!("it has just been opened") };
         let length = file.write(bytes)?;
         self.written_bytes += length as u64;
         if let Some(more) =
@@ -148,12 +148,12 @@ mod tests {
         steady.write_all(b"one ").unwrap();
         fs::rename(&before, &after).unwrap();
         steady.rest();
-        assert!(matches!(steady.place, Place::Closed(_)));
+        assert!(matches!(steady.handle, Handle::Closed(_)));
         steady.write_all(b"two").unwrap();
         assert_eq!((fs::read(&after).unwrap(), steady.bytes()), (b"one two".to_vec(), 7));
         fs::remove_file(&after).unwrap();
         steady.rest();
-        assert!(matches!(steady.place, Place::Open(_)), "without a name it couldn't be opened again");
+        assert!(matches!(steady.handle, Handle::Open(_)), "without a name it couldn't be opened again");
     }
 
     #[test]

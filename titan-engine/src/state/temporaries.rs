@@ -1,5 +1,5 @@
-//! Files that a batch has outside of its directory. Each is noted in the directory before it is made, and removed when
-//! titan ends, or by the next titan.
+//! Temporary files outside the batch directory. Each is registered in the directory before it is created, and removed
+//! on exit or by the next process that opens the batch.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;

@@ -1,4 +1,4 @@
-//! Bytes between titan and each host, as far as a batch's journal tells.
+//! Bytes exchanged with each host, according to a batch's journal.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! Tells how far a batch is, for people and programs that ask from elsewhere. If a titan works on the batch, its own
-//! report counts, otherwise the journal. Nothing is changed.
+//! A read-only view of a batch's status for other processes: from the live snapshot if the batch is running, otherwise
+//! from the journal.
 
 use std::collections::BTreeMap;
 use std::fs;

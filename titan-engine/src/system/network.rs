@@ -1,6 +1,5 @@
-//! Notices when the network changes: an interface, an address or a route has come or gone. A task that waits to reach a
-//! host then tries at once instead of after its wait, so a laptop that is opened again has its hosts back before
-//! anybody looks.
+//! Detects changes of network interfaces, addresses and routes. A host task that is waiting to reconnect then retries
+//! immediately, so a laptop that wakes up gets its hosts back quickly.
 
 use std::future;
 use std::io;
@@ -14,12 +13,12 @@ use rustix::net::{AddressFamily, RecvFlags, SocketFlags, SocketType, bind, recv,
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
-/// Groups of kernel messages to receive: about links, addresses and routes (RTMGRP_* of `linux/rtnetlink.h`).
+/// Netlink groups for links, addresses and routes (`RTMGRP_*` in `linux/rtnetlink.h`).
 const GROUPS: u32 = 0x1 | 0x10 | 0x40 | 0x100 | 0x400;
 
-/// Shortest time between two reported changes. On some machines, such as those with containers, interfaces come and go
-/// all the time, and hosts shouldn't be asked more often because of it.
-const LEAST_SPAN: Duration = Duration::from_secs(5);
+/// Minimum interval between two reported changes. On machines with containers, interfaces change constantly, which must
+/// not cause more frequent retries.
+const MIN_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Reports changes of the network.
 #[derive(Debug, Clone)]
@@ -35,11 +34,12 @@ impl Network {
         Self { changes: watch::Sender::new(()).subscribe(), told: None }
     }
 
-    /// Begins to listen, on a thread that ends with titan. If the kernel can't be listened to, no change is ever reported.
+    /// Starts listening on a thread that lives as long as the process. If netlink is unavailable, no change is ever
+    /// reported.
     pub(super) fn listen() -> Self {
         let (sender, changes) = watch::channel(());
         if let Ok(socket) = open() {
-            let listen = move || while hears(&socket) && sender.send(()).is_ok() {};
+            let listen = move || while wait_for_message(&socket) && sender.send(()).is_ok() {};
             let _ = thread::Builder::new().name("network".to_owned()).spawn(listen);
         }
         Self { changes, told: None }
@@ -48,7 +48,7 @@ impl Network {
     /// Waits for the next change.
     pub(crate) async fn changed(&mut self) {
         if let Some(told) = self.told {
-            sleep_until(told + LEAST_SPAN).await;
+            sleep_until(told + MIN_INTERVAL).await;
         }
         if self.changes.changed().await.is_err() {
             future::pending::<()>().await;
@@ -69,8 +69,8 @@ fn open() -> io::Result<OwnedFd> {
     Ok(socket)
 }
 
-/// Waits for a message. Its content doesn't matter, and a message that was lost because too many came counts too.
-fn hears(socket: &OwnedFd) -> bool {
+/// Waits for a message. Its content is irrelevant, and a buffer overrun counts as one too.
+fn wait_for_message(socket: &OwnedFd) -> bool {
     let mut buffer = [0; 4 << 10];
     let heard = retry_on_intr(|| recv(socket, &mut buffer[..], RecvFlags::empty()));
     matches!(heard, Ok(_) | Err(Errno::NOBUFS))

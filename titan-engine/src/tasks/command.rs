@@ -1,4 +1,4 @@
-//! The tasks of a command: words, environment and files, with the values of the task filled in.
+//! The tasks of a command: arguments, environment and files, with each task's values substituted.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};

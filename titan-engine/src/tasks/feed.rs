@@ -1,4 +1,5 @@
-//! The thread that reads values from their sources as there is room for more tasks, and tells the driver of these tasks.
+//! The thread that reads values from their sources when there is room for more tasks, and sends these tasks to the
+//! driver.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Files that tasks are given, for hosts that go on without this machine.
+//! The input files that hosts need to run a detached batch.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

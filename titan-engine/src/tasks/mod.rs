@@ -1,11 +1,14 @@
-//! Makes tasks of the jobs of a batch: what each runs, with its values and files, when it is needed.
+//! Creates the tasks of a batch's jobs on demand, with their arguments, values and files.
 //!
 //! # Layout
-//! - this file: what the driver and the sinks ask of a job.
-//! - [`command`]: the tasks of a command; [`table`]: the values of those under way, where there are too many to compute.
-//! - [`kernels`]: the tasks of an array of kernel runs; [`parts`]: those that a program asks for one by one.
-//! - [`spec`]: the job as the manager and the agents see it.
-//! - [`feed`]: reads values as tasks are needed.
+//! - this file: the interface of a job for the driver and the sinks.
+//! - [`command`]: the tasks of a command.
+//! - [`kernels`]: the tasks of an array of kernel runs.
+//! - [`parts`]: tasks that a program submits one by one.
+//! - [`spec`]: a job as the manager and the agents see it.
+//! - [`inputs`]: the input files to upload when a batch is detached.
+//! - `feed`: reads values as tasks are needed.
+//! - `table`: the values of unfinished tasks.
 
 pub mod command;
 pub(crate) mod feed;

@@ -1,4 +1,5 @@
-//! Parts of kernel runs that a program asks for while the batch runs. Nothing of them is recorded: whoever asked is gone when titan is.
+//! Parts of kernel runs that a program submits while the batch runs. They are not logged, since the submitter exits
+//! with titan.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};

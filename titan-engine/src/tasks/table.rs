@@ -1,5 +1,5 @@
-//! Values of tasks, kept from when they are read until the end of their task is reported. The table is bounded: whoever adds values waits
-//! until there is room.
+//! Values of tasks, held from when they are read until their task's end is reported. The table is bounded: a producer
+//! waits until there is room.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;

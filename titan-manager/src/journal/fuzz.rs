@@ -1,4 +1,4 @@
-//! Fuzz targets: journals that aren't as they were written.
+//! Fuzz targets for corrupt journals.
 
 use titan_fuzz::{Chance, arbitrary, mutate, run};
 

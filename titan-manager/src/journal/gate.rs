@@ -1,6 +1,6 @@
-//! Keeps effects back until the records before them are on the disk, so that nobody sees what a crash could undo. Effects wait in order.
-//! Starts of attempts and messages that only stop something go at once: nobody would miss them after a crash. Where starts wait, what stops them
-//! waits behind them.
+//! Holds effects back, in order, until the records before them are durable, so that nobody sees what a crash could
+//! undo. Starts of attempts and messages that only stop something pass immediately, since losing them in a crash is
+//! harmless. Where starts are held, the messages that stop them queue behind them.
 
 use std::collections::{BTreeSet, VecDeque};
 

@@ -1,4 +1,4 @@
-//! State of a batch, rebuilt from the entries of its journal: how far each task is, and what is still to be told of it.
+//! State of a batch, rebuilt from its journal: the progress of each task, and what remains to be reported.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};

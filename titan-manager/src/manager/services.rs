@@ -263,12 +263,15 @@ impl Manager {
             return None;
         }
         let may_begin = |job: JobId| self.is_service(job) && self.is_served(job) && !self.is_retired(job);
-        self.queue.heads().filter(|task| may_begin(task.job)).find_map(|task| Some((task, self.find_home(task)?)))
+        self.queue
+            .heads()
+            .filter(|task| may_begin(task.job))
+            .find_map(|task| Some((task, self.find_replica_worker(task)?)))
     }
 
     /// Returns the worker that is to run a replica: the one that runs fewest of the same service, and then of all services. At the beginning a
     /// second one of the same service waits for hosts that are still being started.
-    pub(super) fn find_home(&self, task: TaskId) -> Option<WorkerId> {
+    pub(super) fn find_replica_worker(&self, task: TaskId) -> Option<WorkerId> {
         let request = &self.job(task.job).spec.request;
         let suits = self.suits(task);
         let able = self.workers.iter().filter(|(_, worker)| suits(worker) && worker.has_free(request));
@@ -304,14 +307,14 @@ impl Manager {
     }
 
     fn retire(&mut self, job: JobId) {
-        // A replica that stops with the batch begins again with it. If it has files to bring home, these count.
+        // A replica that stops with the batch restarts with it. Its output files, if it has any, still count.
         let is_retired = !self.is_stopping() || self.job(job).spec.commits;
         let service = self.services.all.get_mut(&job).expect("it is one");
         (service.is_ending, service.is_retired) = (true, is_retired);
         for task in self.replicas_of(job) {
             self.unsuspend(task);
             match self.task(task).state {
-                // It may still run, with files that are to come home.
+                // It may still be running, with output files to fetch.
                 TaskState::Pending if self.is_held(task) && self.job(job).spec.commits => {}
                 TaskState::Pending => {
                     self.queue.remove(task);
@@ -338,7 +341,7 @@ impl Manager {
         let is_emptied = |task: &TaskId| {
             // One that never ran has lost nothing.
             let has_run = self.task(*task).tried > 0 || self.is_resumed;
-            has_run && self.find_home(*task).is_some() && self.loses_work(task.job)
+            has_run && self.find_replica_worker(*task).is_some() && self.loses_work(task.job)
         };
         let emptied: Vec<TaskId> = self.queue.heads().filter(is_emptied).collect();
         for &task in &emptied {

@@ -199,7 +199,7 @@ impl Manager {
         }
         for task in self.queue.heads().filter(|task| self.is_service(task.job) && self.is_served(task.job)) {
             let (job, asked) = (&self.job(task.job).spec, what_is_asked(&self.job(task.job).spec.request));
-            if !asked.is_empty() && waits.len() < MOST_TOLD && self.find_home(task).is_none() {
+            if !asked.is_empty() && waits.len() < MOST_TOLD && self.find_replica_worker(task).is_none() {
                 waits.push(format!("{} is waiting for a host with enough free resources ({asked})", job.name));
             }
         }

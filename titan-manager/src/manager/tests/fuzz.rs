@@ -3,7 +3,7 @@
 use titan_fuzz::{Chance, arbitrary, run};
 
 use super::*;
-use crate::desk::{Desk, Results, Unkept};
+use crate::desk::{Desk, Results, StoreError};
 use crate::event::Serves;
 use titan_proto::codec;
 use titan_proto::frame::{Frame, FrameKind};
@@ -166,10 +166,10 @@ fn services_stay_consistent_through_updates_drains_and_a_failover() {
 struct Fickle<'c>(&'c mut Chance);
 
 impl Results for Fickle<'_> {
-    fn append(&mut self, _: AttemptId, _: &[u8]) -> Result<(), Unkept> {
+    fn append(&mut self, _: AttemptId, _: &[u8]) -> Result<(), StoreError> {
         match self.0.below(8) {
-            0 => Err(Unkept::Here("no room".to_owned())),
-            1 => Err(Unkept::Sender("too much".to_owned())),
+            0 => Err(StoreError::Local("no room".to_owned())),
+            1 => Err(StoreError::Sender("too much".to_owned())),
             _ => Ok(()),
         }
     }
