@@ -77,3 +77,28 @@ impl Write for BoundedLog {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_log_is_bounded_and_keeps_its_newest_lines_in_order() {
+        const LINE_BYTES: usize = 8 << 10;
+        let directory = tempfile::tempdir().unwrap();
+        let mut log = BoundedLog(directory.path().to_owned());
+        let lines: Vec<Vec<u8>> = (0..=u8::MAX).map(|number| vec![number; LINE_BYTES]).collect();
+        lines.iter().for_each(|line| log.write_all(line).unwrap());
+        let (kept, limit) = (read(directory.path()), MAX_FILE_BYTES as usize);
+        assert!((limit..=2 * (limit + LINE_BYTES)).contains(&kept.len()), "{}", kept.len());
+        assert!(lines.concat().ends_with(&kept));
+    }
+
+    #[test]
+    fn logging_does_not_recreate_a_removed_directory() {
+        let root = tempfile::tempdir().unwrap();
+        let directory = root.path().join("removed");
+        assert!(BoundedLog(directory.clone()).write_all(b"line\n").is_err());
+        assert!(!directory.exists() && read(&directory).is_empty());
+    }
+}

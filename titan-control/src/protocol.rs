@@ -121,3 +121,27 @@ pub struct AgentStart {
 
 /// The result of [`Call::Probe`].
 pub(crate) type Unreached = BTreeMap<NodeId, String>;
+
+#[cfg(test)]
+mod fuzz {
+    use titan_fuzz::{Chance, arbitrary, mutate, run};
+
+    use super::Call;
+    use crate::wire::{self, STALL_TIMEOUT};
+
+    /// Memory that may be reserved for lists that a damaged frame claims to be long.
+    const BOUND_BYTES: usize = 8 << 20;
+
+    #[test]
+    fn calls() {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
+        let make = |chance: &mut Chance| {
+            let mut bytes = Vec::new();
+            runtime.block_on(wire::send(&mut bytes, &arbitrary::value::<Call>(chance))).unwrap();
+            mutate::bytes(chance, &mut bytes);
+            bytes
+        };
+        let feed = |bytes: Vec<u8>| drop(runtime.block_on(wire::receive::<Call>(&mut &bytes[..], STALL_TIMEOUT)));
+        run("calls", make, |bytes| BOUND_BYTES + 64 * bytes.len(), feed);
+    }
+}

@@ -83,3 +83,78 @@ pub(crate) fn result_of(entry: &Entry) -> Option<(TaskId, AttemptId)> {
 pub(crate) fn ended_attempt(entry: &Entry) -> Option<AttemptId> {
     if let Entry::Manager { record, .. } = entry { record.ended_attempt() } else { None }
 }
+
+#[cfg(test)]
+mod tests {
+    use titan_proto::id::{Epoch, JobId};
+
+    use super::*;
+
+    fn taken(index: u32, bytes: usize) -> Entry {
+        Entry::Taken { task: TaskId { job: JobId(1), index }, values: vec![vec![b'x'; bytes]] }
+    }
+
+    fn round_trip(entries: &[Entry]) -> io::Result<Vec<Record>> {
+        let mut records = Vec::new();
+        encode_entries(entries, &mut records)?;
+        records.iter().map(|record| Record::decode(&record.header)).collect()
+    }
+
+    #[test]
+    fn records_decode_to_what_was_encoded() {
+        let (attempt, offset) = (AttemptId { epoch: Epoch(3), number: 1 << 20 }, u64::MAX);
+        let output = encode_output(attempt, offset, b"x\0");
+        assert!(Record::is_output(&output.header));
+        assert_eq!(Record::decode(&output.header).unwrap(), Record::Output { attempt, offset });
+        assert_eq!(output.body, b"x\0"[..]);
+        let entries = vec![taken(0, 1), Entry::CancelRequested];
+        assert_eq!(round_trip(&entries).unwrap(), [Record::Entries(entries)]);
+        assert_eq!(round_trip(&[]).unwrap(), []);
+        assert_eq!(Record::decode(b"").unwrap(), Record::Empty);
+    }
+
+    #[test]
+    fn entries_that_exceed_one_record_are_split_in_order() {
+        let entries = [0, 1, 2].map(|index| taken(index, codec::MAX_MESSAGE_BYTES / 2));
+        assert!(round_trip(&entries).unwrap() == entries.map(|entry| Record::Entries(vec![entry])));
+    }
+
+    #[test]
+    fn an_entry_that_cannot_be_split_is_an_error() {
+        assert!(round_trip(&[taken(0, codec::MAX_MESSAGE_BYTES)]).is_err());
+    }
+
+    #[test]
+    fn a_corrupt_header_is_an_error() {
+        for header in [&b"\x01"[..], b"\x01abc", b"\x02\xff", b"\x07"] {
+            assert!(Record::decode(header).is_err(), "{header:?}");
+        }
+    }
+}
+
+#[cfg(test)]
+mod fuzz {
+    use titan_fuzz::{Chance, arbitrary, mutate, run};
+
+    use super::*;
+
+    /// Memory that may be reserved for lists that a damaged header claims to be long.
+    const BOUND_BYTES: usize = 8 << 20;
+
+    #[test]
+    fn records() {
+        let make = |chance: &mut Chance| {
+            let mut records = vec![encode_output(arbitrary::value(chance), chance.number(), b"")];
+            encode_entries(&arbitrary::value::<Vec<Entry>>(chance), &mut records).unwrap();
+            let mut header = records[chance.below(records.len())].header.to_vec();
+            mutate::bytes(chance, &mut header);
+            header
+        };
+        let feed = |header: Vec<u8>| {
+            if let Ok(record) = Record::decode(&header) {
+                assert_eq!(Record::is_output(&header), matches!(record, Record::Output { .. }));
+            }
+        };
+        run("records", make, |header| BOUND_BYTES + 256 * header.len(), feed);
+    }
+}

@@ -105,3 +105,6 @@ impl Tls {
         Ok(Box::new(self.connector.connect(name, stream).await?))
     }
 }
+
+#[cfg(test)]
+pub(crate) mod tests;

@@ -180,3 +180,6 @@ pub(crate) fn link_tree(from: &Path, to: &Path) -> io::Result<Vec<PathBuf>> {
     }
     Ok(changed)
 }
+
+#[cfg(test)]
+mod tests;

@@ -72,3 +72,54 @@ pub(crate) async fn receive_long(from: &mut (impl AsyncRead + Unpin + ?Sized)) -
 pub(crate) async fn within<T>(timeout: Duration, operation: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     tokio::time::timeout(timeout, operation).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    async fn error_of(mut bytes: &[u8]) -> io::ErrorKind {
+        receive::<String>(&mut bytes, STALL_TIMEOUT).await.unwrap_err().kind()
+    }
+
+    #[tokio::test]
+    async fn a_message_arrives_whole_or_not_at_all() {
+        let mut bytes = Vec::new();
+        send(&mut bytes, &"hello").await.unwrap();
+        assert_eq!(receive::<String>(&mut &bytes[..], STALL_TIMEOUT).await.unwrap(), "hello");
+        for length in 0..bytes.len() {
+            assert_eq!(error_of(&bytes[..length]).await, io::ErrorKind::UnexpectedEof);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_frame_above_the_limit_is_neither_sent_nor_received() {
+        let mut bytes = Vec::new();
+        assert!(send(&mut bytes, &"x".repeat(MAX_FRAME_BYTES as usize)).await.is_err());
+        assert!(bytes.is_empty());
+        assert_eq!(error_of(&(MAX_FRAME_BYTES + 1).to_le_bytes()).await, io::ErrorKind::InvalidData);
+        assert_eq!(error_of(&MAX_FRAME_BYTES.to_le_bytes()).await, io::ErrorKind::UnexpectedEof);
+    }
+
+    #[tokio::test]
+    async fn the_greeting_of_an_agent_is_invalid() {
+        assert_eq!(error_of(b"TITAN\r\n\0").await, io::ErrorKind::InvalidData);
+    }
+
+    #[tokio::test]
+    async fn a_peer_that_stalls_within_a_frame_times_out() {
+        let (mut near, mut far) = tokio::io::duplex(16);
+        far.write_all(&[9, 0, 0, 0, 1]).await.unwrap();
+        let error = receive::<String>(&mut near, Duration::from_millis(10)).await.unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::TimedOut);
+    }
+
+    #[tokio::test]
+    async fn long_data_arrives_in_pieces() {
+        for length in [0, PIECE_BYTES, PIECE_BYTES + 1] {
+            let (data, mut bytes): (Vec<u8>, _) = ((0..=250).cycle().take(length).collect(), Vec::new());
+            send_long(&mut bytes, &data).await.unwrap();
+            let mut unread = &bytes[..];
+            assert!(receive_long(&mut unread).await.unwrap() == data && unread.is_empty(), "{length}");
+        }
+    }
+}

@@ -265,3 +265,17 @@ fn describe_skew(host: &str, skew_ms: i128) -> Option<String> {
 fn failed(host: &Host, problem: &str) -> Error {
     Error::here(format!("{}: {problem}", printable(&host.name)))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_large_clock_skew_is_reported_with_its_direction() {
+        let limit_ms = MAX_CLOCK_SKEW.as_millis() as i128;
+        assert_eq!([0, limit_ms, -limit_ms].map(|skew_ms| describe_skew("a", skew_ms)), [None, None, None]);
+        assert!(describe_skew("a", limit_ms + 1_000).unwrap().contains(" ahead of the local one"));
+        assert!(describe_skew("a", -limit_ms - 1_000).unwrap().contains(" behind the local one"));
+        assert!(describe_skew("a", u64::MAX.into()).unwrap().starts_with("clock skew: the clock of a is "));
+    }
+}

@@ -148,3 +148,77 @@ impl Assembler {
         Ok(Some((entries, Cursor { from, until: self.next.max(self.applied) })))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use titan_engine::state::dir::spool_of;
+    use titan_manager::{HostId, Kept};
+    use titan_proto::id::{Epoch, JobId, TaskId};
+    use titan_proto::message::ResultSummary;
+
+    use super::*;
+
+    fn attempt(number: u32) -> AttemptId {
+        AttemptId { epoch: Epoch(1), number }
+    }
+
+    fn output(number: u32, offset: u64, body: &str) -> (Record, &str) {
+        (Record::Output { attempt: attempt(number), offset }, body)
+    }
+
+    fn kept(number: u32) -> Entry {
+        let (task, summary) = (TaskId { job: JobId(0), index: number }, ResultSummary { bytes: 0, crc: 0, compute_us: 0 });
+        let kept = Kept { task, attempt: attempt(number), host: HostId(0), process: None, summary };
+        Entry::Manager { record: ManagerRecord::Kept(kept), at_ms: 0 }
+    }
+
+    fn entries(entries: &[Entry]) -> (Record, &'static str) {
+        (Record::Entries(entries.to_vec()), "")
+    }
+
+    /// Downloads a log from a cursor on. Returns the entries and cursors, and the results of attempts 1 and 2.
+    fn download(log: &[(Record, &str)], from: u64, until: u64) -> (Vec<(Vec<Entry>, Cursor)>, [Option<String>; 2]) {
+        let (directory, mut past) = (tempfile::tempdir().unwrap(), Past::default());
+        let spool = spool_of(directory.path());
+        spool.prepare().unwrap();
+        past.add(Entry::Downloaded { from, until }, true);
+        let mut assembler = Assembler::new(&spool, &past);
+        let rest = log[assembler.next as usize..].iter().cloned();
+        let added = rest.filter_map(|(record, body)| assembler.add(record, body.as_bytes()).unwrap()).collect();
+        let result = |number| spool.open_part(attempt(number)).unwrap().map(|part| io::read_to_string(part).unwrap());
+        (added, [1, 2].map(result))
+    }
+
+    fn interleaved() -> [(Record, &'static str); 6] {
+        let (first, second) = (entries(&[Entry::CancelRequested, kept(1)]), entries(&[kept(2)]));
+        [(Record::Empty, ""), output(1, 0, "one"), output(2, 0, "tw"), first, output(2, 2, "o"), second]
+    }
+
+    #[test]
+    fn the_cursor_stays_at_the_first_record_of_an_unfinished_result() {
+        let (added, results) = download(&interleaved(), 0, 0);
+        let first = (vec![Entry::CancelRequested, kept(1)], Cursor { from: 2, until: 4 });
+        assert_eq!(added, [first, (vec![kept(2)], Cursor { from: 6, until: 6 })]);
+        assert_eq!(results, [Some("one".to_owned()), Some("two".to_owned())]);
+    }
+
+    #[test]
+    fn a_resumed_download_completes_its_results_and_repeats_only_the_ends_of_tasks() {
+        let (added, [_, second]) = download(&interleaved(), 2, 4);
+        assert_eq!(added[0], (vec![kept(1)], Cursor { from: 2, until: 4 }));
+        assert_eq!(second.unwrap(), "two");
+    }
+
+    #[test]
+    fn bytes_that_two_leaders_have_logged_are_stored_once() {
+        let log = [output(1, 0, "abc"), (Record::Empty, ""), output(1, 1, "bcd"), entries(&[kept(1)])];
+        assert_eq!(download(&log, 0, 0).1[0].as_deref(), Some("abcd"));
+    }
+
+    #[test]
+    fn an_attempt_that_ends_without_a_result_leaves_nothing_and_frees_the_cursor() {
+        let over = Entry::Manager { record: ManagerRecord::Over { attempt: attempt(1) }, at_ms: 0 };
+        let (added, results) = download(&[output(1, 0, "abc"), entries(&[over])], 0, 0);
+        assert_eq!((added[0].1, results), (Cursor { from: 2, until: 2 }, [None, None]));
+    }
+}

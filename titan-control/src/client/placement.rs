@@ -115,3 +115,50 @@ impl Connectivity {
         (0..ids.len()).map(grow).min_by_key(|group| Reverse(group.len())).unwrap_or_default()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Chooses among the hosts `h1`, `h2` and so on. `blocked` lists who cannot connect to whom.
+    fn choose(hosts: NodeId, blocked: &[(NodeId, NodeId)], placement: &Placement) -> Result<Vec<NodeId>, String> {
+        let unreached = |id| blocked.iter().filter(|it| it.0 == id).map(|it| (it.1, "refused".to_owned())).collect();
+        let connectivity = Connectivity {
+            hosts: (1..=hosts).map(|id| format!("h{id}")).collect(),
+            unreached: (1..=hosts).map(unreached).collect(),
+        };
+        connectivity.choose(placement).map_err(|error| error.problem)
+    }
+
+    fn named(hosts: &[&str]) -> Placement {
+        Placement::Hosts(hosts.iter().map(|host| (*host).to_owned()).collect())
+    }
+
+    #[test]
+    fn the_default_is_three_replicas_that_reach_each_other_or_else_one() {
+        assert_eq!(choose(4, &[], &Placement::Default).unwrap(), [1, 2, 3]);
+        assert_eq!(choose(4, &[(1, 2), (3, 2), (4, 2)], &Placement::Default).unwrap().len(), 3);
+        assert!(!choose(4, &[(1, 2), (3, 2), (4, 2)], &Placement::Default).unwrap().contains(&2));
+        assert_eq!(choose(2, &[], &Placement::Default).unwrap(), [1]);
+        assert_eq!(choose(3, &[(2, 3)], &Placement::Default).unwrap(), [1]);
+    }
+
+    #[test]
+    fn a_host_that_reaches_more_others_is_preferred() {
+        assert_eq!(choose(2, &[(1, 2)], &Placement::Count(1)).unwrap(), [2]);
+    }
+
+    #[test]
+    fn named_hosts_keep_their_order_and_count_once() {
+        assert_eq!(choose(3, &[], &named(&["h3", "h1", "h3"])).unwrap(), [3, 1]);
+    }
+
+    #[test]
+    fn an_impossible_placement_is_refused_with_the_reason() {
+        let problem = |placement| choose(2, &[(2, 1)], &placement).unwrap_err();
+        assert!(problem(Placement::Count(2)).ends_with("each other has only 1 host"));
+        assert_eq!(problem(named(&["h1", "h2"])), "h2 and h1 cannot connect to each other: refused");
+        assert!(problem(named(&["x"])).starts_with("cannot run a manager replica on 'x'"));
+        assert!(choose(11, &[], &Placement::Count(11)).unwrap_err().contains("at most 9"));
+    }
+}

@@ -340,3 +340,48 @@ fn explain(group: &LiveGroup, replicas: usize) -> String {
 fn unreachable(error: impl std::fmt::Display) -> Unavailable {
     Unavailable::Unreachable(error.to_string())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the status of replica `a`. Each letter is a host.
+    fn status(replicas: &str, unreachable: &str) -> ReplicaStatus {
+        let [replicas, unreachable] = [replicas, unreachable].map(|hosts| hosts.chars().map(String::from).collect());
+        ReplicaStatus { host: "a".to_owned(), replicas, leader: None, committed: 0, error: None, unreachable, live: None }
+    }
+
+    fn explanation(status: &ReplicaStatus, problems: &[(&str, &str)]) -> String {
+        let problems = problems.iter().map(|(host, problem)| ((*host).to_owned(), (*problem).to_owned())).collect();
+        explain(&group_of(status, &problems), status.replicas.len())
+    }
+
+    #[test]
+    fn a_quorum_is_more_than_half_of_the_replicas() {
+        let has_quorum = |replicas, unreachable| group_of(&status(replicas, unreachable), &BTreeMap::new()).has_quorum;
+        assert!(has_quorum("a", "") && has_quorum("abc", "c") && has_quorum("abcde", "de"));
+        assert!(!has_quorum("ab", "b") && !has_quorum("abc", "bc") && !has_quorum("abcde", "cde"));
+    }
+
+    #[test]
+    fn without_a_quorum_each_missing_replica_is_named_with_its_reason() {
+        assert_eq!(
+            explanation(&status("abc", "bc"), &[("c", "connection refused")]),
+            "no quorum: the batch is paused until 2 of its 3 manager replicas are up; missing: b (not reachable from a), \
+             c (connection refused)"
+        );
+    }
+
+    #[test]
+    fn a_replica_that_has_withdrawn_counts_as_missing() {
+        let withdrawn = ReplicaStatus { error: Some("disk full".to_owned()), ..status("a", "") };
+        assert!(explanation(&withdrawn, &[]).ends_with("is up; missing: a (disk full)"));
+    }
+
+    #[test]
+    fn with_a_quorum_the_batch_waits_for_an_election_or_for_recovery() {
+        assert_eq!(explanation(&status("abc", "c"), &[]), "the manager replicas are electing a leader");
+        let led = ReplicaStatus { leader: Some("b".to_owned()), ..status("abc", "c") };
+        assert_eq!(explanation(&led, &[]), "the new leader, b, is recovering the batch");
+    }
+}

@@ -148,3 +148,56 @@ impl Root {
         let _ = self.0.ancestors().take_while(|ancestor| *ancestor != home).try_for_each(fs::remove_dir);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tls::tests::memberships;
+
+    /// Returns a root with a started daemon for each pair of a name and a batch ID.
+    fn root_with(daemons: &[(&str, &str)]) -> (tempfile::TempDir, Root) {
+        let temporary = tempfile::tempdir().unwrap();
+        let root = Root(temporary.path().to_owned());
+        for (name, batch) in daemons {
+            let [membership] = memberships(batch);
+            root.directory(name).stage(&membership).unwrap();
+            root.directory(name).mark_started().unwrap();
+        }
+        (temporary, root)
+    }
+
+    #[test]
+    fn a_sweep_removes_only_old_directories_whose_daemon_is_not_running() {
+        let (temporary, root) = root_with(&[("old", "a"), ("running", "b"), ("recent", "c")]);
+        for path in ["old/membership", "old/started", "running/membership", "running/started", "recent/membership"] {
+            let file = fs::File::open(temporary.path().join(path)).unwrap();
+            file.set_modified(SystemTime::UNIX_EPOCH).unwrap();
+        }
+        root.sweep(Duration::from_secs(3_600), |name| name == "running");
+        assert_eq!(root.names().collect::<BTreeSet<_>>(), ["recent", "running"].map(String::from).into());
+    }
+
+    #[test]
+    fn a_batch_is_found_by_a_unique_prefix() {
+        let (_temporary, root) = root_with(&[("first", "k3f9"), ("second", "k7aa")]);
+        let find = |prefix| root.find_batch(prefix, |_| false);
+        assert_eq!(find("k7").unwrap(), "second");
+        assert_eq!(find("k").unwrap_err(), "ambiguous batch ID; available batches: k3f9, k7aa");
+        assert_eq!(find("x").unwrap_err(), "this host has no batch x; available batches: k3f9, k7aa");
+    }
+
+    #[test]
+    fn a_batch_whose_handover_was_not_committed_is_not_found() {
+        let ((_temporary, root), [membership]) = (root_with(&[]), memberships("k3f9"));
+        root.directory("staged").stage(&membership).unwrap();
+        assert_eq!(root.find_batch("k3f9", |_| true).unwrap_err(), "this host has no batch k3f9");
+    }
+
+    #[test]
+    fn in_a_shared_home_directory_the_daemon_of_this_host_is_found() {
+        let (_temporary, root) = root_with(&[("first", "k3f9"), ("second", "k3f9")]);
+        for running in ["first", "second"] {
+            assert_eq!(root.find_batch("k3", |name| name == running).unwrap(), running);
+        }
+    }
+}

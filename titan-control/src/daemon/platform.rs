@@ -167,3 +167,73 @@ fn expand_home(path: &Path) -> PathBuf {
         _ => path.to_owned(),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::net::SocketAddr;
+
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    use super::*;
+    use crate::tls::tests::memberships;
+
+    /// Returns daemon 1, which listens on loopback only, daemon 2, and the address of daemon 1.
+    async fn two_daemons() -> (HostPlatform, HostPlatform, SocketAddr) {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let [server, peer] = memberships("k3f9").map(|mut membership| {
+            membership.nodes[0].addresses = vec![(address.ip().to_string(), address.port())];
+            let platform = HostPlatform::new();
+            platform.configure(&membership).unwrap();
+            platform
+        });
+        tokio::spawn(authenticate(listener, Arc::clone(&server.tls), server.authenticated.clone()));
+        (server, peer, address)
+    }
+
+    async fn assert_peer_connects(server: &HostPlatform, peer: &HostPlatform) {
+        let _stream = peer.connect(1).await.unwrap();
+        assert_eq!(server.accept().await.0, 2);
+    }
+
+    async fn silent_callers(address: SocketAddr, count: usize) -> Vec<TcpStream> {
+        let mut callers = Vec::new();
+        for _ in 0..count {
+            callers.push(TcpStream::connect(address).await.unwrap());
+        }
+        callers
+    }
+
+    #[tokio::test]
+    async fn silent_callers_do_not_block_a_peer() {
+        let (server, peer, address) = two_daemons().await;
+        let _silent = silent_callers(address, MAX_HANDSHAKES - 1).await;
+        assert_peer_connects(&server, &peer).await;
+    }
+
+    #[tokio::test]
+    async fn silent_callers_are_disconnected_without_an_answer() {
+        let (server, peer, address) = two_daemons().await;
+        for mut caller in silent_callers(address, MAX_HANDSHAKES).await {
+            assert_eq!(within(HANDSHAKE_TIMEOUT * 6, caller.read(&mut [0])).await.unwrap(), 0);
+        }
+        assert_peer_connects(&server, &peer).await;
+    }
+
+    #[tokio::test]
+    async fn a_caller_that_does_not_speak_tls_gets_at_most_an_alert() {
+        let (server, peer, address) = two_daemons().await;
+        for _ in 0..=MAX_HANDSHAKES {
+            let (mut caller, mut answer) = (TcpStream::connect(address).await.unwrap(), Vec::new());
+            caller.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
+            let _ = caller.read_to_end(&mut answer).await;
+            assert!(matches!(answer[..], [] | [21, _, _, _, _, _, _]), "{answer:?}");
+        }
+        assert_peer_connects(&server, &peer).await;
+    }
+
+    #[tokio::test]
+    async fn a_daemon_without_a_batch_connects_to_nobody() {
+        assert_eq!(HostPlatform::new().connect(1).await.err().unwrap().to_string(), NO_BATCH);
+    }
+}

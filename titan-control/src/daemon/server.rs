@@ -212,3 +212,6 @@ async fn relay_to_agent(daemon: &Daemon, start: AgentStart, leader: Stream) -> i
         copied = tokio::io::copy(&mut from_agent, &mut to_leader) => copied.map(drop),
     }
 }
+
+#[cfg(test)]
+mod tests;
