@@ -23,9 +23,7 @@ fn the_modules_of_titan_engine_form_no_cycle() {
 
 #[test]
 fn the_modules_of_titan_control_form_no_cycle() {
-    if workspace().join("titan-control").exists() {
-        assert_layered("titan-control");
-    }
+    assert_layered("titan-control");
 }
 
 #[test]

@@ -167,7 +167,8 @@ mod tests {
     }
 
     fn kept(number: u32) -> Entry {
-        let (task, summary) = (TaskId { job: JobId(0), index: number }, ResultSummary { bytes: 0, crc: 0, compute_us: 0 });
+        let (task, summary) =
+            (TaskId { job: JobId(0), index: number }, ResultSummary { bytes: 0, crc: 0, compute_us: 0 });
         let kept = Kept { task, attempt: attempt(number), host: HostId(0), process: None, summary };
         Entry::Manager { record: ManagerRecord::Kept(kept), at_ms: 0 }
     }

@@ -348,7 +348,15 @@ mod tests {
     /// Returns the status of replica `a`. Each letter is a host.
     fn status(replicas: &str, unreachable: &str) -> ReplicaStatus {
         let [replicas, unreachable] = [replicas, unreachable].map(|hosts| hosts.chars().map(String::from).collect());
-        ReplicaStatus { host: "a".to_owned(), replicas, leader: None, committed: 0, error: None, unreachable, live: None }
+        ReplicaStatus {
+            host: "a".to_owned(),
+            replicas,
+            leader: None,
+            committed: 0,
+            error: None,
+            unreachable,
+            live: None,
+        }
     }
 
     fn explanation(status: &ReplicaStatus, problems: &[(&str, &str)]) -> String {

@@ -246,17 +246,17 @@ mod tests {
         AttemptId { epoch: Epoch(1), number }
     }
 
-    fn started(number: u32, host: HostId) -> Note {
+    fn started(number: u32, host: HostId) -> Notification {
         Notification::Manager(Report::Started { task: task(number / 10), attempt: attempt(number), host })
     }
 
-    fn completed(number: u32, host: HostId) -> Note {
+    fn completed(number: u32, host: HostId) -> Notification {
         let (task, attempt, compute) = (task(number / 10), attempt(number), Duration::ZERO);
         Notification::Manager(Report::Completed { task, attempt, host, compute, process: None })
     }
 
     /// Tells a timeline of these notes, a second after each other.
-    fn chronicled(notes: impl IntoIterator<Item = Note>) -> Vec<Aside> {
+    fn chronicled(notes: impl IntoIterator<Item = Notification>) -> Vec<Aside> {
         let begun = Instant::now();
         let mut timeline = Timeline::new(begun);
         let notes = notes.into_iter().zip(0..);

@@ -251,7 +251,7 @@ mod tests {
 
     #[test]
     fn nothing_is_forwarded_whatever_the_configuration_says() {
-        let destination = Destination { host: "a".to_owned(), user: None, port: None };
+        let destination = Destination(destination::Destination { host: "a".to_owned(), user: None, port: None });
         let words = destination.arguments(&SshOptions::default());
         for option in ["ClearAllForwardings=yes", "ForwardX11=no", "ForwardAgent=no", "PermitLocalCommand=no"] {
             assert!(words.windows(2).any(|pair| pair[0] == "-o" && pair[1] == option), "{option}");

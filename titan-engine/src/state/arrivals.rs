@@ -296,9 +296,8 @@ mod tests {
 
     #[test]
     fn another_titan_gets_all_that_came_of_attempts_whose_end_nobody_has_noted() {
-        let (folder, handed) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let folder = tempfile::tempdir().unwrap();
         let spool = spool(&folder);
-        spool.leave_parts();
         let mut writer = spool.writer(100_000, 4);
         let long = vec![b'x'; MAX_SMALL_BYTES + 1];
         let sent = [(&b"half"[..], false), (b"whole", true), (b"noted", true), (&long, true)];
@@ -308,10 +307,11 @@ mod tests {
             writer.settle();
             assert!(!is_whole || writer.finish(attempt, summary(data)).unwrap());
         }
-        drop(writer);
-        let left = spool.parts(|attempt| attempt.number == 3, handed.path()).unwrap();
-        let mut left: Vec<Vec<u8>> = left.iter().map(|path| fs::read(path).unwrap()).collect();
-        left.sort();
+        let mut left = BTreeMap::new();
+        let take = |attempt, result| io::read_to_string(result).map(|text| drop(left.insert(attempt, text)));
+        // A handover reads the spool from another process, while the session is open.
+        self::spool(&folder).each_unrecorded(|attempt| attempt.number == 3, take).unwrap();
+        let left: Vec<Vec<u8>> = left.into_values().map(String::into_bytes).collect();
         assert_eq!(left, [b"half".to_vec(), b"whole".to_vec(), long]);
     }
 

@@ -396,9 +396,11 @@ mod tests {
     use crate::state::{Store, any_batch};
     use titan_config::ErrorKind;
 
-    fn began(epoch: u32) -> Entry {
-        let (epoch, plan, boot) = (Epoch(epoch), BlobId([0; 32]), String::new());
-        Entry::Began { epoch, boot, hosts: Vec::new(), jobs: Vec::new(), plan, retries_failed: false, at_ms: 0 }
+    fn begin(batch: &BatchDir, epoch: u32) {
+        let (epoch, plan, boot) = (Epoch(epoch), BlobId([0; 32]), Boot::Unknown);
+        let began =
+            Entry::Began { epoch, boot, hosts: Vec::new(), jobs: Vec::new(), plan, retries_failed: false, at_ms: 0 };
+        tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(batch.begin(began)).unwrap();
     }
 
     #[test]
@@ -424,7 +426,7 @@ mod tests {
     fn a_batch_that_was_begun_can_be_gone_on_with_by_one_titan_at_a_time() {
         let folder = tempfile::tempdir().unwrap();
         let (store, batch) = (Store::at(folder.path()), any_batch(folder.path()));
-        batch.begin(began(1)).unwrap();
+        begin(&batch, 1);
         let id = batch.id().clone();
         let stored = store.named(id.as_str()).unwrap();
         let refused = store.open(&stored, &refuse).unwrap_err();
@@ -441,7 +443,7 @@ mod tests {
     fn of_a_batch_that_is_over_stays_what_it_has_come_to() {
         let folder = tempfile::tempdir().unwrap();
         let (store, batch) = (Store::at(folder.path()), any_batch(folder.path()));
-        batch.begin(began(1)).unwrap();
+        begin(&batch, 1);
         let verdict = Verdict { end: End::Done, completed: 1, failed: 0, cancelled: 0 };
         batch.conclude(Conclusion { verdict, exit_code: 0, is_final: true, state: BatchState::Completed }).unwrap();
         let stored = store.named(batch.id().as_str()).unwrap();
@@ -455,8 +457,8 @@ mod tests {
     fn a_journal_that_is_damaged_is_told_and_left_as_it_is() {
         let folder = tempfile::tempdir().unwrap();
         let (store, batch) = (Store::at(folder.path()), any_batch(folder.path()));
-        batch.begin(began(1)).unwrap();
-        batch.begin(began(2)).unwrap();
+        begin(&batch, 1);
+        begin(&batch, 2);
         let stored = store.named(batch.id().as_str()).unwrap();
         drop(batch);
         let journal = stored.path.join("journal");
@@ -473,7 +475,7 @@ mod tests {
     fn goes_on_without(process: Option<ProcessEnd>) -> bool {
         let folder = tempfile::tempdir().unwrap();
         let (store, batch) = (Store::at(folder.path()), any_batch(folder.path()));
-        batch.begin(began(1)).unwrap();
+        begin(&batch, 1);
         let task = TaskId { job: JobId(0), index: 3 };
         let end = TaskEnd {
             task,

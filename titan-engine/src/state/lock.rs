@@ -172,12 +172,12 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_has_one_handover_at_a_time_and_an_owner_throughout() {
+    fn a_batch_has_one_handover_at_a_time() {
         let batch = tempfile::tempdir().unwrap();
         let handover = Handover::start(batch.path()).unwrap().unwrap();
-        assert_eq!(Handover::start(batch.path()).unwrap().err(), Some(owner(batch.path()).unwrap()));
+        assert_eq!(Handover::start(batch.path()).unwrap().err(), Some(super::handover(batch.path()).unwrap()));
         assert_eq!(holder(batch.path()), None);
         drop(handover);
-        assert_eq!(owner(batch.path()), None);
+        assert_eq!(super::handover(batch.path()), None);
     }
 }

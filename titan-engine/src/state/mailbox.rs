@@ -116,3 +116,73 @@ impl Drop for Exchange {
         let _ = fs::remove_file(self.path(RESPONSE));
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use tempfile::TempDir;
+
+    use super::*;
+
+    fn running_batch() -> (TempDir, lock::Lock) {
+        let batch = tempfile::tempdir().unwrap();
+        let lock = lock::take_lock(batch.path()).unwrap().unwrap();
+        create(batch.path()).unwrap();
+        (batch, lock)
+    }
+
+    /// Sends a request to a driver that gives this response, or stops without one.
+    async fn call_driver(batch: &Path, response: Option<Response>) -> Option<Response> {
+        let (requester, mut calls) = Requester::channel();
+        let driver = async {
+            let call = calls.recv().await.unwrap();
+            assert_eq!(call.request, Request::Cancel);
+            if let Some(response) = response {
+                call.reply.send(response).unwrap();
+            }
+        };
+        tokio::select! {
+            (response, ()) = async { tokio::join!(call(batch, &Request::Cancel), driver) } => response.unwrap(),
+            never = serve(batch, requester) => match never {},
+        }
+    }
+
+    #[tokio::test]
+    async fn a_client_gets_the_response_of_the_driver_and_leaves_no_file() {
+        let (batch, _lock) = running_batch();
+        for response in [Some(Ok(())), Some(Err(Refusal::new("no").with_hint("later"))), None] {
+            assert_eq!(call_driver(batch.path(), response.clone()).await, response);
+            assert_eq!(fs::read_dir(batch.path().join(DIRECTORY)).unwrap().count(), 0);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_request_ends_without_a_response_if_no_process_runs_the_batch() {
+        let (batch, lock) = running_batch();
+        drop(lock);
+        assert_eq!(call(batch.path(), &Request::Cancel).await.unwrap(), None);
+        assert!(pending(batch.path()).is_empty());
+        remove(batch.path());
+        assert_eq!(call(batch.path(), &Request::Cancel).await.unwrap(), None);
+    }
+
+    #[tokio::test]
+    async fn a_new_server_drops_the_requests_to_the_previous_one() {
+        let (batch, _lock) = running_batch();
+        let restart = async {
+            assert_eq!(pending(batch.path()).len(), 1);
+            create(batch.path()).unwrap();
+        };
+        assert_eq!(tokio::join!(biased; call(batch.path(), &Request::Cancel), restart).0.unwrap(), None);
+    }
+
+    #[tokio::test]
+    async fn an_unknown_request_is_refused() {
+        let (batch, _lock) = running_batch();
+        let path = batch.path().join(DIRECTORY).join("1.request");
+        write(&path, &"unknown").unwrap();
+        answer(path.clone(), Requester::channel().0).await;
+        let response: Response = serde_json::from_slice(&fs::read(path.with_extension(RESPONSE)).unwrap()).unwrap();
+        assert!(response.unwrap_err().problem.contains("lacks this request"));
+        assert!(!path.exists());
+    }
+}

@@ -33,3 +33,43 @@ impl Owner {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use titan_config::cluster::SshOptions;
+
+    use super::super::detached::Protocol;
+    use super::*;
+
+    fn detach(batch: &Path) -> Detached {
+        let (replicas, workers, ssh) = (Vec::new(), Vec::new(), SshOptions::default());
+        let detached = Detached { replicas, workers, ssh, secret: 1, adopted: None, protocol: Protocol::Raft };
+        detached.write(batch).unwrap();
+        detached
+    }
+
+    #[test]
+    fn a_batch_has_an_owner_at_every_step_of_a_handover() {
+        let directory = tempfile::tempdir().unwrap();
+        let batch = directory.path();
+        assert!(matches!(Owner::of(batch), Owner::Nobody));
+        let running = lock::take_lock(batch).unwrap().unwrap();
+        let _handover = lock::Handover::start(batch).unwrap().unwrap();
+        assert!(matches!(Owner::of(batch), Owner::Process(holder) if holder.pid == std::process::id()));
+        drop(running);
+        assert!(matches!(Owner::of(batch), Owner::Handover(_)));
+        detach(batch);
+        assert!(matches!(Owner::of(batch), Owner::Hosts(_)));
+    }
+
+    #[test]
+    fn a_lock_holder_does_not_own_a_detached_batch() {
+        let directory = tempfile::tempdir().unwrap();
+        let batch = directory.path();
+        let (detached, _download) = (detach(batch), lock::take_lock(batch).unwrap().unwrap());
+        assert!(matches!(Owner::of(batch), Owner::Hosts(_)));
+        assert_eq!(Owner::of(batch).process(), None);
+        detached.release(batch, &[]);
+        assert!(matches!(Owner::of(batch), Owner::Process(_)));
+    }
+}

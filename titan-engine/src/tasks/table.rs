@@ -78,3 +78,49 @@ impl Table {
         values
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::pin::{Pin, pin};
+    use std::task::{Context, Waker};
+
+    use super::*;
+
+    fn is_ready(future: Pin<&mut impl Future>) -> bool {
+        future.poll(&mut Context::from_waker(Waker::noop())).is_ready()
+    }
+
+    #[test]
+    fn a_full_table_has_room_once_enough_tasks_are_taken() {
+        let table = Table::new(1);
+        table.add(Some(vec![b"a".to_vec()]));
+        table.add(Some(vec![b"b".to_vec()]));
+        let mut room = pin!(table.room());
+        assert!(!is_ready(room.as_mut()));
+        assert_eq!(table.take(1), [b"b"]);
+        assert!(!is_ready(room.as_mut()));
+        assert_eq!(table.take(0), [b"a"]);
+        assert!(is_ready(room));
+    }
+
+    #[test]
+    fn a_reported_task_takes_an_index_but_no_room() {
+        let table = Table::new(1);
+        table.add(None);
+        assert!(is_ready(pin!(table.room())));
+        table.add(Some(vec![b"a".to_vec()]));
+        assert_eq!((table.added(), table.get(0), table.get(1)), (2, None, Some(vec![b"a".to_vec()])));
+    }
+
+    #[test]
+    fn lifting_the_limit_wakes_a_waiter_and_can_be_undone() {
+        let table = Table::new(1);
+        table.add(Some(Vec::new()));
+        let mut room = pin!(table.room());
+        assert!(!is_ready(room.as_mut()));
+        table.set_unbounded(true);
+        assert!(is_ready(room));
+        table.set_unbounded(false);
+        assert!(!is_ready(pin!(table.room())));
+    }
+}
