@@ -129,8 +129,8 @@ mod fuzz {
     use super::Call;
     use crate::wire::{self, STALL_TIMEOUT};
 
-    /// Memory that may be reserved for lists that a damaged frame claims to be long.
-    const BOUND_BYTES: usize = 8 << 20;
+    /// Memory that a damaged frame may claim: twice the maximum size of a frame.
+    const BOUND_BYTES: usize = 32 << 20;
 
     #[test]
     fn calls() {
