@@ -9,5 +9,4 @@ pub mod matrix;
 pub mod program;
 pub mod rig;
 pub mod scene;
-pub mod sim;
 pub mod slurm;
