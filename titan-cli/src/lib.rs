@@ -9,16 +9,17 @@ mod bug;
 mod commands;
 mod exit;
 mod explore;
+mod host_selection;
 mod json;
 mod named_file;
 mod options;
 mod output;
-mod place;
+mod output_files;
 mod progress;
-mod released;
 mod report;
 mod rules;
 mod signals;
+mod snapshot;
 mod tell;
 
 use std::panic;
@@ -36,9 +37,12 @@ pub fn main() -> ExitCode {
         return commands::agent::run();
     }
     bug::watch();
+    if let Err(problem) = titan_control::diagnostics::log_to_stderr() {
+        return ExitCode::from(report(&Failure::plain(exit::USAGE, problem)));
+    }
     let outcome = panic::catch_unwind(|| match commands::is_version_asked_for() {
         true => commands::version(),
-        false => Cli::try_parse_from(place::slurm::joined(background::words()))
+        false => Cli::try_parse_from(host_selection::slurm::joined(background::words()))
             .map_err(|error| commands::told_by_parser(&error))
             .and_then(Cli::run),
     });

@@ -1,4 +1,5 @@
-//! Options that several commands share, by what they are about, and the batch that they make. Those that say where to run are in `place`.
+//! Options that several commands share, by what they are about, and the batch that they make. Those that say where to run are in
+//! `host_selection`.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -7,19 +8,19 @@ use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use clap::{ArgAction, Args};
 use titan_config::cluster::{parse_policy, parse_speculate};
 use titan_config::units::parse_duration;
+use titan_control::client::Placement;
 use titan_engine::batch::{Batch, Kind, Printing, ProgressMode, Rules};
-use titan_engine::deputy::appoint::Members;
 use titan_manager::policy::PolicyKind;
 
 use crate::exit::{self, Failure};
-use crate::place::{Place, PlaceOptions, Surroundings};
+use crate::host_selection::{HostOptions, HostSelection, Surroundings};
 use crate::report;
 
 /// Options of every command that runs a batch.
 #[derive(Debug, Args)]
 pub(crate) struct CommonOptions {
     #[command(flatten)]
-    pub(crate) place: PlaceOptions,
+    pub(crate) place: HostOptions,
     #[command(flatten)]
     pub(crate) schedule: ScheduleOptions,
     #[command(flatten)]
@@ -33,7 +34,7 @@ pub(crate) struct CommonOptions {
 impl CommonOptions {
     pub(crate) fn new_batch(&self, name: &str, kind: Kind) -> Result<Batch, Failure> {
         let surroundings = Surroundings::of_this_process()?;
-        let place = Place::resolve(&self.place, &surroundings, true)?;
+        let place = HostSelection::resolve(&self.place, &surroundings, true)?;
         if !self.noise.quiet {
             place.warn_of_twins();
         }
@@ -41,7 +42,13 @@ impl CommonOptions {
     }
 
     /// Makes a batch without jobs that is begun in that folder, on these hosts.
-    pub(crate) fn batch_in(&self, place: Place, name: &str, kind: Kind, folder: PathBuf) -> Result<Batch, Failure> {
+    pub(crate) fn batch_in(
+        &self,
+        place: HostSelection,
+        name: &str,
+        kind: Kind,
+        folder: PathBuf,
+    ) -> Result<Batch, Failure> {
         let Self { schedule, noise, .. } = self;
         let rules = Rules {
             policy: schedule.policy,
@@ -98,18 +105,18 @@ pub(crate) struct DetachOption {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Managers {
     Here,
-    Hosts(Members),
+    Hosts(Placement),
 }
 
 /// Parses `--managers`. `local` is parsed as a host name, because a cluster may have a host with that name.
 pub(crate) fn parse_managers(text: &str) -> Result<Managers, String> {
     match (text, text.parse::<usize>()) {
         ("here", _) => Ok(Managers::Here),
-        (_, Ok(count)) if (1..=MOST_MANAGERS).contains(&count) => Ok(Managers::Hosts(Members::Count(count))),
+        (_, Ok(count)) if (1..=MOST_MANAGERS).contains(&count) => Ok(Managers::Hosts(Placement::Count(count))),
         (_, Ok(_)) => Err(format!("expected 1 to {MOST_MANAGERS} managers")),
         ("", _) => Err("expected a number, a list of hosts, or 'local'".to_owned()),
         (names, _) => {
-            Ok(Managers::Hosts(Members::Named(names.split(',').map(|name| name.trim().to_owned()).collect())))
+            Ok(Managers::Hosts(Placement::Hosts(names.split(',').map(|name| name.trim().to_owned()).collect())))
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Events that the manager handles, and the jobs and hosts that they describe.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -118,6 +118,8 @@ pub struct JobSpec {
     pub request: Request,
     /// Rule for running a task again while its old attempt may still run.
     pub rerun: Rerun,
+    /// True if a slow task that may run twice gets a second attempt although its worker is healthy.
+    pub speculates: bool,
     /// Priority of its tasks. Those with a higher one go first.
     pub priority: i32,
     /// Number of tasks that belong together as a group; at least 1. A job that waits for this one task by task waits for whole groups.
@@ -154,6 +156,7 @@ impl JobSpec {
             slot_memory_bytes: 0,
             request: Request::default(),
             rerun: Rerun::Anytime,
+            speculates: true,
             priority: 0,
             group: 1,
             after: Vec::new(),
@@ -224,4 +227,7 @@ pub enum Event {
     Change { job: JobId, spec: Box<JobSpec> },
     /// Time has passed.
     Tick,
+    /// Replaces the set of draining hosts; the empty set ends draining. These hosts get no new attempts, their queued attempts are
+    /// recalled, and their replicas move to other hosts once no running task uses them. Replicas of stateful services stay.
+    Drain { hosts: BTreeSet<HostId> },
 }

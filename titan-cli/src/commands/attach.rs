@@ -1,7 +1,6 @@
 //! `titan attach`: shows a batch that runs without a terminal, as if it ran here.
 
-use std::fs::File;
-use std::io::{self, IsTerminal, Read, Seek, SeekFrom, Write};
+use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 use std::process::Child;
 use std::sync::{Arc, Mutex};
@@ -10,7 +9,8 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use rustix::process::{Pid, test_kill_process};
-use titan_engine::deputy::home::{self, Away, Found};
+use titan_control::client::{self, Origin};
+use titan_engine::state::detached::Detached;
 use titan_engine::state::dir::Opened;
 use titan_engine::state::ended::BatchState;
 use titan_engine::state::lock::{self, Holder};
@@ -18,14 +18,15 @@ use titan_engine::state::view::View;
 use titan_engine::state::{Store, Stored};
 use tokio::sync::oneshot;
 
+use super::legacy_format;
 use super::status::tell_that_it_runs;
-use crate::background::{self, ELSEWHERE, PRINTED, SAID};
+use crate::background;
 use crate::batch::Running;
 use crate::exit::{self, Failure};
+use crate::host_selection::{HostOptions, HostSelection};
 use crate::options::StateArgs;
-use crate::place::{Place, PlaceOptions};
+use crate::output_files::{ELSEWHERE, FileTail, PRINTED, SAID};
 use crate::progress::Watched;
-use crate::released;
 use crate::signals::{self, Signals};
 use crate::tell;
 
@@ -59,7 +60,6 @@ without stopping the batch. titan attach exits with the exit code of the batch."
 
 /// Time between two looks for more.
 const LOOK_SPAN: Duration = Duration::from_millis(100);
-const READ_BYTES: usize = 64 << 10;
 /// Longest time between the end of a batch and that of its titan, and between two looks for that.
 const LAST_SPAN: Duration = Duration::from_secs(2);
 const LAST_LOOK_SPAN: Duration = Duration::from_millis(5);
@@ -78,7 +78,7 @@ pub(super) fn run(args: &AttachArgs) -> Result<u8, Failure> {
         })?,
     };
     if background::is_here() {
-        return bring_home(&store, &batch, batch_dir);
+        return download(&store, &batch, batch_dir);
     }
     if !background::is_detached(&batch) {
         let problem = format!("cannot attach to batch {}: it was not started with --detach", batch.id);
@@ -106,11 +106,11 @@ pub(super) fn run(args: &AttachArgs) -> Result<u8, Failure> {
 
 /// Makes a directory for a batch that another machine has begun.
 fn adopt(store: &Store, args: &AttachArgs) -> Result<Stored, Failure> {
-    let options = PlaceOptions { hosts: args.hosts.clone(), ..PlaceOptions::default() };
-    let cluster = Place::of(&options)?.cluster;
+    let options = HostOptions { hosts: args.hosts.clone(), ..HostOptions::default() };
+    let cluster = HostSelection::of(&options)?.cluster;
     let word = args.batch.as_deref().unwrap_or_default();
-    let Found { id, mut specification, journal, away } =
-        titan_engine::runtime::block_on(async { Ok::<_, Failure>(home::find(&cluster, word).await?) })?;
+    let (Origin { id, mut specification, journal }, detached) =
+        titan_engine::runtime::block_on(async { Ok::<_, Failure>(client::find(&cluster, word).await?) })?;
     if let Ok(known) = store.named(id.as_str()) {
         return Ok(known);
     }
@@ -119,16 +119,23 @@ fn adopt(store: &Store, args: &AttachArgs) -> Result<Stored, Failure> {
     let batch = &mut specification.batch;
     (batch.folder, batch.root) = (here.clone(), here);
     let stored = store.adopt(&id, &specification, &journal)?;
-    away.write(&stored.path).map_err(|error| tell::failure(&error))?;
+    detached.write(&stored.path).map_err(|error| tell::failure(&error))?;
     Ok(stored)
 }
 
-/// Delivers what the hosts of a batch have done and do, as if it ran here, as long as somebody looks.
-fn bring_home(store: &Store, stored: &Stored, batch_dir: Option<&Path>) -> Result<u8, Failure> {
+/// Downloads and delivers the results of a detached batch, as long as the process that started this one is attached.
+fn download(store: &Store, stored: &Stored, batch_dir: Option<&Path>) -> Result<u8, Failure> {
     background::end_with_stdin().map_err(|error| tell::failure(&error))?;
-    let Opened { directory, specification, past } = store.open(stored, &released::convert)?;
-    let away = Away::of(&stored.path);
-    Running { past, is_resumed: true, away, ..Running::new(&specification.batch, &directory, batch_dir) }.run()
+    let Opened { directory, specification, past } = store.open_shared(stored, &legacy_format::convert)?;
+    // Another process may have finished the download before this one got the lock.
+    let Some(detached) = Detached::of(&stored.path) else { return Ok(exit::SUCCESS) };
+    Running {
+        past,
+        is_resumed: true,
+        detached: Some(detached),
+        ..Running::new(&specification.batch, &directory, batch_dir)
+    }
+    .run()
 }
 
 /// A batch that is looked at.
@@ -165,7 +172,7 @@ impl Watch {
     fn follow(&self) -> Result<u8, Failure> {
         let Self { batch, is_quiet, progress, .. } = self;
         let (mut printed, mut said) =
-            (Shown::from(&batch.path.join(PRINTED), 0), Shown::from(&batch.path.join(SAID), 0));
+            (FileTail::from(&batch.path.join(PRINTED), 0), FileTail::from(&batch.path.join(SAID), 0));
         let with = |act: &dyn Fn(&mut Watched)| {
             if let Some(Ok(mut progress)) = progress.as_ref().map(|progress| progress.lock()) {
                 act(&mut progress);
@@ -174,8 +181,8 @@ impl Watch {
         let (mut holder, mut fetcher) = (None, None);
         loop {
             // Looked at first: what was written before the end is read after it.
-            let is_away = Away::of(&batch.path).is_some();
-            if is_away && fetcher.is_none() && lock::holder(&batch.path).is_none() {
+            let is_detached = Detached::of(&batch.path).is_some();
+            if is_detached && fetcher.is_none() && lock::holder(&batch.path).is_none() {
                 // It ends with this process, which holds its stdin.
                 fetcher =
                     Some(background::fetch(batch, self.batch_dir.as_deref()).map_err(|error| tell::failure(&error))?);
@@ -184,7 +191,7 @@ impl Watch {
             let view = View::of(batch)?;
             let is_running = match &fetched {
                 Some(ended) => ended.is_none(),
-                None => is_away || view.state == BatchState::Running,
+                None => is_detached || view.state == BatchState::Running || lock::holder(&batch.path).is_some(),
             };
             if !is_running {
                 holder.take().iter().for_each(wait_for_last_words);
@@ -198,7 +205,7 @@ impl Watch {
             }
             if !is_running {
                 with(&|progress| progress.end());
-                if let Some(ended) = fetched.flatten().filter(|_| view.end.is_none() || !view.away.is_empty()) {
+                if let Some(ended) = fetched.flatten().filter(|_| view.end.is_none() || !view.managers.is_empty()) {
                     return Ok(background::code(ended));
                 }
                 let code = view.end.map_or(exit::TASKS_FAILED, |end| end.exit_code);
@@ -209,7 +216,7 @@ impl Watch {
                 let is_whole = view.state != BatchState::Interrupted && !batch.path.join(ELSEWHERE).exists();
                 return Ok(if is_whole { code } else { code.max(exit::TASKS_FAILED) });
             }
-            holder = view.holder;
+            holder = lock::holder(&batch.path);
             with(&|progress| progress.show(&view.live));
             thread::sleep(LOOK_SPAN);
         }
@@ -223,43 +230,5 @@ fn wait_for_last_words(holder: &Holder) {
     let until = Instant::now() + LAST_SPAN;
     while is_here && Instant::now() < until && test_kill_process(pid).is_ok() {
         thread::sleep(LAST_LOOK_SPAN);
-    }
-}
-
-/// A file that a titan in the background writes, as far as it was shown here.
-pub(crate) struct Shown {
-    path: PathBuf,
-    file: Option<File>,
-    bytes: u64,
-}
-
-impl Shown {
-    /// Shows the file from its byte number `bytes` on.
-    pub(crate) fn from(path: &Path, bytes: u64) -> Self {
-        Self { path: path.to_owned(), file: None, bytes }
-    }
-
-    fn has_more(&self) -> bool {
-        std::fs::metadata(&self.path).is_ok_and(|data| data.len() > self.bytes)
-    }
-
-    /// Passes on all that has come since the last time.
-    pub(crate) fn pass_on(&mut self, to: &mut dyn Write) -> Result<(), Failure> {
-        if self.file.is_none() {
-            self.file =
-                File::open(&self.path).and_then(|mut file| file.seek(SeekFrom::Start(self.bytes)).map(|_| file)).ok();
-        }
-        let Some(file) = &mut self.file else { return Ok(()) };
-        let mut buffer = vec![0; READ_BYTES];
-        loop {
-            let length = file.read(&mut buffer).map_err(|error| {
-                Failure::plain(exit::CANNOT_WRITE, format!("cannot read {}: {error}", self.path.display()))
-            })?;
-            if length == 0 {
-                return to.flush().map_err(|error| tell::failure(&error));
-            }
-            self.bytes += length as u64;
-            to.write_all(&buffer[..length]).map_err(|error| tell::failure(&error))?;
-        }
     }
 }

@@ -9,12 +9,12 @@ use titan_manager::{Lifecycle, Record, TaskEnd};
 use titan_proto::id::{JobId, TaskId};
 
 use super::status::time;
-use crate::batch::away::{glance_at, seen_in};
 use crate::exit::Failure;
 use crate::json::line;
 use crate::options::StateArgs;
 use crate::output::record::text;
 use crate::output::results::table_row;
+use crate::snapshot::{seen_in, snapshot_of};
 use titan_engine::state::Store;
 use titan_engine::state::view::{self, label};
 
@@ -62,8 +62,8 @@ struct Table {
 pub(super) fn run(args: &ExportArgs) -> Result<u8, Failure> {
     let store = Store::existing(args.state.batch_dir.as_deref())?;
     let batch = store.named(&args.batch)?;
-    let glance = glance_at(&batch)?;
-    let batch = seen_in(batch, glance.as_ref());
+    let snapshot = snapshot_of(&batch)?;
+    let batch = seen_in(batch, snapshot.as_ref());
     let mut table = Table::default();
     view::read(&batch.path, |entry| table.take(entry))?;
     let mut out: Vec<u8> = if args.json { Vec::new() } else { HEADER.into() };
@@ -98,12 +98,14 @@ impl Table {
                 self.rows.insert(task, Row { values, ..Row::default() });
             }
             Entry::Ended { at_ms, .. } => self.ended_ms = Some(at_ms),
-            Entry::Brought { .. }
+            Entry::Downloaded { .. }
             | Entry::Manager { .. }
             | Entry::Identified { .. }
             | Entry::Told { .. }
             | Entry::Jobs(_)
             | Entry::Changed { .. }
+            | Entry::CancelRequested
+            | Entry::ServiceFiles { .. }
             | Entry::Aside { .. } => {}
         }
     }

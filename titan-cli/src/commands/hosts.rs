@@ -11,14 +11,14 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::task::JoinSet;
 
 use crate::exit::{self, Failure};
+use crate::host_selection::{DEFAULT, HostOptions, HostSelection};
 use crate::json;
-use crate::place::{DEFAULT, Place, PlaceOptions};
 use crate::signals::{Signals, exit_code};
 use crate::tell::print;
 use titan_config::cluster::{Cluster, Host, Reach};
 use titan_config::text::{columns, printable};
 use titan_config::units::{human_duration, human_size};
-use titan_engine::deputy::appoint::{Survey, survey};
+use titan_control::client::{Survey, survey};
 use titan_engine::launch::bootstrap::{self, Requirements};
 use titan_engine::launch::gate::jittered;
 use titan_engine::launch::{Lasting, LaunchError, Launching, Shell, launcher_for};
@@ -28,7 +28,7 @@ use titan_engine::launch::{Lasting, LaunchError, Launching, Shell, launcher_for}
 #[command(after_help = HOSTS_EXAMPLES)]
 pub(crate) struct HostsArgs {
     #[command(flatten)]
-    place: PlaceOptions,
+    place: HostOptions,
     /// Also check which hosts can reach each other, and which would manage a detached batch
     #[arg(long, help_heading = "Output")]
     detach: bool,
@@ -70,7 +70,7 @@ impl Seen {
 type Answer<T> = (String, Result<T, LaunchError>);
 
 pub(super) fn run(args: &HostsArgs) -> Result<u8, Failure> {
-    let Place { source, cluster, .. } = Place::of(&args.place)?;
+    let HostSelection { source, cluster, .. } = HostSelection::of(&args.place)?;
     if !args.json {
         crate::tell::to_stderr(&format!("titan: {}", source.as_deref().unwrap_or(DEFAULT)));
     }
@@ -94,12 +94,12 @@ pub(super) fn look_and_print(cluster: &Cluster, json: bool, survey: Option<&Surv
     let usable = looks.iter().filter(|(_, seen)| seen.is_ok()).count();
     match json {
         true => {
-            let detached = survey.map(|Survey { apart, members }| {
-                let hosts: Vec<Value> = apart
+            let detached = survey.map(|Survey { unreachable, replicas }| {
+                let hosts: Vec<Value> = unreachable
                     .iter()
                     .map(|(host, lacks)| json!({"host": host, "unreachable": lacks, "lacks": lacks}))
                     .collect();
-                json!({"managers": members, "hosts": hosts})
+                json!({"managers": replicas, "hosts": hosts})
             });
             let hosts: Vec<Value> = looks.iter().map(host_json).collect();
             json::print("hosts", json!({"hosts": hosts, "detached": detached}))?
@@ -114,10 +114,10 @@ pub(super) fn look_and_print(cluster: &Cluster, json: bool, survey: Option<&Surv
 }
 
 /// Tells who would run a batch that is left to the hosts.
-fn reach(Survey { apart, members }: &Survey) -> String {
+fn reach(Survey { unreachable, replicas }: &Survey) -> String {
     let names = |hosts: &[String]| hosts.iter().map(|host| printable(host)).collect::<Vec<_>>().join(", ");
-    let mut text = format!("\na detached batch would be managed by {}\n", names(members));
-    for (host, lacks) in apart.iter().filter(|(_, lacks)| !lacks.is_empty()) {
+    let mut text = format!("\na detached batch would be managed by {}\n", names(replicas));
+    for (host, lacks) in unreachable.iter().filter(|(_, lacks)| !lacks.is_empty()) {
         let _ = writeln!(text, "  {} cannot reach {}", printable(host), names(lacks));
     }
     text

@@ -66,8 +66,9 @@ pub(super) fn event(note: &Notification, tally: &Tally) -> Option<String> {
         Notification::Moved { .. }
         | Notification::Stopping(_)
         | Notification::Cancelling
-        | Notification::DeputiesAway { .. }
+        | Notification::ManagersUnreachable { .. }
         | Notification::UpToDate
+        | Notification::Blocked { .. }
         | Notification::NoMoreTasks { .. }
         | Notification::Left { .. }
         | Notification::Remark { .. }

@@ -1,8 +1,12 @@
 //! Changes of services while their batch runs. The batch file is read again, and what differs takes the place of what runs.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
+use titan_manager::journal::Past;
 use titan_proto::id::JobId;
 
+use super::Batch;
 use super::job::Job;
 use super::service::fixed_ports;
 
@@ -13,6 +17,23 @@ pub struct Change {
     pub job: JobId,
     /// The service.
     pub service: Job,
+}
+
+impl Batch {
+    /// Returns the jobs whose output files later jobs may need.
+    pub fn jobs_feeding_others(&self) -> BTreeSet<JobId> {
+        let awaited = self.jobs.iter().flat_map(|job| &job.after).map(|after| after.job);
+        awaited.filter(|job| !self.jobs[job.0 as usize].outputs.is_empty()).collect()
+    }
+
+    /// Replaces each service with the last version that the log has of it.
+    pub fn apply_updates(&mut self, past: &Past) {
+        for (job, service) in &past.changed {
+            if let (Some(job), Ok(service)) = (self.jobs.get_mut(job.0 as usize), serde_json::from_slice(service)) {
+                *job = service;
+            }
+        }
+    }
 }
 
 /// Returns the services of a running batch as another reading of its file has them. The error is a sentence that names what can't change

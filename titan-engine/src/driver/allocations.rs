@@ -1,9 +1,10 @@
 //! Hosts that an engine such as Slurm lends: asked for when tasks wait, and given back when they have nothing to do.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use titan_manager::{Capacity, Event, HostId, Manager, WorkerId};
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use titan_config::cluster::{Host, Reach};
 

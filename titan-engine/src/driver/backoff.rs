@@ -1,8 +1,9 @@
 //! Decides when a host is started again after a failure, and when it is given up.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::launch::Lasting;
+use tokio::time::Instant;
 
 /// First wait before another start. It doubles each time, up to `LAST_WAIT`.
 const FIRST_WAIT: Duration = Duration::from_millis(250);

@@ -1,8 +1,7 @@
 //! The only clock that decisions use. It is monotonic, and its origin is the start of this titan.
 
-use std::time::Instant;
-
 use titan_proto::time::Timestamp;
+use tokio::time::Instant;
 
 /// Turns instants into the logic's timestamps and back.
 #[derive(Debug, Clone, Copy)]

@@ -20,6 +20,7 @@ use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::message::{Held, HeldState, MAX_HELD, MAX_REASON_CHARS, Outcome, ToAgent, ToManager, Work};
 use titan_proto::time::Timestamp;
 
+use super::ack_gate::AckGate;
 use super::clock::Clock;
 use super::messages::{HostEvent, WorkerCommand};
 use super::offers::Offers;
@@ -44,6 +45,8 @@ const MESSAGES_AT_ONCE: usize = 64;
 /// Most bytes of files that are sent and not yet acknowledged: enough for any link's round trip.
 const MAX_BULK_BYTES: u64 = 8 << 20;
 
+/// Maximum number of bytes that are read while acknowledgments are held back.
+const MAX_HELD_BYTES: usize = 4 << 20;
 /// Most messages that may wait for an agent. An agent answers each attempt, and may hold fewer attempts than this.
 const MAX_QUEUED: usize = 1 << 16;
 
@@ -93,6 +96,7 @@ pub(crate) struct Connection {
     pub traffic: Traffic,
     /// Silence after which a connection counts as dead. Either side sends something more often than this.
     pub silence: Duration,
+    pub gate: AckGate,
     pub stop: watch::Receiver<bool>,
 }
 
@@ -115,6 +119,8 @@ impl Connection {
     ) -> Result<End, End> {
         let mut out: Vec<u8> = Vec::new();
         let mut written = 0;
+        // The log position that `out` acknowledges, and the bytes that were read while it was held back.
+        let (mut acknowledged, mut held_bytes) = (0, 0);
         let mut stopping = false;
         let mut last_heard = self.now();
         // Silence is counted in looks, not measured: time that this machine has slept must not count as the agent's
@@ -129,18 +135,25 @@ impl Connection {
             }
             if written == out.len() {
                 out = self.state.session.poll_transmit(self.now()).unwrap_or_default();
-                written = 0;
+                (written, acknowledged) = (0, self.results.log_position());
                 if out.is_empty() && self.state.session.said_goodbye() {
                     return Ok(End::Stopped);
                 }
             }
             let wake = self.clock.instant(self.state.session.next_deadline());
             let has_room = self.state.session.bulk_bytes() < MAX_BULK_BYTES;
+            if self.gate.is_open(acknowledged) {
+                held_bytes = 0;
+            }
+            let write = async {
+                self.gate.opened(acknowledged).await;
+                writer.write(&out[written..]).await
+            };
             let step = tokio::select! {
-                wrote = writer.write(&out[written..]), if written < out.len() => {
+                wrote = write, if written < out.len() => {
                     checked(wrote).map_or_else(Step::WriteFailed, Step::Wrote)
                 }
-                read = reader.read_buf(self.decoder.room(READ_BYTES)) => {
+                read = reader.read_buf(self.decoder.room(READ_BYTES)), if held_bytes < MAX_HELD_BYTES => {
                     Step::Read(checked(read)?)
                 }
                 commands = self.commands.recv() => Step::Told(commands),
@@ -148,7 +161,7 @@ impl Connection {
                 _ = self.stop.wait_for(|stop| *stop), if !stopping => Step::Stop,
                 _ = looks.tick() => Step::Look,
                 // During a write no new frames can be added, so the session's deadline waits for its end.
-                () = sleep_until(Instant::from_std(wake)), if written == out.len() => Step::Due,
+                () = sleep_until(wake), if written == out.len() => Step::Due,
             };
             match step {
                 Step::Wrote(length) => {
@@ -162,10 +175,11 @@ impl Connection {
                 }
                 Step::WriteFailed(end) => return self.drain(reader, &mut last_heard).await.and(Err(end)),
                 Step::Read(length) => {
-                    quiet_looks = 0;
+                    (quiet_looks, held_bytes) = (0, held_bytes + length);
                     self.traffic.received_bytes += length as u64;
                     self.receive(&mut last_heard).await?;
                 }
+                Step::Look if held_bytes >= MAX_HELD_BYTES => {}
                 Step::Look => {
                     quiet_looks += 1;
                     if LOOK_SPAN * quiet_looks > self.silence {
@@ -387,7 +401,7 @@ impl Connection {
     }
 
     /// Passes the collected messages to the driver, if there are any. Results are in files before that, and before anything is sent that
-    /// acknowledges them. Others who keep them have them too: the agent drops what was acknowledged.
+    /// acknowledges them.
     async fn tell_messages(&mut self, messages: &mut Vec<ToManager>) {
         self.results.settle();
         if !messages.is_empty() {

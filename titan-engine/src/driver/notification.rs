@@ -1,4 +1,6 @@
-//! Notes of what happens in a batch. Progress, reports and logs all use the same notes.
+//! Notifications of what happens in a batch, for progress, reports and logs.
+//!
+//! Host daemons send them to clients of other releases, so new variants go at the end.
 
 use serde::{Deserialize, Serialize};
 use titan_manager::journal::Traffic;
@@ -42,12 +44,14 @@ pub enum Notification {
     Said { host: HostId, is_ours: bool, message: String },
     /// A signal asks titan to end.
     Stopping(Ending),
-    /// No deputy of the batch can be reached; that is tried again.
-    DeputiesAway { problem: String },
-    /// All that deputies have done so far is here.
+    /// No manager replica can be reached; the download keeps trying.
+    ManagersUnreachable { problem: String },
+    /// The download has caught up with the replicated log.
     UpToDate,
     /// Somebody has cancelled the batch for good.
     Cancelling,
     /// This much more has gone to a host, and come from it.
     Moved { host: HostId, traffic: Traffic },
+    /// A detached batch cannot make progress for this reason.
+    Blocked { reason: String },
 }

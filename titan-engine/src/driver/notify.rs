@@ -1,19 +1,19 @@
-//! Tells the observer what happens, and writes the timeline into the journal.
+//! Passes notifications to the observer, and appends the timeline that reports are made from to the log.
 
 use std::fmt;
-use std::time::Instant;
 
 use titan_manager::WorkerId;
 use titan_manager::journal::{Aside, Entry};
+use tokio::time::Instant;
 
 use super::Driver;
 use super::notification::Notification;
-use super::timeline::Timeline;
 use crate::state::now_ms;
 
 impl Driver<'_> {
-    pub(super) fn tell_said(&mut self, worker: WorkerId, is_ours: bool, message: &impl fmt::Debug) {
-        if self.observer.wants_sessions()
+    /// Reports a message of a session. `is_ours` is true if it goes to the agent.
+    pub(super) fn notify_message(&mut self, worker: WorkerId, is_ours: bool, message: &impl fmt::Debug) {
+        if self.recorder.observer.wants_sessions()
             && let Some(host) = self.connections.get(&worker).map(|connected| connected.host)
         {
             let message = format!("{message:?}");
@@ -21,41 +21,41 @@ impl Driver<'_> {
         }
     }
 
-    pub(super) fn notify(&mut self, note: &Notification) {
-        if let Some(timeline) = &mut self.timeline {
-            let asides = timeline.note(Instant::now(), note);
-            self.note_asides(asides);
-        }
-        self.observer.note(note);
+    pub(super) fn notify(&mut self, notification: &Notification) {
+        tracing::debug!(?notification);
+        let asides = self.timeline.note(Instant::now(), notification);
+        self.append_asides(asides);
+        self.recorder.observer.note(notification);
     }
 
-    /// Notes now and then what has changed.
-    pub(super) fn keep_timeline(&mut self) {
-        let Some(timeline) = &mut self.timeline else { return };
-        if timeline.is_due(Instant::now()) {
-            let asides = timeline.look(&self.manager.counts(), self.manager.waits());
-            self.tell_traffic();
-            self.note_asides(asides);
+    pub(super) fn update_timeline(&mut self) {
+        if self.timeline.is_due(Instant::now()) {
+            let manager = &self.recorder.manager;
+            let mut waits = manager.waits();
+            waits.extend(
+                manager.lease_wait().map(|_| "tasks are waiting for an unresponsive host's lease to expire".to_owned()),
+            );
+            let asides = self.timeline.look(&manager.counts(), waits);
+            self.notify_traffic();
+            self.append_asides(asides);
         }
     }
 
-    /// Notes what is known of the traffic when no more comes.
     pub(super) fn close_timeline(&mut self) {
-        let asides = self.timeline.as_mut().map(Timeline::close).unwrap_or_default();
-        self.tell_traffic();
-        self.note_asides(asides);
-        self.journal.flush();
+        let asides = self.timeline.close();
+        self.notify_traffic();
+        self.append_asides(asides);
+        self.recorder.journal.flush();
     }
 
-    fn tell_traffic(&mut self) {
-        let news = self.timeline.as_mut().map(Timeline::news).unwrap_or_default();
-        news.iter().for_each(|note| self.observer.note(note));
+    fn notify_traffic(&mut self) {
+        self.timeline.news().iter().for_each(|notification| self.recorder.observer.note(notification));
     }
 
-    pub(super) fn note_asides(&mut self, asides: Vec<Aside>) {
+    pub(super) fn append_asides(&mut self, asides: Vec<Aside>) {
         if !asides.is_empty() {
             let at_ms = now_ms();
-            self.journal.note_soon(asides.into_iter().map(|aside| Entry::Aside { aside, at_ms }), None);
+            self.recorder.journal.append(asides.into_iter().map(|aside| Entry::Aside { aside, at_ms }), None);
         }
     }
 }

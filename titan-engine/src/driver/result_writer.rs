@@ -9,11 +9,16 @@ use titan_proto::message::{Fault, Outcome, ResultSummary};
 
 use crate::files::check::{OutputCheck, Refused};
 use crate::state::arrivals::{SpoolError, Writer};
+use crate::state::journal::Journal;
 use titan_config::paths::named;
 
 /// Stores the results of one session.
 pub(crate) struct ResultWriter {
     spool: Writer,
+    journal: Journal,
+    /// Log position of the last bytes that arrived, and of the last ones that were flushed.
+    logged: u64,
+    flushed: u64,
     /// Checks for attempts that are to leave files.
     checks: BTreeMap<AttemptId, OutputCheck>,
     /// Error of this machine's storage that hasn't been reported yet.
@@ -21,8 +26,8 @@ pub(crate) struct ResultWriter {
 }
 
 impl ResultWriter {
-    pub(crate) fn new(spool: Writer) -> Self {
-        Self { spool, checks: BTreeMap::new(), unkept: None }
+    pub(crate) fn new(spool: Writer, journal: Journal) -> Self {
+        Self { spool, journal, logged: 0, flushed: 0, checks: BTreeMap::new(), unkept: None }
     }
 
     /// Checks everything that the attempt is going to send.
@@ -32,18 +37,28 @@ impl ResultWriter {
 
     /// Continues an attempt of an earlier titan, of which `have` bytes are already here.
     pub(crate) fn adopt(&mut self, attempt: AttemptId, have: u64, mut check: Option<OutputCheck>) -> io::Result<()> {
-        self.spool.adopt(attempt, have, |bytes| {
-            if let Some(check) = &mut check {
-                check.push(bytes);
-            }
-        })?;
+        self.spool
+            .adopt(attempt, have, |bytes| {
+                if let Some(check) = &mut check {
+                    check.push(bytes);
+                }
+            })
+            .inspect_err(|error| self.journal.storage_failed(error))?;
         self.checks.extend(check.map(|check| (attempt, check)));
         Ok(())
     }
 
-    /// Writes everything that has come to files. When this returns, the sender needn't keep it any more.
+    /// Writes everything that has arrived to the spool, and starts to commit it.
     pub(crate) fn settle(&mut self) {
         self.spool.settle();
+        if std::mem::replace(&mut self.flushed, self.logged) != self.logged {
+            self.journal.flush();
+        }
+    }
+
+    /// Returns the log position that must be committed before the agent may drop what it has sent so far.
+    pub(crate) fn log_position(&self) -> u64 {
+        self.logged
     }
 
     /// Converts a spool error for the sender, and remembers it if this machine is the cause.
@@ -51,7 +66,7 @@ impl ResultWriter {
         match error {
             SpoolError::Sender { reason } => Unkept::Sender(reason),
             SpoolError::Here { path, cause } => {
-                self.unkept = Some(named(&path, &cause));
+                self.journal.storage_failed(self.unkept.insert(named(&path, &cause)));
                 Unkept::Here(format!("cannot store the task's output locally: {cause}"))
             }
         }
@@ -68,7 +83,10 @@ impl Results for ResultWriter {
         if let Some(check) = self.checks.get_mut(&attempt) {
             check.push(data);
         }
-        self.spool.append(attempt, data).map_err(|error| self.unkept(error))
+        let offset = self.spool.received(attempt);
+        self.spool.append(attempt, data).map_err(|error| self.unkept(error))?;
+        self.logged = self.journal.append_output(attempt, offset, data);
+        Ok(())
     }
 
     /// Ends an attempt's result. The attempt has failed if its result didn't arrive whole or isn't what was declared.

@@ -75,7 +75,7 @@ pub(crate) struct StagedStart {
 
 /// A start message, with the files and the check that go with it.
 #[derive(Debug)]
-pub struct FullStart {
+pub(crate) struct FullStart {
     pub message: ToAgent,
     pub sets: Vec<(FileSet, Arc<Listing>)>,
     /// Checks what the worker sends for the attempt.

@@ -1,13 +1,14 @@
 //! Notes what the journal's records don't say and people ask for later: why tasks waited, when hosts were away, what ran in vain, and how much
-//! went to each host. Decides nothing. Whoever runs the batch keeps the timeline, also a deputy.
+//! went to each host. Decides nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use titan_manager::journal::{Aside, Traffic, Why};
 use titan_manager::{Counts, HostId, Report};
 use titan_proto::id::{AttemptId, TaskId};
+use tokio::time::Instant;
 
 use super::notification::Notification;
 use titan_config::text::cut;

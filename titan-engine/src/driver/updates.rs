@@ -1,86 +1,105 @@
-//! Services that are to run otherwise, while the batch runs.
+//! Rolling updates: replaces the definition of services while the batch runs.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::sync::Arc;
 
-use titan_manager::journal::Entry;
-use titan_manager::{Event, JobSpec};
+use sha2::{Digest, Sha256};
+use titan_manager::Event;
+use titan_manager::journal::{Entry, Past};
+use titan_proto::files::BlobId;
 use titan_proto::id::JobId;
 
 use super::Driver;
 use crate::batch::change::Change;
 use crate::batch::{Batch, Job, Values};
 use crate::files::Input;
-use crate::files::listing::{self, Local};
+use crate::files::listing::{self, LocalKind};
+use crate::request::{Refusal, Response};
 use crate::state::dir::BatchDir;
 use crate::tasks::JobTasks;
 use crate::tasks::spec::ReadyJob;
-use titan_config::Error;
 
-/// Makes a job ready to run.
-type Make<'a> = Box<dyn Fn(&Job) -> Result<(JobSpec, Arc<dyn JobTasks>), Error> + 'a>;
-
-/// The services of a batch as they run now.
+/// The version of each service that the log has.
 pub(crate) struct Services<'a> {
-    running: BTreeMap<JobId, Running>,
-    root: &'a Path,
-    make: Make<'a>,
+    batch: &'a Batch,
+    versions: BTreeMap<JobId, Version>,
+}
+
+#[derive(PartialEq)]
+struct Version {
+    service: Job,
+    /// Digest of the input files. It is logged, because an update's files reach the replicas before its request does.
+    files: BlobId,
 }
 
 impl<'a> Services<'a> {
-    /// Returns the services of a batch as they run at first.
-    pub(crate) fn of(batch: &'a Batch, directory: &'a BatchDir, tasks: &[Arc<dyn JobTasks>]) -> Self {
-        let running = |(id, (service, tasks)): (JobId, (&Job, &Arc<dyn JobTasks>))| {
-            let files = files_of(&batch.root, service, &**tasks);
-            service.service.is_some().then(|| (id, Running { service: service.clone(), files }))
-        };
-        let make = |service: &Job| {
-            let ready = ReadyJob::new(batch, service, directory.path())?;
-            Ok((ready.spec, ready.tasks.for_driver()))
-        };
-        let running = (0..).map(JobId).zip(batch.jobs.iter().zip(tasks)).filter_map(running).collect();
-        Self { running, root: &batch.root, make: Box::new(make) }
+    pub(crate) fn restore(batch: &'a Batch, directory: &BatchDir, past: &Past, tasks: &[Arc<dyn JobTasks>]) -> Self {
+        let mut versions = BTreeMap::new();
+        for ((service, tasks), job) in batch.jobs.iter().zip(tasks).zip((0..).map(JobId)) {
+            if service.service.is_some() {
+                let files = past.service_files.get(&job).copied().unwrap_or_else(|| {
+                    let digest = digest_of_files(batch, service, &**tasks);
+                    directory.journal().append([Entry::ServiceFiles { job, digest }], None);
+                    digest
+                });
+                versions.insert(job, Version { service: service.clone(), files });
+            }
+        }
+        Self { batch, versions }
     }
 }
 
-/// A service as it runs now, with the files that its replicas were given.
-#[derive(PartialEq)]
-struct Running {
-    service: Job,
-    files: Vec<Local>,
-}
-
-/// Lists the files that the replicas of a service are given.
-fn files_of(root: &Path, service: &Job, tasks: &dyn JobTasks) -> Vec<Local> {
-    if service.service.is_none() {
-        return Vec::new();
-    }
-    let Values::Array(replicas) = &service.values else { return Vec::new() };
-    let files = (0..replicas.count() as u32).filter_map(|index| tasks.files(index).ok());
+/// Hashes what an upload preserves of the files that a service's replicas are given.
+fn digest_of_files(batch: &Batch, service: &Job, tasks: &dyn JobTasks) -> BlobId {
+    let replicas = if let Values::Array(replicas) = &service.values { replicas.count() as u32 } else { 0 };
+    let files = (0..replicas).filter_map(|index| tasks.files(index).ok());
     let inputs: Vec<Input> = files.flat_map(|files| files.inputs).chain(tasks.base().to_vec()).collect();
-    listing::list(root, &inputs).unwrap_or_default()
+    let mut hash = Sha256::new();
+    for file in listing::list(&batch.root, &inputs).unwrap_or_default() {
+        hash.update([&file.place[..], b"\0"].concat());
+        match file.kind {
+            LocalKind::File { stamp } => {
+                hash.update(format!("{} {} {:o}\0", stamp.bytes, file.mtime_ns, file.mode & 0o177));
+            }
+            LocalKind::Link { target } => hash.update([&target[..], b"\0"].concat()),
+            LocalKind::Folder => {}
+        }
+    }
+    BlobId(hash.finalize().into())
 }
 
 impl Driver<'_> {
-    /// Takes up changes that somebody has asked for.
-    pub(super) fn look_for_changes(&mut self) {
-        for change in self.directory.take_changes() {
-            self.change(change);
+    /// Applies all changes, or none if one is invalid.
+    pub(super) fn update_services(&mut self, changes: Vec<Change>) -> Response {
+        if self.stop_requested_at.is_some() {
+            return Err(Refusal::new("the batch is stopping"));
         }
-    }
-
-    fn change(&mut self, Change { job, service }: Change) {
-        // Whoever has asked has checked the service: it can't be made only if this is another titan's.
-        let Ok((spec, tasks)) = (self.services.make)(&service) else { return };
-        let Ok(text) = serde_json::to_vec(&service) else { return };
-        let files = files_of(self.services.root, &service, &*tasks);
-        let changed = Running { service, files };
-        let Some(known) = self.services.running.get_mut(&job).filter(|known| **known != changed) else { return };
-        *known = changed;
-        self.sources[job.0 as usize] = tasks;
-        // A titan that goes on with the batch reads the change here.
-        self.journal.note_soon([Entry::Changed { job, service: text }], None);
-        self.handle(Event::Change { job, spec: Box::new(spec) });
+        let (batch, mut updates) = (self.services.batch, Vec::new());
+        for Change { job, service } in changes {
+            let current = self.services.versions.get(&job).filter(|current| current.service.name == service.name);
+            let current =
+                current.ok_or_else(|| Refusal::new(format!("the batch has no service '{}'", service.name)))?;
+            let ready =
+                ReadyJob::new(batch, &service, self.directory.path()).map_err(|error| Refusal::new(error.problem))?;
+            let encoded = serde_json::to_vec(&service).map_err(|error| Refusal::new(error.to_string()))?;
+            if titan_proto::codec::encode(&encoded).is_err() {
+                return Err(Refusal::new(format!("the definition of service '{}' exceeds 1 MiB", service.name)));
+            }
+            let tasks = ready.tasks.for_driver();
+            let version = Version { files: digest_of_files(batch, &service, &*tasks), service };
+            if version != *current {
+                updates.push((job, version, encoded, ready.spec, tasks));
+            }
+        }
+        for (job, version, encoded, spec, tasks) in updates {
+            tracing::info!(service = version.service.name, "updating a service");
+            let entries =
+                [Entry::Changed { job, service: encoded }, Entry::ServiceFiles { job, digest: version.files }];
+            self.recorder.journal.append(entries, None);
+            self.services.versions.insert(job, version);
+            self.sources[job.0 as usize] = tasks;
+            self.handle(Event::Change { job, spec: Box::new(spec) });
+        }
+        Ok(())
     }
 }

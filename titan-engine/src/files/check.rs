@@ -22,11 +22,11 @@ const MAX_PATHS_BYTES: usize = 512 << 20;
 
 /// Task that each output belongs to. Clones share the claims.
 #[derive(Debug, Clone, Default)]
-pub struct Claims(Arc<Mutex<BTreeMap<PathBuf, TaskId>>>);
+pub(crate) struct Claims(Arc<Mutex<BTreeMap<PathBuf, TaskId>>>);
 
 impl Claims {
     /// Gives a path to a task. Fails with the task that the path belongs to already.
-    pub fn claim(&self, target: PathBuf, task: TaskId) -> Result<(), TaskId> {
+    pub(crate) fn claim(&self, target: PathBuf, task: TaskId) -> Result<(), TaskId> {
         match *lock(&self.0).entry(target).or_insert(task) {
             owner if owner == task => Ok(()),
             owner => Err(owner),
@@ -36,7 +36,7 @@ impl Claims {
 
 /// Reason why an attempt's files aren't taken.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Refused {
+pub(crate) enum Refused {
     /// The task is the cause: its files would be the same from any host.
     OfTask(String),
     /// The host is the cause: it does something that no agent does.
@@ -45,7 +45,7 @@ pub enum Refused {
 
 /// Checks the stream of one attempt.
 #[derive(Debug)]
-pub struct OutputCheck {
+pub(crate) struct OutputCheck {
     task: TaskId,
     outputs: Arc<Vec<Output>>,
     claims: Claims,
@@ -64,7 +64,7 @@ pub struct OutputCheck {
 }
 
 impl OutputCheck {
-    pub fn new(task: TaskId, outputs: Arc<Vec<Output>>, claims: Claims) -> Self {
+    pub(crate) fn new(task: TaskId, outputs: Arc<Vec<Output>>, claims: Claims) -> Self {
         let seen = vec![false; outputs.len()];
         let (splitter, reader) = (Splitter::default(), EntryReader::default());
         Self {
@@ -82,7 +82,7 @@ impl OutputCheck {
     }
 
     /// Checks the next bytes of the stream.
-    pub fn push(&mut self, data: &[u8]) {
+    pub(crate) fn push(&mut self, data: &[u8]) {
         if self.problem.is_some() {
             return;
         }
@@ -99,7 +99,7 @@ impl OutputCheck {
     }
 
     /// Ends the check. All that was declared must have come, and nothing else.
-    pub fn finish(self) -> Result<(), Refused> {
+    pub(crate) fn finish(self) -> Result<(), Refused> {
         if let Some(problem) = self.problem {
             return Err(problem);
         }

@@ -19,7 +19,7 @@ const READ_BYTES: usize = 256 << 10;
 
 /// Files that hosts can ask for.
 #[derive(Debug, Default)]
-pub struct Listing {
+pub(crate) struct Listing {
     pub entries: Vec<Entry>,
     pub sources: Vec<(BlobId, HashedFile)>,
     /// Hash of all places and contents, where that is wanted.
@@ -28,7 +28,7 @@ pub struct Listing {
 
 /// Place of a content, and the state of its file when the hash was made.
 #[derive(Debug, Clone)]
-pub struct HashedFile {
+pub(crate) struct HashedFile {
     path: PathBuf,
     stamp: Stamp,
 }
@@ -132,7 +132,7 @@ fn open(path: &Path, stamp: Stamp) -> Result<File, String> {
 
 impl HashedFile {
     /// Reads a piece of the content. This blocks. Fails with a sentence if the file is gone, or isn't as it was.
-    pub fn read(&self, offset: u64, bytes: u64) -> Result<Vec<u8>, String> {
+    pub(crate) fn read(&self, offset: u64, bytes: u64) -> Result<Vec<u8>, String> {
         let file = open(&self.path, self.stamp)?;
         let is_within = offset.checked_add(bytes).is_some_and(|end| end <= self.stamp.bytes);
         let bytes = usize::try_from(bytes)

@@ -24,11 +24,11 @@ pub struct Gates {
 }
 
 /// A place at a gate. It is free again when this is dropped.
-pub type Place = OwnedSemaphorePermit;
+pub type LoginPermit = OwnedSemaphorePermit;
 
 impl Gates {
     /// Waits for a place at the gate of that name, which lets `most` in at once.
-    pub async fn enter(&self, name: &str, most: u32) -> Place {
+    pub async fn enter(&self, name: &str, most: u32) -> LoginPermit {
         let new = || Arc::new(Semaphore::new(most.max(1) as usize));
         let gate = Arc::clone(lock(&self.gates).entry(name.to_owned()).or_insert_with(new));
         gate.acquire_owned().await.expect("no gate is ever closed")

@@ -32,8 +32,8 @@ impl Locale {
         Self(own)
     }
 
-    /// Returns the locale that this deputy was given for tasks, as [`Self::lines_for`] has written it.
-    pub(crate) fn of_deputy() -> Option<Self> {
+    /// Returns the locale that this host daemon was given for tasks, as [`Self::lines_for`] has written it.
+    pub fn inherited() -> Option<Self> {
         let lines = std::env::var(surroundings::LOCALE).ok()?;
         let variables = lines.lines().filter_map(|line| line.split_once('='));
         Some(Self(variables.map(|(name, value)| (name.into(), value.into())).collect()))

@@ -70,8 +70,8 @@ impl LaunchError {
         Self { reason: printable(reason.as_ref()), hint, lasting }
     }
 
-    /// A deputy doesn't answer.
-    pub(crate) fn no_deputy(error: &io::Error) -> Self {
+    /// A host daemon cannot be reached.
+    pub fn no_daemon(error: &io::Error) -> Self {
         Self::new(format!("cannot connect to the host daemon: {error}"), None, Lasting::Away)
     }
 

@@ -10,15 +10,16 @@ use titan_proto::id::Epoch;
 use titan_proto::message::Work;
 use tokio::sync::{mpsc, watch};
 
-use super::{Ready, Role};
+use super::Ready;
 use crate::batch::service::fixed_ports;
-use crate::deputy::mandate::LATE_SPAN;
+use crate::driver::Hosts;
+use crate::driver::ack_gate::AckGate;
 use crate::driver::allocations::Allocations;
 use crate::driver::clock::Clock;
 use crate::driver::host::{Common, HostTask};
 use crate::driver::messages::HostEvent;
-use crate::driver::network::Network;
-use crate::launch::{Launching, Locale, launcher_for};
+use crate::launch::Launching;
+use crate::state::journal::Recovery;
 use crate::tasks::spec::{ReadyJob, ReadyTasks};
 use titan_config::Error;
 use titan_config::cluster::Scheduler;
@@ -48,8 +49,11 @@ impl Ready<'_> {
             crash_limit,
             min_workers,
             speculates,
-            follows: matches!(self.options.role, Role::Home(_)),
-            late_span: if self.is_deputy() { LATE_SPAN } else { Duration::ZERO },
+            follows: false,
+            late_span: match self.directory.journal().recovery() {
+                Recovery::SameMachine => Duration::ZERO,
+                Recovery::AnyReplica { overlap } => overlap,
+            },
             halt: rules.halt,
             start_delay: rules.start_delay,
             max_load: rules.max_load,
@@ -62,20 +66,22 @@ impl Ready<'_> {
         clock: Clock,
         config: &titan_manager::Config,
         events: mpsc::Sender<HostEvent>,
-        stop: watch::Receiver<bool>,
-        role: &Role,
-    ) -> Result<(Vec<HostTask>, Allocations), Error> {
+    ) -> Result<Hosts, Error> {
+        let (pause, stop) = (watch::Sender::new(false), watch::Sender::new(false));
+        let journal = self.directory.journal().clone();
         let cluster = &self.batch.cluster;
         let common = Arc::new(Common {
-            launching: self.launching(role)?,
+            launching: self.launching()?,
+            gate: AckGate { committed: journal.committed(), is_paused: pause.subscribe() },
+            journal,
             spool: self.directory.spool(),
             clock,
             events,
-            stop,
+            stop: stop.subscribe(),
             batch: self.directory.id().clone(),
             epoch: config.epoch,
             waits_at_start: config.waits_at_start,
-            network: Network::listen(),
+            network: self.directory.system().network_changes(),
             secret: self.directory.secret(),
             heartbeat: self.scheduler.heartbeat,
             lease: self.scheduler.lease,
@@ -97,29 +103,25 @@ impl Ready<'_> {
                 Reach::Local => Some(host.memory.unwrap_or(share).min(share)),
                 _ => host.memory,
             },
-            launcher: launcher_for(host, &cluster.ssh),
+            launcher: self.options.transport.launcher(host, &cluster.ssh),
             common: Arc::clone(&common),
         };
         let tasks = cluster.hosts.iter().map(task).collect();
-        Ok((tasks, allocations))
+        Ok(Hosts { names: Arc::clone(&self.hosts), tasks, allocations, pause, stop })
     }
 
-    fn launching(&self, role: &Role) -> Result<Launching, Error> {
+    fn launching(&self) -> Result<Launching, Error> {
         let cluster = &self.batch.cluster;
         let temporaries = self.directory.temporaries();
         // The process id is part of the name: the guard of a killed titan may still be about to remove that process's folder.
         let name = format!("{}-{}", self.directory.id(), std::process::id());
         let has_commands = self.jobs.iter().any(|job| matches!(job.spec.work, Work::Command(_)));
-        let (locale, deputies) = match role {
-            Role::Deputy { post, mandate, locale } => (locale.clone(), Some((Arc::clone(post), mandate.clone()))),
-            _ => (Locale::of_commands(cluster), None),
-        };
+        let launching = self.options.transport.launching(cluster, &name, Some(&temporaries))?;
         Ok(Launching {
-            locale: locale.filter(|_| has_commands),
+            locale: launching.locale.filter(|_| has_commands),
             folder: other_folder(&self.batch.folder),
             batch: self.directory.id().to_string(),
-            deputies,
-            ..Launching::new(cluster, &name, Some(&temporaries))?
+            ..launching
         })
     }
 

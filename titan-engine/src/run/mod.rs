@@ -1,8 +1,10 @@
-//! Runs a batch: puts its hosts, the manager and the driver together.
+//! Restores a batch from its log and assembles what runs it.
 //!
-//! # Layout
-//! - this file: from a batch and its past to its end.
-//! - [`mod@hosts`]: its hosts, and the rules by which they are used. [`jobs`]: what is checked before any job runs.
+//! A new batch, `titan resume` and a newly elected leader all take the same path: [`Ready::new`] restores the tasks from
+//! the log, the manager commits a new epoch, and only then does the driver contact agents and adopt what they run.
+//!
+//! - [`mod@hosts`]: the manager's settings and the task of each host.
+//! - [`jobs`]: checks before any job runs.
 //! - [`sinks`]: where results go.
 
 mod hosts;
@@ -13,68 +15,55 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use titan_manager::journal::past::BOOT_OF_DEPUTIES;
-use titan_manager::journal::{Entry, JobName, Past};
-use titan_manager::{HostId, Manager, Record};
-use titan_proto::id::{Epoch, JobId, TaskId};
-use tokio::sync::{mpsc, watch};
-
-use crate::batch::{Batch, Lists, Run, Values};
-use crate::deputy::appoint::{self, Handed, Members, Tell};
-use crate::deputy::door::Post;
-use crate::deputy::home::{Away, Fetched};
-use crate::deputy::mandate::Mandate;
-use crate::driver::allocations::Allocations;
-use crate::driver::clock::Clock;
-use crate::driver::staging::Staging;
-use crate::driver::updates::Services;
-use crate::driver::{Driver, Ended, Inlets, MAX_HOST_EVENTS, Observer, Settings};
-use crate::ending::Endings;
-use crate::files::Committed;
-use crate::intake::Intake;
-use crate::launch::Locale;
-use crate::reuse::Reuse;
-use crate::sinks::{JobSink, Reporter, SinkThread};
-use crate::state::dir::BatchDir;
-use crate::tasks::feed::{self, Fed, Remaining};
-use crate::tasks::inputs::Needed;
-use crate::tasks::parts::Asking;
-use crate::tasks::spec::{ReadyJob, ReadyTasks};
-use jobs::{check_jobs, plan_of};
 use titan_config::Error;
 use titan_config::cluster::Scheduler;
 use titan_config::values::Warn;
 use titan_config::values::combine::Rows;
+use titan_manager::journal::{Entry, JobName, Past};
+use titan_manager::{Config, End, Event, HostId, Manager, Record};
+use titan_proto::id::{Epoch, JobId, TaskId};
+use tokio::sync::mpsc;
 
-/// Time beyond the SIGKILL for which titan waits for the outcomes of tasks that it has told to stop.
+use crate::batch::{Batch, Lists, Run, Values};
+use crate::driver::follower::{Downloaded, Follower};
+use crate::driver::recorder::Recorder;
+use crate::driver::staging::Staging;
+use crate::driver::updates::Services;
+use crate::driver::{Driver, Ended, Inputs, Jobs, MAX_HOST_EVENTS, Observer, Settings};
+use crate::ending::Endings;
+use crate::files::Committed;
+use crate::intake::Intake;
+use crate::launch::{Direct, Transport};
+use crate::request::{Call, Requester};
+use crate::reuse::Reuse;
+use crate::sinks::deferred::NoReporter;
+use crate::sinks::outputs::Outputs;
+use crate::sinks::{Reporter, SinkThread};
+use crate::state::dir::BatchDir;
+use crate::state::{mailbox, now_ms};
+use crate::tasks::feed::{self, Fed, Remaining};
+use crate::tasks::parts::Asking;
+use crate::tasks::spec::{ReadyJob, ReadyTasks};
+use jobs::{check_jobs, plan_of};
+
+/// Time beyond SIGKILL to wait for the outcomes of tasks that were told to stop.
 const STOP_MARGIN: Duration = Duration::from_secs(1);
-/// Most messages about new tasks that wait for the driver.
+/// Maximum number of messages about new tasks that wait for the driver.
 const MAX_FED: usize = 256;
 
-/// Part that this titan has in a batch.
-#[derive(Default)]
-pub enum Role {
-    /// It runs the batch, and delivers the results.
-    #[default]
-    Whole,
-    /// It runs the batch for deputies. Results stay for whoever attaches.
-    Deputy { post: Arc<Post>, mandate: Mandate, locale: Option<Locale> },
-    /// Deputies run the batch. This titan delivers the results.
-    Home(mpsc::Receiver<Fetched>),
-    /// It only prepares the batch for deputies.
-    HandsOver,
-}
+/// A run of a batch. It is boxed so that the driver is compiled once, not in each crate that starts it.
+pub type Running<'a> = Pin<Box<dyn Future<Output = Result<Ended, Error>> + 'a>>;
 
-/// Additions to a batch that come with the process that runs it.
+/// What the process that runs a batch adds to it.
 pub struct Options {
-    pub role: Role,
-    /// True if tasks that have FAILED are tried again.
+    pub transport: Arc<dyn Transport>,
+    /// True if failed tasks are retried.
     pub retries_failed: bool,
-    /// Results of earlier batches that needn't be made again.
+    /// Results of earlier batches that need not be computed again.
     pub reuse: Reuse,
-    /// Values that a program gives.
+    /// Values that a program supplies.
     pub given: Option<Rows>,
-    /// Parts of kernel runs that a program asks for. Such a batch has no other tasks, and leaves no trace.
+    /// Parts of kernel runs that a program requests. Such a batch has no other tasks.
     pub asking: Option<Asking>,
     /// Receives warnings about lists of values.
     pub warn: Warn,
@@ -83,7 +72,7 @@ pub struct Options {
 impl Default for Options {
     fn default() -> Self {
         Self {
-            role: Role::Whole,
+            transport: Arc::new(Direct),
             retries_failed: false,
             reuse: Reuse::default(),
             given: None,
@@ -99,29 +88,54 @@ pub struct Ready<'a> {
     directory: &'a BatchDir,
     scheduler: Scheduler,
     past: Past,
-    /// Names of all hosts that the batch has ever had. A host is known by its position in this list, even after the batch is resumed with
-    /// other hosts.
+    /// Names of all hosts that the batch has ever had. A host's ID is its position, even after a resume with other hosts.
     hosts: Arc<[String]>,
     jobs: Vec<ReadyJob>,
     /// Sources of the jobs that grow.
     sources: Vec<(JobId, Remaining)>,
     /// Number of tasks, if it is known before they are read.
     total: Option<u64>,
-    is_new: bool,
     options: Options,
 }
 
 impl<'a> Ready<'a> {
-    /// Makes the tasks of a batch whose directory is open. `past` is what earlier titan processes have left in the journal.
-    pub fn new(batch: &'a Batch, directory: &'a BatchDir, mut past: Past, mut options: Options) -> Result<Self, Error> {
-        let emptied = match options.role {
-            Role::Home(_) => Vec::new(),
-            _ => directory.reopen_services(&mut past, batch),
-        };
+    /// Prepares a batch for a new manager. `past` is the state in its log.
+    pub fn new(batch: &'a Batch, directory: &'a BatchDir, mut past: Past, options: Options) -> Result<Self, Error> {
+        let emptied = directory.reopen_services(&mut past, batch);
         let spool = directory.spool();
         past.reopen_stopped(options.retries_failed).into_iter().for_each(|task| spool.remove(task));
         directory.reopen_without_result(&mut past);
         directory.reopen_users(&mut past, batch, &emptied);
+        let mut ready = Self::restore(batch, directory, past, options)?;
+        for (job, id) in batch.jobs.iter().zip((0..).map(JobId)) {
+            let (source, of_job) = match &job.values {
+                Values::Lists(lists) => ready.remaining(lists, id)?,
+                Values::Given => (ready.options.given.take().map_or(Remaining::Closed, Remaining::Rest), None),
+                Values::Array(_) | Values::OnHost(_) => continue,
+            };
+            ready.sources.push((id, source));
+            ready.total = ready.total.zip(of_job).map(|(total, of_job)| total + of_job);
+        }
+        Ok(ready)
+    }
+
+    /// Prepares a detached batch for [`Ready::download`]. All of its values are in the log.
+    pub fn for_download(batch: &'a Batch, directory: &'a BatchDir, mut past: Past) -> Result<Self, Error> {
+        past.reopen_stopped(false);
+        directory.reopen_without_result(&mut past);
+        let mut ready = Self::restore(batch, directory, past, Options::default())?;
+        for (job, id) in batch.jobs.iter().zip((0..).map(JobId)) {
+            if matches!(job.values, Values::Lists(_) | Values::Given) {
+                ready.sources.push((id, Remaining::Closed));
+                // Names that depend on the total must not differ from those of an attached run.
+                let is_known = matches!(&job.values, Values::Lists(lists) if !lists.is_read_slowly());
+                ready.total = ready.total.filter(|_| is_known).map(|total| total + u64::from(ready.past.tasks_of(id)));
+            }
+        }
+        Ok(ready)
+    }
+
+    fn restore(batch: &'a Batch, directory: &'a BatchDir, past: Past, options: Options) -> Result<Self, Error> {
         let mut hosts = past.hosts.clone();
         for host in &batch.cluster.hosts {
             if !hosts.contains(&host.name) {
@@ -132,19 +146,18 @@ impl<'a> Ready<'a> {
         let mut jobs = jobs.collect::<Result<Vec<_>, _>>()?;
         jobs.extend(options.asking.as_ref().map(|asking| asking.parts.job()));
         check_jobs(batch, &jobs)?;
-        let (mut sources, mut total) = (Vec::new(), Some(0));
-        for (job, id) in batch.jobs.iter().zip(0..).map(|(job, number)| (job, JobId(number))) {
-            let (source, of_job) = match &job.values {
-                Values::Lists(lists) => remaining(batch, lists, id, directory, &past, &options.warn)?,
-                Values::Given => (options.given.take().map_or(Remaining::Closed, Remaining::Rest), None),
-                Values::Array(_) | Values::OnHost(_) => continue,
-            };
-            sources.push((id, source));
-            total = total.zip(of_job).map(|(total, of_job)| total + of_job);
-        }
         let scheduler = batch.rules.over(&batch.cluster.scheduler);
-        let (hosts, is_new) = (hosts.into(), past.epoch == Epoch::default());
-        Ok(Self { batch, directory, scheduler, past, hosts, jobs, sources, total, is_new, options })
+        Ok(Self {
+            batch,
+            directory,
+            scheduler,
+            past,
+            hosts: hosts.into(),
+            jobs,
+            sources: Vec::new(),
+            total: Some(0),
+            options,
+        })
     }
 
     /// Returns the names of all hosts that the batch has ever had.
@@ -156,7 +169,7 @@ impl<'a> Ready<'a> {
         &self.jobs
     }
 
-    /// Returns the state that earlier titan processes have left in the journal.
+    /// Returns the state that earlier managers have left in the log.
     pub fn past(&self) -> &Past {
         &self.past
     }
@@ -166,191 +179,199 @@ impl<'a> Ready<'a> {
         self.total
     }
 
-    /// True if no titan process has worked on the batch before.
+    /// Returns true if no manager has worked on the batch before.
     pub fn is_new(&self) -> bool {
-        self.is_new
+        self.past.epoch == Epoch::default()
     }
 
-    /// Runs the batch to its end, and puts the outputs of a kernel in their places. Fails if it can't begin.
-    ///
-    /// The future is boxed, since otherwise each crate that calls this would compile the whole driver again.
+    /// Runs the batch in this process and delivers its results. Requests arrive through the directory's mailbox.
     pub fn run<'f>(
         self,
         observer: &'f mut dyn Observer,
         reporter: Box<dyn Reporter>,
         endings: &'f mut Endings,
-    ) -> Pin<Box<dyn Future<Output = Result<Ended, Error>> + 'f>>
+    ) -> Running<'f>
     where
         'a: 'f,
     {
-        Box::pin(self.run_to_end(observer, reporter, endings))
+        Box::pin(async move {
+            let (directory, committed) = (self.directory, Committed::of_past(&self.past));
+            let (sink, outputs) = self.delivering_sinks(&committed, reporter)?;
+            let (requester, requests) = Requester::channel();
+            let ended = tokio::select! {
+                ended = self.drive(observer, sink, committed.clone(), requests, endings) => ended?,
+                never = mailbox::serve(directory.path(), requester) => match never {},
+            };
+            Ok(commit_outputs(ended, outputs, &committed))
+        })
     }
 
-    async fn run_to_end(
+    /// Runs the batch as the leader of its replicas. Results stay in the log.
+    pub fn lead<'f>(self, observer: &'f mut dyn Observer, requests: mpsc::Receiver<Call>) -> Running<'f>
+    where
+        'a: 'f,
+    {
+        Box::pin(async move {
+            let committed = Committed::of_past(&self.past);
+            let sink = SinkThread::start(self.deferred_sinks(&committed)?, Box::new(NoReporter), self.directory)?;
+            self.drive(observer, sink, committed, requests, &mut Endings::channel().1).await
+        })
+    }
+
+    /// Delivers the results of a detached batch as they are downloaded.
+    pub fn download<'f>(
         mut self,
-        observer: &mut dyn Observer,
+        observer: &'f mut dyn Observer,
         reporter: Box<dyn Reporter>,
-        endings: &mut Endings,
-    ) -> Result<Ended, Error> {
-        let committed = Committed::of_past(&self.past);
-        let outputs = self.outputs(&*reporter)?;
-        let sinks = self.sinks(&committed, outputs.as_ref())?;
-        let (sender, mut fed) = mpsc::channel(MAX_FED);
-        for (job, source) in std::mem::take(&mut self.sources) {
-            let ReadyJob { spec, tasks: ReadyTasks::Command(tasks) } = &mut self.jobs[job.0 as usize] else { continue };
-            let journal = self.directory.journal().clone();
-            spec.tasks = feed::start(job, Arc::clone(tasks), source, &mut self.past, journal, sender.clone())?;
-        }
-        drop(sender);
-        match self.options.asking.take() {
-            Some(asking) => {
-                self.directory.begin_without_trace()?;
-                fed = asking.fed;
-            }
-            None => self.begin()?,
-        }
-        let mut ended = self.drive(observer, (sinks, reporter), &committed, fed, endings).await?;
-        let is_done = ended.verdict.is_some_and(|verdict| verdict.end == titan_manager::End::Done);
-        if ended.written.is_some() && is_done && ended.ending.is_none() {
-            ended.files = outputs.map_or(Ok(Vec::new()), |outputs| outputs.commit());
-            if let Ok(files) = &mut ended.files {
-                files.extend(committed.files());
-            }
-        }
-        Ok(ended)
+        download: mpsc::Receiver<Downloaded>,
+        endings: &'f mut Endings,
+    ) -> Running<'f>
+    where
+        'a: 'f,
+    {
+        Box::pin(async move {
+            let committed = Committed::of_past(&self.past);
+            let (sink, outputs) = self.delivering_sinks(&committed, reporter)?;
+            self.restore_tasks();
+            let config = Config { follows: true, ..self.manager_config() };
+            let recorder = Recorder::new(Manager::resumed(config, self.past), self.directory, sink, observer);
+            let mut setup: Vec<Event> =
+                (0..self.hosts.len() as u32).map(|id| Event::HostStarting { host: HostId(id) }).collect();
+            setup.push(Event::Submit(self.jobs.into_iter().map(|job| job.spec).collect()));
+            setup.extend(self.sources.iter().map(|(job, _)| Event::Close { job: *job }));
+            Ok(commit_outputs(Follower::new(recorder).run(setup, download, endings).await, outputs, &committed))
+        })
     }
 
-    /// Hands the batch over to deputies on its hosts. What runs there goes on.
-    pub async fn hand_over(mut self, members: &Members, tell: Tell<'_>) -> Result<Away, Error> {
-        self.options.role = Role::HandsOver;
-        self.begin()?;
-        let made = Committed::of_past(&self.past);
-        let mut needed = Needed::new(&self.batch.root, &made);
-        for (job, source) in std::mem::take(&mut self.sources) {
-            let journal = self.directory.journal();
+    /// Reads all remaining values into the log, so that a manager on another machine can run the batch.
+    pub async fn complete_log(mut self) -> Result<(), Error> {
+        self.begin().await?;
+        let journal = self.directory.journal();
+        for (job, source) in self.sources {
             let mut tasks = self.past.marks(job).len() as u32;
-            let of_job = &self.batch.jobs[job.0 as usize];
-            for task in (0..tasks).map(|index| TaskId { job, index }) {
-                if !self.past.is_told(task)
-                    && let Some(values) = self.past.values(task)
-                {
-                    needed.add(of_job, &values, task.index);
-                }
+            for values in source.after(self.past.marks(job)).map_err(Error::asked)? {
+                let values = values.map_err(Error::asked)?;
+                feed::check(tasks, &values).map_err(Error::asked)?;
+                journal.append([Entry::Taken { task: TaskId { job, index: tasks }, values }], None);
+                tasks += 1;
             }
-            if let Remaining::Whole(values) | Remaining::Rest(values) = source {
-                for values in values.skip(tasks as usize) {
-                    let values = values.map_err(Error::asked)?;
-                    needed.add(of_job, &values, tasks);
-                    journal.note_soon([Entry::Taken { task: TaskId { job, index: tasks }, values }], None);
-                    tasks += 1;
-                }
-            }
-            let at_ms = crate::state::now_ms();
             let records = [Record::Grown { job, tasks }, Record::Closed { job }];
-            journal.note_soon(records.map(|record| Entry::Manager { record, at_ms }), None);
+            journal.append(records.map(|record| Entry::Manager { record, at_ms: now_ms() }), None);
         }
-        self.batch.jobs.iter().for_each(|job| needed.add_array(job));
-        let untold = self.past.untold().collect();
-        appoint::hand_over(
-            &self.batch.cluster,
-            self.directory,
-            Handed { files: needed.files, untold, hosts: self.hosts },
-            members,
-            tell,
-        )
-        .await
+        Ok(journal.commit().await?)
     }
 
-    /// Records that a new manager begins. This is on the disk before anything else happens.
-    fn begin(&mut self) -> Result<(), Error> {
+    fn restore_tasks(&mut self) {
+        for (job, _) in &self.sources {
+            if let ReadyJob { spec, tasks: ReadyTasks::Command(tasks) } = &mut self.jobs[job.0 as usize] {
+                spec.tasks = feed::restore(*job, tasks, &mut self.past);
+            }
+        }
+    }
+
+    /// Returns the channel on which new tasks arrive.
+    fn start_feeds(&mut self) -> Result<mpsc::Receiver<Fed>, Error> {
+        let (sender, fed) = mpsc::channel(MAX_FED);
+        for (job, source) in std::mem::take(&mut self.sources) {
+            if let ReadyTasks::Command(tasks) = &self.jobs[job.0 as usize].tasks {
+                let marks = self.past.marks(job).to_vec();
+                feed::start(job, Arc::clone(tasks), source, marks, self.directory, sender.clone())?;
+            }
+        }
+        Ok(self.options.asking.take().map_or(fed, |asking| asking.fed))
+    }
+
+    /// Commits a new epoch, before anything else happens.
+    async fn begin(&mut self) -> Result<(), Error> {
         let plan = plan_of(self.jobs.iter().map(|job| &job.spec));
         if self.past.plan().is_some_and(|before| before != plan) {
             let problem = format!("cannot resume batch {}: the task list has changed", self.directory.id());
-            let remedy = "start a new batch, because either the titan binary or a file that the batch reads has \
-                 changed";
+            let remedy =
+                "start a new batch, because either the titan binary or a file that the batch reads has changed";
             return Err(Error::asked(problem).with_remedy(remedy));
         }
+        let previous = self.past.epoch;
         let began = Entry::Began {
-            epoch: Epoch(self.past.epoch.0 + 1),
-            boot: match self.options.role {
-                Role::Deputy { .. } | Role::HandsOver => BOOT_OF_DEPUTIES.to_owned(),
-                _ => titan_agent::machine::boot(),
-            },
+            epoch: Epoch(previous.0 + 1),
+            boot: self.directory.boot(),
             hosts: self.hosts.to_vec(),
             jobs: self.jobs.iter().map(|job| JobName { name: job.spec.name.clone(), group: job.spec.group }).collect(),
             plan,
             retries_failed: self.options.retries_failed,
-            at_ms: crate::state::now_ms(),
+            at_ms: now_ms(),
         };
-        self.directory.begin(began.clone())?;
-        let before = self.past.epoch;
+        if self.past.downloaded != (0, 0) {
+            // Another handover starts a new replicated log.
+            self.directory.journal().append([Entry::Downloaded { from: 0, until: 0 }], None);
+        }
+        self.directory.begin(began.clone()).await?;
+        tracing::info!(batch = %self.directory.id(), epoch = previous.0 + 1, "the manager has started");
         self.past.add(began, true);
-        self.past.epoch = before;
+        self.past.epoch = previous;
         Ok(())
     }
 
     async fn drive(
         mut self,
         observer: &mut dyn Observer,
-        (sinks, reporter): (Vec<Box<dyn JobSink>>, Box<dyn Reporter>),
-        committed: &Committed,
-        fed: mpsc::Receiver<Fed>,
+        sink: SinkThread,
+        committed: Committed,
+        requests: mpsc::Receiver<Call>,
         endings: &mut Endings,
     ) -> Result<Ended, Error> {
-        let sink = SinkThread::start(sinks, reporter, self.directory.spool())?;
-        let clock = Clock::start();
-        let (events_sender, events) = mpsc::channel(MAX_HOST_EVENTS);
-        let (end, stopped) = watch::channel(false);
-        let config = self.manager_config();
-        let role = std::mem::take(&mut self.options.role);
-        let is_deputy = matches!(role, Role::Deputy { .. });
-        let (hosts, followed) = match role {
-            Role::Home(followed) => ((Vec::new(), Allocations::default()), Some(followed)),
-            role => (self.host_tasks(clock, &config, events_sender, stopped, &role)?, None),
-        };
-        let manager = Manager::resumed(config, std::mem::take(&mut self.past));
+        self.restore_tasks();
+        self.begin().await?;
+        let fed = self.start_feeds()?;
+        let (specs, sources): (Vec<_>, Vec<_>) =
+            self.jobs.iter().map(|job| (job.spec.clone(), job.tasks.for_driver())).unzip();
+        let services = Services::restore(self.batch, self.directory, &self.past, &sources);
+        let identifies = specs.iter().zip(&sources).any(|(spec, tasks)| spec.tasks > 0 && tasks.identity(0).is_some());
+        let staging = Staging::new(self.batch.root.clone(), committed, identifies);
+        let (config, is_cancelled) = (self.manager_config(), self.past.is_cancel_requested);
+        let manager = Manager::resumed(config.clone(), std::mem::take(&mut self.past));
+        let recorder = Recorder::new(manager, self.directory, sink, observer);
+        let (host_events, events) = mpsc::channel(MAX_HOST_EVENTS);
+        let hosts = self.host_tasks(recorder.clock(), &config, host_events)?;
         let settings = Settings {
             tick: self.scheduler.tick,
-            stop: self.stop_span(),
-            is_one: self.batch.jobs.iter().any(|job| matches!(job.run, Run::Kernel(_))),
-            reuse: self.options.reuse.clone(),
-            is_fleeting: self.jobs.iter().any(|job| matches!(job.tasks, ReadyTasks::Parts(_))),
-            others: if followed.is_some() { (0..self.hosts.len() as u32).map(HostId).collect() } else { Vec::new() },
-            holds_starts: is_deputy,
+            stop_timeout: self.stop_timeout(),
+            has_single_output: self.batch.jobs.iter().any(|job| matches!(job.run, Run::Kernel(_))),
+            reuse: self.options.reuse,
         };
-        let jobs: (Vec<_>, Vec<_>) = self.jobs.into_iter().map(|job| (job.spec, job.tasks.for_driver())).unzip();
-        let identifies = jobs.0.iter().zip(&jobs.1).any(|(spec, tasks)| spec.tasks > 0 && tasks.identity(0).is_some());
-        let services = Services::of(self.batch, self.directory, &jobs.1);
-        let staging = Staging::new(self.batch.root.clone(), committed.clone(), identifies);
-        let inlets = Inlets { events, fed, followed };
-        let driver = Driver::new(manager, clock, self.directory, sink, inlets, (staging, services), observer);
-        Ok(driver.run(jobs, hosts, settings, end, endings).await)
+        drop(self.jobs);
+        let (jobs, inputs) = (Jobs { sources, staging, services }, Inputs { hosts: events, fed, requests });
+        Ok(Driver::new(recorder, self.directory, settings, jobs, hosts, inputs).run(specs, is_cancelled, endings).await)
     }
 
-    /// Returns the longest time until all that runs has ended when the batch is stopped. Services end one after the other, after the rest.
-    fn stop_span(&self) -> Duration {
+    /// Returns the maximum time that stopping the batch takes. Services stop one after another, after all other tasks.
+    fn stop_timeout(&self) -> Duration {
         let services = self.batch.jobs.iter().filter_map(|job| job.service.as_ref());
         self.batch.rules.kill_after + STOP_MARGIN + services.map(|service| service.stop_within).sum::<Duration>()
     }
+
+    /// Opens the lists of a job, unless the log has all values. Also returns the number of tasks, if it is known.
+    fn remaining(&self, lists: &Lists, job: JobId) -> Result<(Remaining, Option<u64>), Error> {
+        let is_closed = self.past.is_closed(job) && !Intake::is_part(self.directory.path());
+        if is_closed && lists.is_read_slowly() {
+            return Ok((Remaining::Closed, None));
+        }
+        let tasks = lists.open(&self.batch.folder, self.directory.intake(), &self.options.warn)?;
+        match tasks.problem {
+            Some(problem) => Err(Error::asked(problem)),
+            None if is_closed => Ok((Remaining::Closed, tasks.total)),
+            None => Ok((Remaining::Whole(tasks.values), tasks.total)),
+        }
+    }
 }
 
-/// Opens the lists of a job, if not all values were taken before. Returns the number of tasks too, if it is known.
-fn remaining(
-    batch: &Batch,
-    lists: &Lists,
-    job: JobId,
-    directory: &BatchDir,
-    past: &Past,
-    warn: &Warn,
-) -> Result<(Remaining, Option<u64>), Error> {
-    let is_closed = past.is_closed(job) && !Intake::is_part(directory.path());
-    if is_closed && lists.is_read_slowly() {
-        return Ok((Remaining::Closed, None));
+/// Gives a kernel's outputs their final names if the batch ran to completion.
+fn commit_outputs(mut ended: Ended, outputs: Option<Outputs>, committed: &Committed) -> Ended {
+    let is_done = ended.verdict.is_some_and(|verdict| verdict.end == End::Done);
+    if ended.written.is_some() && is_done && ended.ending.is_none() {
+        ended.files = outputs.map_or(Ok(Vec::new()), |outputs| outputs.commit());
+        if let Ok(files) = &mut ended.files {
+            files.extend(committed.files());
+        }
     }
-    let tasks = lists.open(&batch.folder, directory.intake(), warn)?;
-    match tasks.problem {
-        Some(problem) => Err(Error::asked(problem)),
-        None if is_closed => Ok((Remaining::Closed, tasks.total)),
-        None => Ok((Remaining::Whole(tasks.values), tasks.total)),
-    }
+    ended
 }

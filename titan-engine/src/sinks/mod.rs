@@ -21,20 +21,15 @@ pub mod video;
 
 use std::future;
 use std::io::{self, Write};
-use std::sync::mpsc::{self, RecvTimeoutError};
-use std::thread;
-use std::time::{Duration, Instant};
 
 use kernels::{Piece, SinkReport};
 use titan_manager::TaskEnd;
 use titan_proto::id::{AttemptId, TaskId};
-use tokio::sync::mpsc as async_mpsc;
+use tokio::sync::mpsc;
 
+use crate::state::dir::BatchDir;
 use crate::state::spool::Spool;
 use record::TaskRecord;
-
-/// Time between two looks at what running attempts have written.
-const LOOK_SPAN: Duration = Duration::from_millis(100);
 
 /// Hears of the tasks of a batch that have ended, on a thread of its own: it may take its time.
 pub trait Reporter: Send {
@@ -97,6 +92,8 @@ pub(crate) trait JobSink: Send {
 pub(crate) enum Announcement {
     Begun(AttemptId, TaskId),
     Discarded(AttemptId),
+    /// Time to show what running attempts have written.
+    Poll,
     /// A task has run well, so that its files are put in their places.
     Commit(TaskId),
     /// A task has ended at that time, in ms since 1970. Its result is in the spool.
@@ -109,7 +106,7 @@ pub(crate) enum Announcement {
 
 /// Message from the thread.
 #[derive(Debug)]
-pub(crate) enum SinkNews {
+pub(crate) enum SinkEvent {
     /// Files of a task were put in their places, or couldn't be.
     Committed {
         task: TaskId,
@@ -132,25 +129,32 @@ pub(crate) struct Written {
 
 /// Handle of the running thread.
 pub(crate) struct SinkThread {
-    announcements: mpsc::Sender<Vec<Announcement>>,
+    announcements: mpsc::UnboundedSender<Vec<Announcement>>,
     /// Announcements that are sent next, together: waking the thread costs more than an announcement.
     outbox: Vec<Announcement>,
-    news: async_mpsc::UnboundedReceiver<SinkNews>,
+    news: mpsc::UnboundedReceiver<SinkEvent>,
     /// True if the reporter follows what attempts write while they run.
     follows: bool,
 }
 
 impl SinkThread {
     /// Starts the thread with a sink for each job, in the jobs' order.
-    pub(crate) fn start(sinks: Vec<Box<dyn JobSink>>, reporter: Box<dyn Reporter>, spool: Spool) -> io::Result<Self> {
-        let (announcements, announced) = mpsc::channel();
-        let (told, news) = async_mpsc::unbounded_channel();
+    pub(crate) fn start(
+        sinks: Vec<Box<dyn JobSink>>,
+        reporter: Box<dyn Reporter>,
+        directory: &BatchDir,
+    ) -> io::Result<Self> {
+        // Both queues are bounded by the number of open tasks.
+        let (announcements, mut announced) = mpsc::unbounded_channel();
+        let (told, news) = mpsc::unbounded_channel();
         let follows = reporter.follows();
-        thread::Builder::new().name("sink".to_owned()).spawn(move || {
-            let end = write(sinks, reporter, &spool, &announced, &told);
+        let spool = directory.spool();
+        let work = async move {
+            let end = write(sinks, reporter, &spool, &mut announced, &told).await;
             // Sending fails only if the batch was given up.
-            let _ = told.send(SinkNews::Ended(end));
-        })?;
+            let _ = told.send(SinkEvent::Ended(end));
+        };
+        directory.system().spawn_thread("sink", Box::pin(work))?;
         Ok(Self { announcements, outbox: Vec::new(), news, follows })
     }
 
@@ -166,6 +170,13 @@ impl SinkThread {
         match self.follows {
             true => self.announce(Announcement::Discarded(attempt)),
             false => spool.discard(attempt),
+        }
+    }
+
+    /// Lets a reporter that follows running attempts show their new output.
+    pub(crate) fn poll(&mut self) {
+        if self.follows {
+            self.announce(Announcement::Poll);
         }
     }
 
@@ -187,11 +198,11 @@ impl SinkThread {
         let Self { announcements, outbox, mut news, .. } = self;
         let _ = announcements.send(outbox);
         drop(announcements);
-        while let Some(SinkNews::Committed { .. }) = news.recv().await {}
+        while let Some(SinkEvent::Committed { .. }) = news.recv().await {}
     }
 
     /// Waits for the thread's next message. If the thread has panicked there is none, and the bug ends titan.
-    pub(crate) async fn next(&mut self) -> SinkNews {
+    pub(crate) async fn next(&mut self) -> SinkEvent {
         match self.news.recv().await {
             Some(news) => news,
             None => future::pending().await,
@@ -203,27 +214,16 @@ fn takes_nothing(problem: io::ErrorKind) -> bool {
     matches!(problem, io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded | io::ErrorKind::ReadOnlyFilesystem)
 }
 
-fn write(
+async fn write(
     mut sinks: Vec<Box<dyn JobSink>>,
     mut reporter: Box<dyn Reporter>,
     spool: &Spool,
-    announced: &mpsc::Receiver<Vec<Announcement>>,
-    told: &async_mpsc::UnboundedSender<SinkNews>,
+    announced: &mut mpsc::UnboundedReceiver<Vec<Announcement>>,
+    told: &mpsc::UnboundedSender<SinkEvent>,
 ) -> io::Result<Written> {
     let mut unwritten: Option<io::Error> = None;
-    let follows = reporter.follows();
-    let mut next_look = Instant::now() + LOOK_SPAN;
     loop {
-        if follows && Instant::now() >= next_look {
-            reporter.look(spool)?;
-            next_look = Instant::now() + LOOK_SPAN;
-        }
-        let span = if follows { next_look.saturating_duration_since(Instant::now()) } else { Duration::MAX };
-        let announcements = match announced.recv_timeout(span) {
-            Ok(announcements) => announcements,
-            Err(RecvTimeoutError::Timeout) => continue,
-            Err(RecvTimeoutError::Disconnected) => return Err(io::Error::other("the batch was aborted")),
-        };
+        let announcements = announced.recv().await.ok_or_else(|| io::Error::other("the batch was aborted"))?;
         crate::faults::checkpoint();
         for announcement in announcements {
             match announcement {
@@ -234,12 +234,13 @@ fn write(
                     reporter.discarded(attempt, spool)?;
                     spool.discard(attempt);
                 }
+                Announcement::Poll => reporter.look(spool)?,
                 Announcement::Commit(task) => {
                     let error = sinks[task.job.0 as usize].commit(task).err();
                     let problem = error.as_ref().map(|error| format!("cannot write output {error}"));
                     let is_full = error.as_ref().is_some_and(|error| takes_nothing(error.kind()));
                     unwritten = unwritten.or(error);
-                    let _ = told.send(SinkNews::Committed { task, problem, is_full });
+                    let _ = told.send(SinkEvent::Committed { task, problem, is_full });
                 }
                 Announcement::Ended(end, at_ms) => sinks[end.task.job.0 as usize].ended(end, at_ms, &mut *reporter)?,
                 Announcement::Finish { complete } => {

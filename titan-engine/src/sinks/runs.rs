@@ -147,10 +147,10 @@ impl RunsSink {
     fn conclude(&mut self, number: u32, run: &Run) {
         if !run.is_spoiled {
             let told: Vec<Entry> = self.tasks_of(number).map(|task| Entry::Told { task }).collect();
-            let noted = self.journal.note(told, None);
+            let noted = self.journal.write(told, None);
             self.removable.push_back((noted, number));
         }
-        let durable = self.journal.durable_now();
+        let durable = self.journal.committed_now();
         while let Some((_, number)) = self.removable.pop_front_if(|(noted, _)| *noted <= durable) {
             self.tasks_of(number).for_each(|task| self.spool.remove(task));
         }

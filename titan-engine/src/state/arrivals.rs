@@ -5,7 +5,6 @@ use std::fs::{self, OpenOptions};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
-use std::sync::atomic::Ordering;
 
 use titan_proto::id::AttemptId;
 use titan_proto::message::ResultSummary;
@@ -40,8 +39,6 @@ pub struct Writer {
     parts: BTreeMap<AttemptId, Part>,
     /// Attempts of which some bytes are only in memory.
     unwritten: BTreeSet<AttemptId>,
-    /// Attempts of which others lack some bytes.
-    uncopied: BTreeSet<AttemptId>,
     max_result_bytes: u64,
     max_parts: usize,
 }
@@ -61,14 +58,7 @@ struct Part {
 
 impl Writer {
     pub(super) fn new(spool: Spool, max_result_bytes: u64, max_parts: usize) -> Self {
-        Self {
-            spool,
-            parts: BTreeMap::new(),
-            unwritten: BTreeSet::new(),
-            uncopied: BTreeSet::new(),
-            max_result_bytes,
-            max_parts,
-        }
+        Self { spool, parts: BTreeMap::new(), unwritten: BTreeSet::new(), max_result_bytes, max_parts }
     }
 
     /// Takes the next bytes of an attempt's result. Those of a small one may be only in memory until [`Writer::settle`].
@@ -84,9 +74,6 @@ impl Writer {
         }
         part.crc.update(data);
         part.bytes += data.len() as u64;
-        if self.spool.copies.get().is_some() {
-            self.uncopied.insert(attempt);
-        }
         let written = match part.failure.take() {
             Some(failure) => Err(failure),
             None if part.bytes <= MAX_SMALL_BYTES as u64 => {
@@ -108,10 +95,6 @@ impl Writer {
             if let Some(part) = self.parts.get_mut(&attempt) {
                 part.failure = part.settle(&self.spool, attempt).err();
             }
-        }
-        let uncopied = std::mem::take(&mut self.uncopied);
-        if let Some(copies) = self.spool.copies.get() {
-            uncopied.into_iter().for_each(|attempt| copies.arrived(attempt));
         }
     }
 
@@ -176,7 +159,7 @@ impl Writer {
     }
 
     /// Takes a part of a result, unless it is already here.
-    pub(crate) fn add_part(&mut self, attempt: AttemptId, at: u64, bytes: &[u8]) -> io::Result<()> {
+    pub fn add_part(&mut self, attempt: AttemptId, at: u64, bytes: &[u8]) -> io::Result<()> {
         let have = self.parts.get(&attempt).map_or(0, |part| part.bytes);
         let new = have.checked_sub(at).and_then(|known| bytes.get(usize::try_from(known).ok()?..));
         let new = new.filter(|new| !new.is_empty());
@@ -184,18 +167,22 @@ impl Writer {
     }
 
     /// Ends a result that is known to be whole. Returns whether there is anything of it.
-    pub(crate) fn end(&mut self, attempt: AttemptId) -> io::Result<bool> {
+    pub fn end(&mut self, attempt: AttemptId) -> io::Result<bool> {
         let Some(part) = self.parts.get(&attempt) else { return Ok(false) };
         let summary = ResultSummary { bytes: part.bytes, crc: part.crc.clone().finalize(), compute_us: 0 };
         self.finish(attempt, summary).map_err(SpoolError::into_io)
     }
 
-    /// Leaves unfinished results to the next titan. Returns how long they are.
-    pub(crate) fn leave(mut self) -> io::Result<BTreeMap<AttemptId, u64>> {
+    /// Writes the unfinished results to the spool and leaves them there, for the sessions that will adopt them.
+    pub fn persist(mut self) -> io::Result<()> {
         self.unwritten.extend(self.parts.iter().filter(|(_, part)| part.file.is_none()).map(|(attempt, _)| *attempt));
         self.settle();
-        let left = std::mem::take(&mut self.parts).into_iter();
-        left.map(|(attempt, part)| part.failure.map_or(Ok((attempt, part.bytes)), Err)).collect()
+        std::mem::take(&mut self.parts).into_values().find_map(|part| part.failure).map_or(Ok(()), Err)
+    }
+
+    /// Returns the length of an unfinished result.
+    pub fn received(&self, attempt: AttemptId) -> u64 {
+        self.parts.get(&attempt).map_or(0, |part| part.bytes)
     }
 
     /// Drops what came of an attempt that doesn't count.
@@ -230,9 +217,6 @@ impl Part {
 
 impl Drop for Writer {
     fn drop(&mut self) {
-        if self.spool.leaves_parts.load(Ordering::Relaxed) {
-            return;
-        }
         for (attempt, part) in &self.parts {
             if part.file.is_some() {
                 self.spool.discard(*attempt);

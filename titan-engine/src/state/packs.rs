@@ -85,7 +85,11 @@ impl Packs {
     /// Finds what an earlier titan has left. New results go into new files only, since the last file may have lost its end.
     pub(super) fn load(&mut self) -> io::Result<()> {
         for (number, path) in files(&self.folder) {
-            let bytes = fs::read(&path).map_err(|error| named(&path, &error))?;
+            let bytes = match fs::read(&path) {
+                // The process that runs the batch has removed a file that holds nothing needed.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+                read => read.map_err(|error| named(&path, &error))?,
+            };
             let is_torn = !each(&bytes, |attempt, at, result| {
                 let place = Place { pack: number, at: at as u32, bytes: result.len() as u32 };
                 self.attempts.insert(attempt, place);

@@ -11,11 +11,12 @@ use titan_manager::{Lifecycle, Record, TaskEnd};
 use titan_proto::id::TaskId;
 
 use super::Stored;
+use super::detached::Detached;
 use super::ended::{BatchState, EndMark};
 use super::live::{Live, LiveFailure, LiveWorker};
-use super::lock::{Holder, owner};
+use super::lock::Holder;
+use super::owner::Owner;
 use super::traffic::Traffics;
-use crate::deputy::home::Away;
 use titan_config::Error;
 use titan_config::paths::named;
 
@@ -29,7 +30,7 @@ pub struct View {
     /// The titan that works on the batch.
     pub holder: Option<Holder>,
     /// Hosts that run the batch and keep its results.
-    pub away: Vec<String>,
+    pub managers: Vec<String>,
     /// End of the work of the batch's last titan.
     pub end: Option<PastEnd>,
     pub live: Live,
@@ -47,31 +48,31 @@ pub struct Brief {
 }
 
 impl View {
+    /// Describes a batch from local files alone. For a detached batch, that is the status its hosts last reported.
     pub fn of(batch: &Stored) -> Result<Self, Error> {
-        let holder = owner(&batch.path);
-        if let (Some(holder), Some(live)) = (&holder, Live::read(&batch.path)) {
-            // It may only bring home what its hosts have done.
-            let away = Away::of(&batch.path).map(|away| away.names().into_iter().map(str::to_owned).collect());
-            let (holder, away) = (Some(holder.clone()), away.unwrap_or_default());
-            return Ok(Self { state: BatchState::Running, holder, away, end: None, live });
-        }
-        if let (None, Some(away)) = (&holder, Away::of(&batch.path)) {
-            let away = away.names().into_iter().map(str::to_owned).collect();
-            let live = match Live::read(&batch.path) {
-                Some(live) => live,
-                // No host has been asked yet.
+        let owner = Owner::of(&batch.path);
+        if let Owner::Hosts(detached) = &owner {
+            let status = match Detached::cached_status(&batch.path) {
+                Some(status) => status,
                 None => Live { workers: Vec::new(), ..Self::noted(batch, None)?.live },
             };
-            let state = live.end.as_ref().map_or(BatchState::Running, |end| end.state);
-            let end = live.end.as_ref().map(|&EndMark { verdict, exit_code, at_ms, .. }| PastEnd {
-                verdict,
-                exit_code,
-                is_final: true,
-                at_ms,
-            });
-            return Ok(Self { state, holder, away, end, live });
+            return Ok(Self::detached(detached, status));
         }
-        Self::noted(batch, holder)
+        match (owner.process().cloned(), Live::read(&batch.path)) {
+            (holder @ Some(_), Some(live)) => {
+                Ok(Self { state: BatchState::Running, holder, managers: Vec::new(), end: None, live })
+            }
+            (holder, _) => Self::noted(batch, holder),
+        }
+    }
+
+    /// Describes a batch from the status that its hosts have reported.
+    pub fn detached(detached: &Detached, live: Live) -> Self {
+        let state = live.end.as_ref().map_or(BatchState::Running, |end| end.state);
+        let end = live.end.as_ref();
+        let end =
+            end.map(|&EndMark { verdict, exit_code, at_ms, .. }| PastEnd { verdict, exit_code, is_final: true, at_ms });
+        Self { state, holder: None, managers: detached.replica_names(), end, live }
     }
 
     /// Looks at a batch on which this titan has just ended its work.
@@ -91,21 +92,24 @@ impl View {
             (None, ended) => state_of(ended, EndMark::read(&batch.path).as_ref()),
         };
         let end = history.past.ended.filter(|_| holder.is_none());
-        Ok(Self { state, holder, away: Vec::new(), end, live: history.live() })
+        Ok(Self { state, holder, managers: Vec::new(), end, live: history.live() })
     }
 }
 
 impl Brief {
     /// Looks at a batch; None: it can't be read.
     pub fn of(batch: &Stored) -> Option<Self> {
-        let holder = owner(&batch.path);
-        if let (None, Some(EndMark { state, verdict, exit_code, .. })) = (&holder, EndMark::read(&batch.path)) {
+        let owner = Owner::of(&batch.path);
+        if let (Owner::Nobody, Some(EndMark { state, verdict, exit_code, .. })) = (&owner, EndMark::read(&batch.path)) {
             let total = verdict.completed + verdict.failed + verdict.cancelled;
             let (completed, failed) = (verdict.completed, verdict.failed);
             return Some(Self { state, completed, failed, total, is_growing: false, exit_code: Some(exit_code) });
         }
-        let is_away = holder.is_none() && Away::of(&batch.path).is_some();
-        let live = (holder.is_some() || is_away).then(|| Live::read(&batch.path)).flatten();
+        let live = match owner {
+            Owner::Process(_) | Owner::Handover(_) => Live::read(&batch.path),
+            Owner::Hosts(_) => Detached::cached_status(&batch.path),
+            Owner::Nobody => None,
+        };
         if let Some(Live { completed, failed, total, is_growing, end, .. }) = live {
             let (state, exit_code) = end.map(|end| (end.state, end.exit_code)).unzip();
             let state = state.unwrap_or(BatchState::Running);
@@ -114,7 +118,7 @@ impl Brief {
         let mut past = Past::default();
         read(&batch.path, |entry| past.add(entry, true)).ok()?;
         let counts = past.counts();
-        let state = if holder.is_some() || is_away { BatchState::Running } else { state_of(past.ended, None) };
+        let state = if matches!(owner, Owner::Nobody) { state_of(past.ended, None) } else { BatchState::Running };
         Some(Self {
             state,
             completed: counts.completed,
@@ -124,16 +128,6 @@ impl Brief {
             exit_code: past.ended.map(|ended| ended.exit_code),
         })
     }
-}
-
-/// Returns the progress of a batch that is over, with its end.
-pub(crate) fn at_end(batch: &Stored) -> Option<Live> {
-    let mut history = History::default();
-    read(&batch.path, |entry| history.add(entry)).ok()?;
-    let ended = history.past.ended?;
-    let PastEnd { verdict, exit_code, at_ms, .. } = ended;
-    let end = EndMark { state: state_of(Some(ended), None), verdict, exit_code, at_ms };
-    Some(Live { end: Some(end), ..history.live() })
 }
 
 fn state_of(ended: Option<PastEnd>, mark: Option<&EndMark>) -> BatchState {
@@ -172,7 +166,7 @@ pub fn label(names: &[JobName], task: TaskId) -> String {
 
 /// Summary of a batch, taken from its journal.
 #[derive(Default)]
-struct History {
+pub struct History {
     past: Past,
     /// Number of tasks that each host has completed.
     done: BTreeMap<u32, u64>,
@@ -186,7 +180,7 @@ struct History {
 }
 
 impl History {
-    fn add(&mut self, entry: Entry) {
+    pub fn add(&mut self, entry: Entry) {
         let at = match &entry {
             Entry::Began { at_ms, .. } | Entry::Manager { at_ms, .. } | Entry::Ended { at_ms, .. } => Some(*at_ms),
             _ => None,
@@ -215,6 +209,15 @@ impl History {
             _ => {}
         }
         self.past.add(entry, true);
+    }
+
+    /// Returns the progress, and the outcome if the batch has finished permanently.
+    pub fn status(&self) -> Live {
+        let end = self.past.ended.filter(|ended| ended.is_final).map(|ended| {
+            let PastEnd { verdict, exit_code, at_ms, .. } = ended;
+            EndMark { state: state_of(Some(ended), None), verdict, exit_code, at_ms }
+        });
+        Live { end, ..self.live() }
     }
 
     fn live(&self) -> Live {

@@ -256,8 +256,9 @@ impl Tally {
             }
             Notification::Stopping(_) | Notification::Cancelling => self.is_stopping = true,
             Notification::Moved { host, traffic } => self.host(*host).traffic += *traffic,
-            Notification::DeputiesAway { .. }
+            Notification::ManagersUnreachable { .. }
             | Notification::UpToDate
+            | Notification::Blocked { .. }
             | Notification::NoMoreTasks { .. }
             | Notification::Left { .. }
             | Notification::Remark { .. }

@@ -3,9 +3,27 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+use titan_manager::journal::Past;
+use titan_proto::id::{JobId, TaskId};
+
 use crate::batch::{Batch, Job, Values};
 use crate::files::{Committed, listing};
 use crate::tasks::command;
+
+/// Returns the files that the unfinished tasks of a batch need. All of their values must be in the log.
+pub fn of_unfinished(batch: &Batch, past: &mut Past) -> BTreeSet<PathBuf> {
+    let made = Committed::of_past(past);
+    let mut needed = Needed::new(&batch.root, &made);
+    for (job, id) in batch.jobs.iter().zip((0..).map(JobId)) {
+        for task in (0..past.marks(id).len() as u32).map(|index| TaskId { job: id, index }) {
+            if let Some(values) = past.values(task).filter(|_| !past.is_told(task)) {
+                needed.add(job, &values, task.index);
+            }
+        }
+        needed.add_array(job);
+    }
+    needed.files
+}
 
 /// Returns the files that the services of a batch are given.
 pub fn of_services(batch: &Batch) -> BTreeSet<PathBuf> {
@@ -16,27 +34,27 @@ pub fn of_services(batch: &Batch) -> BTreeSet<PathBuf> {
 }
 
 /// The files that tasks are given.
-pub(crate) struct Needed<'a> {
+struct Needed<'a> {
     root: &'a Path,
     /// Files that jobs have left here.
     made: &'a Committed,
-    pub(crate) files: BTreeSet<PathBuf>,
+    files: BTreeSet<PathBuf>,
 }
 
 impl<'a> Needed<'a> {
-    pub(crate) fn new(root: &'a Path, made: &'a Committed) -> Self {
+    fn new(root: &'a Path, made: &'a Committed) -> Self {
         Self { root, made, files: BTreeSet::new() }
     }
 
     /// Adds the files that the tasks of an array are given.
-    pub(crate) fn add_array(&mut self, job: &Job) {
+    fn add_array(&mut self, job: &Job) {
         if let Values::Array(array) = &job.values {
             (0..array.count() as u32).for_each(|index| self.add(job, &array.values(index), array.position(index)));
         }
     }
 
     /// Adds the files that a task is given, as far as they are there: other tasks may still have to make some.
-    pub(crate) fn add(&mut self, job: &Job, values: &[Vec<u8>], index: u32) {
+    fn add(&mut self, job: &Job, values: &[Vec<u8>], index: u32) {
         if !job.is_command() {
             return;
         }

@@ -5,6 +5,7 @@ use titan_proto::session::Session;
 use tokio::io::duplex;
 
 use super::*;
+use crate::state::journal::Journal;
 
 const HEARTBEAT: Duration = Duration::from_secs(60);
 const STARTED: ToManager = ToManager::Started { attempt: AttemptId { epoch: Epoch(1), number: 1 } };
@@ -22,7 +23,7 @@ async fn run_after_failed_write(agent_closes_output: bool) -> (String, Vec<ToMan
         worker: WorkerId(0),
         state: SessionState::new(Session::new(clock.now(), HEARTBEAT)),
         decoder: Decoder::default(),
-        results: ResultWriter::new(spool.writer(1, 1)),
+        results: ResultWriter::new(spool.writer(1, 1), Journal::none()),
         setup: None,
         offers: Offers::default(),
         clock,
@@ -34,6 +35,7 @@ async fn run_after_failed_write(agent_closes_output: bool) -> (String, Vec<ToMan
         })]),
         traffic: Traffic::default(),
         silence: HEARTBEAT,
+        gate: AckGate { committed: Journal::none().committed(), is_paused: watch::channel(false).1 },
         stop,
     };
     let (mut writer, _) = duplex(READ_BYTES);

@@ -1,0 +1,76 @@
+//! Streams the committed log, the leader's notifications and the status to a client that downloads them.
+
+use std::io;
+use std::time::Duration;
+
+use titan_engine::faults::lock;
+use titan_raft::Stream;
+use tokio::io::{AsyncReadExt, AsyncWrite, split};
+use tokio::sync::Mutex;
+use tokio::sync::broadcast::error::RecvError;
+use tokio::time::sleep;
+
+use super::Daemon;
+use super::server::{Caller, describe};
+use crate::protocol::Followed;
+use crate::wire;
+
+const READ_BYTES: usize = 1 << 20;
+const STATUS_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Returns when the client disconnects.
+pub(super) async fn stream(daemon: &Daemon, from: u64, stream: Stream) -> io::Result<()> {
+    let _download = daemon.downloads.subscribe();
+    let (mut reader, writer) = split(stream);
+    let writer = Mutex::new(writer);
+    tokio::select! {
+        sent = send_records(daemon, from, &writer) => sent,
+        sent = send_notifications(daemon, &writer) => sent,
+        sent = send_status(daemon, &writer) => sent,
+        _ = reader.read_u8() => Ok(()),
+    }
+}
+
+async fn send(to: &Mutex<impl AsyncWrite + Unpin>, item: &Followed) -> io::Result<()> {
+    wire::send(&mut *to.lock().await, item).await
+}
+
+async fn send_records(daemon: &Daemon, mut position: u64, to: &Mutex<impl AsyncWrite + Unpin>) -> io::Result<()> {
+    let raft = daemon.raft()?;
+    let mut state = raft.state();
+    loop {
+        let records = raft.read(position, READ_BYTES)?;
+        if records.is_empty() {
+            send(to, &Followed::UpToDate).await?;
+            state.wait_for(|state| state.committed > position).await.map_err(io::Error::other)?;
+        }
+        for record in records {
+            send(to, &Followed::Record { body: record.body()?, header: record.header }).await?;
+            position += 1;
+        }
+    }
+}
+
+async fn send_notifications(daemon: &Daemon, to: &Mutex<impl AsyncWrite + Unpin>) -> io::Result<()> {
+    let mut notifications = daemon.notifications.subscribe();
+    let host_states: Vec<Vec<u8>> =
+        lock(&daemon.leading).iter().flat_map(|it| it.host_states.values().cloned()).collect();
+    for notification in host_states {
+        send(to, &Followed::Notification(notification)).await?;
+    }
+    loop {
+        match notifications.recv().await {
+            Ok(notification) => send(to, &Followed::Notification(notification)).await?,
+            // Everything that matters is also in the log.
+            Err(RecvError::Lagged(_)) => {}
+            Err(RecvError::Closed) => return Ok(()),
+        }
+    }
+}
+
+async fn send_status(daemon: &Daemon, to: &Mutex<impl AsyncWrite + Unpin>) -> io::Result<()> {
+    loop {
+        send(to, &Followed::Status(Box::new(describe(daemon, Caller::Client).await?))).await?;
+        sleep(STATUS_INTERVAL).await;
+    }
+}

@@ -1,0 +1,190 @@
+//! Runs the batch whenever this replica is the leader.
+//!
+//! When the leadership is lost, the manager is dropped without a word to any agent, and the next leader adopts their tasks.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use titan_config::paths::FILES_OF_OTHERS;
+use titan_engine::driver::Observer;
+use titan_engine::driver::notification::Notification;
+use titan_engine::faults::lock;
+use titan_engine::request::{Call, Refusal, Request, Requester};
+use titan_engine::run::{Options, Ready};
+use titan_engine::state::journal::Journal;
+use titan_engine::state::live::Live;
+use titan_engine::state::view::History;
+use titan_engine::state::{logs, now_ms};
+use titan_engine::tally::Tally;
+use titan_engine::tally::live::live;
+use titan_engine::tally::names::Names;
+use titan_manager::journal::Entry;
+use titan_manager::{End, HostId, Manager, Verdict};
+use titan_proto::codec;
+use titan_proto::id::TaskId;
+use titan_raft::{Leadership, Raft};
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep};
+
+use super::recovery::{self, Recovered};
+use super::replicated_log::ReplicatedLog;
+use super::transport::ThroughDaemons;
+use super::{Daemon, RETENTION, revive};
+use crate::protocol::Outcome;
+use crate::transfer;
+
+/// Time between two updates of the progress report.
+const REPORT_INTERVAL: Duration = Duration::from_millis(400);
+
+/// What the leader shares with the connections of its clients.
+pub(super) struct Leading {
+    requester: Requester,
+    /// The manager's working directory.
+    work: PathBuf,
+    /// `None` until the batch is recovered.
+    pub(super) live: Option<Live>,
+    /// The last notification about each host's state, for clients that connect later.
+    pub(super) host_states: BTreeMap<HostId, Vec<u8>>,
+}
+
+pub(super) async fn run(daemon: &Arc<Daemon>) -> Infallible {
+    let started = daemon.raft.subscribe().wait_for(Option::is_some).await.map(|raft| raft.clone());
+    let raft = started.ok().flatten().expect("the daemon holds the sender");
+    loop {
+        let leadership = raft.lead().await;
+        let _ = std::fs::remove_dir_all(daemon.directory.work());
+        // The threads of an earlier term may still be writing to their own directory.
+        let work = daemon.directory.work().join(raft.state().borrow().term.to_string());
+        let (requester, requests) = Requester::channel();
+        *lock(&daemon.leading) =
+            Some(Leading { requester, work: work.clone(), live: None, host_states: BTreeMap::new() });
+        tokio::select! {
+            biased;
+            reason = leadership.lost() => tracing::info!(%reason, "no longer the leader"),
+            Err(error) = lead(daemon, &raft, &leadership, &work, requests) => {
+                tracing::warn!(%error, "the leader cannot run the batch");
+                leadership.resign(error);
+            }
+            never = revive::run(daemon) => match never {},
+        }
+        *lock(&daemon.leading) = None;
+        let _ = std::fs::remove_dir_all(daemon.directory.work());
+    }
+}
+
+/// Passes a client's request to the manager.
+pub(super) async fn handle(daemon: &Daemon, request: Request) -> io::Result<Outcome> {
+    let is_finished = |leading: &Leading| leading.live.as_ref().is_some_and(|live| live.end.is_some());
+    let leading = lock(&daemon.leading).as_ref().map(|it| (it.requester.clone(), it.work.clone(), is_finished(it)));
+    let Some((requester, work, is_finished)) = leading else { return Ok(Outcome::NoLeader) };
+    let uploaded = daemon.directory.base().join(FILES_OF_OTHERS);
+    match request {
+        Request::Cancel if is_finished => return Ok(Outcome::Responded(Ok(()))),
+        _ if is_finished => return Ok(Outcome::Responded(Err(Refusal::new("the batch has finished")))),
+        Request::UpdateServices(_) if uploaded.exists() => {
+            drop(transfer::link_tree(&uploaded, &work.join(FILES_OF_OTHERS))?)
+        }
+        _ => {}
+    }
+    Ok(requester.call(request).await.map_or(Outcome::NoLeader, Outcome::Responded))
+}
+
+/// Runs the batch to its end, reports the outcome until the retention period is over, and then removes the batch.
+async fn lead(
+    daemon: &Arc<Daemon>,
+    raft: &Raft,
+    leadership: &Leadership,
+    work: &Path,
+    requests: mpsc::Receiver<Call>,
+) -> io::Result<()> {
+    tracing::info!("elected leader; recovering the batch");
+    let journal = Journal::new(Arc::new(ReplicatedLog::new(leadership.clone())));
+    if let Some(recovered) = recovery::recover(daemon, raft, &journal, work).await? {
+        let verdict = manage(daemon, leadership, recovered, requests).await?;
+        let exit_code = match verdict.end {
+            End::NoWorkers => 3,
+            End::Halted(true) => 0,
+            _ => u8::from(verdict.end == End::Cancelled || verdict.failed + verdict.cancelled > 0),
+        };
+        journal.append([Entry::Ended { verdict, exit_code, is_final: true, at_ms: now_ms() }], None);
+        journal.commit().await?;
+        tracing::info!(?verdict, "the batch has finished");
+    } else {
+        drop(requests);
+    }
+    let mut history = History::default();
+    recovery::replay(&daemon.directory.base(), raft, |entry| history.add(entry))?;
+    let status = history.status();
+    drop(history);
+    lock(&daemon.leading).iter_mut().for_each(|leading| leading.live = Some(status.clone()));
+    sleep(RETENTION).await;
+    daemon.remove_all().await.map(drop)
+}
+
+async fn manage(
+    daemon: &Arc<Daemon>,
+    leadership: &Leadership,
+    Recovered { batch, directory, past }: Recovered,
+    requests: mpsc::Receiver<Call>,
+) -> io::Result<Verdict> {
+    let transport = Arc::new(ThroughDaemons::new(daemon, leadership.clone())?);
+    let ready =
+        Ready::new(&batch, &directory, past, Options { transport, ..Options::default() }).map_err(io::Error::other)?;
+    let mut tally = Tally::new(ready.hosts().iter().cloned());
+    tally.leave_out(|name| batch.cluster.find_host(name).is_none());
+    ready.past().failed().for_each(|end| tally.add_missed(end));
+    let names = Names::of(&batch, ready.jobs());
+    let mut publisher = Publisher { daemon, work: directory.path(), tally, names, next_report: Instant::now() };
+    let ended = ready.lead(&mut publisher, requests).await.map_err(io::Error::other)?;
+    match (ended.write_error, ended.verdict) {
+        (Some(error), _) => Err(error),
+        (None, verdict) => verdict.ok_or_else(|| io::Error::other("the manager stopped without a result")),
+    }
+}
+
+/// Makes notifications and progress available to clients.
+struct Publisher<'a> {
+    daemon: &'a Daemon,
+    work: &'a Path,
+    tally: Tally,
+    names: Names,
+    next_report: Instant,
+}
+
+impl Observer for Publisher<'_> {
+    fn note(&mut self, notification: &Notification) {
+        self.tally.note(notification);
+        let encode = || codec::encode_long(notification).unwrap_or_default();
+        if let Notification::Joined { host, .. } | Notification::Lost { host, .. } | Notification::Down { host, .. } =
+            notification
+        {
+            tracing::info!(host = self.tally.name(*host), ?notification);
+            lock(&self.daemon.leading).iter_mut().for_each(|leading| drop(leading.host_states.insert(*host, encode())));
+        }
+        if self.daemon.notifications.receiver_count() > 0 {
+            let _ = self.daemon.notifications.send(encode());
+        }
+    }
+
+    fn wants_sessions(&self) -> bool {
+        false
+    }
+
+    fn tick(&mut self, manager: &Manager) {
+        if Instant::now() >= self.next_report {
+            self.next_report = Instant::now() + REPORT_INTERVAL;
+            let replicas: Vec<TaskId> = manager.replicas().iter().map(|replica| replica.task).collect();
+            let report = Live {
+                logs: logs::ends(self.work, &replicas),
+                ..live(&self.tally, manager, |task| self.names.label(task))
+            };
+            if let Some(leading) = &mut *lock(&self.daemon.leading) {
+                leading.live = Some(report);
+            }
+        }
+    }
+}

@@ -1,0 +1,161 @@
+//! Replays the log of a detached batch into its local directory, so that the usual sinks deliver its results.
+//!
+//! A follower owns nothing: it has no agents, takes no requests, and can be stopped at any time.
+
+use std::collections::BTreeMap;
+
+use titan_manager::journal::Entry;
+use titan_manager::{Effect, End, Event, Kept, Record, Report, TaskEnd};
+use titan_proto::id::TaskId;
+use tokio::sync::mpsc;
+use tokio::time::{MissedTickBehavior, interval};
+
+use super::notification::Notification;
+use super::recorder::Recorder;
+use super::{Ended, REFRESH_INTERVAL};
+use crate::ending::Endings;
+
+/// Something that a download has received.
+#[derive(Debug)]
+pub enum Downloaded {
+    /// Log entries, whose results are in the spool, and where the download would continue after them.
+    Entries {
+        entries: Vec<Entry>,
+        cursor: Cursor,
+    },
+    Notification(Notification),
+    /// No host has the batch any more.
+    Lost,
+}
+
+/// How much of the replicated log has been downloaded.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Cursor {
+    /// Position of the first record that is still needed, because it is part of an unfinished result.
+    pub from: u64,
+    /// Position of the first record whose entries have not been applied.
+    pub until: u64,
+}
+
+pub(crate) struct Follower<'a> {
+    recorder: Recorder<'a>,
+    /// When each task ended on its host, until the end is delivered.
+    ended_at_ms: BTreeMap<TaskId, u64>,
+    /// When the record that is being replayed was written.
+    record_at_ms: Option<u64>,
+    /// True once the leader has logged the end. Only then has it stopped the agents, and may the daemons be removed.
+    has_leader_finished: bool,
+}
+
+impl<'a> Follower<'a> {
+    pub(crate) fn new(recorder: Recorder<'a>) -> Self {
+        Self { recorder, ended_at_ms: BTreeMap::new(), record_at_ms: None, has_leader_finished: false }
+    }
+
+    /// Runs until all results are delivered, or a signal arrives. `setup` tells the manager of hosts and jobs.
+    pub(crate) async fn run(
+        mut self,
+        setup: Vec<Event>,
+        mut download: mpsc::Receiver<Downloaded>,
+        endings: &mut Endings,
+    ) -> Ended {
+        setup.into_iter().for_each(|event| self.handle(event));
+        let mut refreshes = interval(REFRESH_INTERVAL);
+        refreshes.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        while !self.is_over() {
+            self.recorder.flush();
+            tokio::select! {
+                downloaded = download.recv(), if !self.has_leader_finished => match downloaded {
+                    Some(Downloaded::Entries { entries, cursor }) => self.replay(entries, cursor),
+                    Some(Downloaded::Notification(notification)) => self.forward(&notification),
+                    Some(Downloaded::Lost) | None => self.recorder.ended.is_lost = true,
+                },
+                progress = self.recorder.progress() => {
+                    self.recorder.on_progress(progress);
+                    self.carry_out_due();
+                }
+                _ = refreshes.tick() => self.recorder.refresh(),
+                _ = endings.next() => return self.recorder.leave().await,
+            }
+        }
+        drop(download);
+        self.recorder.abandon().into_iter().for_each(|effect| self.carry_out(effect));
+        self.recorder.flush();
+        self.recorder.finish_sinks(endings).await;
+        self.recorder.ended
+    }
+
+    fn is_over(&self) -> bool {
+        let ended = &self.recorder.ended;
+        (ended.verdict.is_some() && self.has_leader_finished) || ended.write_error.is_some() || ended.is_lost
+    }
+
+    fn replay(&mut self, entries: Vec<Entry>, Cursor { from, until }: Cursor) {
+        for entry in entries {
+            match entry {
+                Entry::Manager { record, at_ms } => {
+                    if let Record::Kept(Kept { task, .. }) | Record::Ended { end: TaskEnd { task, .. }, .. } = &record {
+                        self.ended_at_ms.insert(*task, at_ms);
+                    }
+                    self.record_at_ms = Some(at_ms);
+                    self.handle(Event::Noted(record));
+                    self.record_at_ms = None;
+                }
+                Entry::Ended { verdict, .. } => {
+                    self.has_leader_finished = true;
+                    self.recorder.ended.is_cancelled |= verdict.end == End::Cancelled;
+                    self.handle(Event::Followed(verdict.end));
+                }
+                Entry::Began { .. }
+                | Entry::Jobs(_)
+                | Entry::Changed { .. }
+                | Entry::CancelRequested
+                | Entry::Aside { .. } => {
+                    self.recorder.journal.append([entry], None);
+                }
+                // The rest describes the leader's own files.
+                _ => {}
+            }
+        }
+        // If this process dies before it has concluded the batch, the next download must see the end again.
+        if !self.has_leader_finished {
+            self.recorder.journal.append([Entry::Downloaded { from, until }], None);
+        }
+    }
+
+    fn forward(&mut self, notification: &Notification) {
+        match notification {
+            // These are reported when their records are replayed.
+            Notification::Missed(_) | Notification::Manager(Report::Completed { .. }) => return,
+            Notification::Manager(Report::Started { task, attempt, .. } | Report::Adopted { task, attempt, .. }) => {
+                self.recorder.sink.begun(*attempt, *task);
+            }
+            _ => {}
+        }
+        self.recorder.observer.note(notification);
+    }
+
+    fn handle(&mut self, event: Event) {
+        self.recorder.push(event);
+        self.carry_out_due();
+    }
+
+    fn carry_out_due(&mut self) {
+        while let Some(effect) = self.recorder.next_effect(self.recorder.clock.now()) {
+            self.carry_out(effect);
+        }
+    }
+
+    fn carry_out(&mut self, effect: Effect) {
+        let at_ms = match &effect {
+            Effect::Record(Record::Kept(Kept { task, .. }) | Record::Ended { end: TaskEnd { task, .. }, .. }) => {
+                self.ended_at_ms.get(task).copied()
+            }
+            Effect::Deliver(end) => self.ended_at_ms.remove(&end.task),
+            _ => self.record_at_ms,
+        };
+        if let Some(notification) = self.recorder.apply(effect, at_ms) {
+            self.recorder.observer.note(&notification);
+        }
+    }
+}

@@ -1,0 +1,112 @@
+//! The local record of a batch that runs on its hosts. Writing it commits a handover.
+
+use std::fs;
+use std::io::{self, Write};
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+use titan_config::cluster::{Host, SshOptions};
+
+use super::live::Live;
+use super::{disk, make_file, replace_file};
+
+// The first two names, like the renamed fields below, are part of the stored format.
+const FILE: &str = "deputies.json";
+const LEFTOVER_FILE: &str = "deputies-left.json";
+const STATUS_FILE: &str = "remote-status.json";
+
+/// The hosts that have a batch, and how to reach them.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Detached {
+    /// Hosts that run a manager replica.
+    #[serde(rename = "members")]
+    pub replicas: Vec<Host>,
+    /// Hosts that only run tasks.
+    #[serde(rename = "others")]
+    pub workers: Vec<Host>,
+    pub ssh: SshOptions,
+    /// Random number from which the names of the host daemons are derived.
+    pub secret: u64,
+    /// The batch ID, if another machine started the batch. The daemons are then found by ID.
+    pub adopted: Option<String>,
+    #[serde(default)]
+    pub protocol: Protocol,
+}
+
+/// The protocol that the host daemons speak.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Protocol {
+    /// Titan 0.2.0.
+    #[default]
+    Legacy,
+    Raft,
+}
+
+impl Detached {
+    /// Returns `None` if the batch was never detached, or has been downloaded completely.
+    pub fn of(batch: &Path) -> Option<Self> {
+        Self::read(&batch.join(FILE))
+    }
+
+    /// Returns the daemons that could not be told to delete their copy of the batch.
+    pub fn leftover(batch: &Path) -> Option<Self> {
+        Self::read(&batch.join(LEFTOVER_FILE))
+    }
+
+    fn read(path: &Path) -> Option<Self> {
+        serde_json::from_slice(&fs::read(path).ok()?).ok()
+    }
+
+    /// Writes the record atomically and durably.
+    pub fn write(&self, batch: &Path) -> io::Result<()> {
+        let _ = fs::remove_file(batch.join(STATUS_FILE));
+        self.write_as(batch, FILE)
+    }
+
+    fn write_as(&self, batch: &Path, name: &str) -> io::Result<()> {
+        let temporary = batch.join(format!("{name}.new"));
+        let mut file = make_file(&temporary)?;
+        file.write_all(&serde_json::to_vec(self)?)?;
+        file.sync_all()?;
+        fs::rename(&temporary, batch.join(name))?;
+        // The rename is visible, so other processes act on it: an error must not report it as undone.
+        let _ = disk::sync(batch);
+        Ok(())
+    }
+
+    /// Makes the batch local again, and remembers the `unreachable` hosts for `titan clean`.
+    pub fn release(&self, batch: &Path, unreachable: &[String]) {
+        let _ = fs::remove_file(batch.join(FILE));
+        let _ = fs::remove_file(batch.join(STATUS_FILE));
+        self.set_leftover(batch, unreachable);
+    }
+
+    pub fn set_leftover(&self, batch: &Path, unreachable: &[String]) {
+        let replicas: Vec<Host> = self.hosts().filter(|host| unreachable.contains(&host.name)).cloned().collect();
+        let _ = match replicas.is_empty() {
+            true => fs::remove_file(batch.join(LEFTOVER_FILE)),
+            false => Self { replicas, workers: Vec::new(), ..self.clone() }.write_as(batch, LEFTOVER_FILE),
+        };
+    }
+
+    /// Returns all hosts that have a daemon, the replicas first.
+    pub fn hosts(&self) -> impl Iterator<Item = &Host> + Clone {
+        self.replicas.iter().chain(&self.workers)
+    }
+
+    pub fn replica_names(&self) -> Vec<String> {
+        self.replicas.iter().map(|host| host.name.clone()).collect()
+    }
+
+    /// Returns the status that the hosts last reported.
+    pub fn cached_status(batch: &Path) -> Option<Live> {
+        serde_json::from_slice(&fs::read(batch.join(STATUS_FILE)).ok()?).ok()
+    }
+
+    pub fn cache_status(batch: &Path, status: &Live) {
+        if let (true, Ok(bytes)) = (batch.join(FILE).exists(), serde_json::to_vec(status)) {
+            let _ = replace_file(&batch.join(STATUS_FILE), &bytes);
+        }
+    }
+}
