@@ -1,0 +1,377 @@
+//! A simulated agent: the real decision core and session, with virtual commands.
+//!
+//! The connection handling mirrors `titan-agent/src/serve/server`, which needs threads and processes.
+
+mod commands;
+
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use titan_agent::admission::{Admission, Conversation, admit};
+use titan_agent::core::{self, Effect, Event, MAX_TICK};
+use titan_proto::frame::{Decoder, Received};
+use titan_proto::handshake::{GOODBYE, Hello, Opening, Role, Surroundings};
+use titan_proto::id::{AttemptId, Epoch, SessionId, TaskId};
+use titan_proto::message::{Held, Part, ToAgent, ToManager};
+use titan_proto::service::Endpoint;
+use titan_proto::session::{Incoming, Session};
+use titan_proto::time::Timestamp;
+use titan_proto::{PROTOCOL_VERSION, codec};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep_until};
+use tracing::debug;
+
+use crate::network::Socket;
+use crate::oracle::{AgentEnd, AgentId, Exit, Oracle, Start};
+use crate::random::Random;
+use crate::scenario::{JobKind, MachineId, Scenario};
+use crate::workload::parse_command;
+use commands::{Action, Commands};
+
+const FIRST_HEARTBEAT: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(60);
+const READ_BYTES: usize = 16 << 10;
+
+struct Connection {
+    socket: Socket,
+    opened: Instant,
+    stage: Stage,
+    unsent: Bytes,
+}
+
+enum Stage {
+    Handshake(Vec<u8>),
+    Established(Decoder),
+}
+
+enum Wakeup {
+    Accepted(Socket),
+    Read(usize),
+    Wrote(usize),
+    Disconnected,
+    Timer,
+}
+
+pub(crate) struct Agent {
+    id: AgentId,
+    scenario: Arc<Scenario>,
+    oracle: Arc<Oracle>,
+    random: Random,
+    started: Instant,
+    core: core::Agent,
+    session: Session,
+    conversation: Option<Conversation>,
+    /// When the connection was opened on which the current session started.
+    session_opened: Instant,
+    connection: Option<Connection>,
+    commands: Commands,
+    /// Bytes of output that each attempt has produced.
+    produced: BTreeMap<AttemptId, u64>,
+    /// Attempts of an earlier manager that are not adopted yet, with their unacknowledged output.
+    unadopted: BTreeMap<AttemptId, Vec<u8>>,
+    end: Option<AgentEnd>,
+}
+
+impl Agent {
+    pub(crate) fn new(machine: MachineId, scenario: Arc<Scenario>, oracle: Arc<Oracle>, random: Random) -> Self {
+        Self {
+            id: oracle.agent_started(machine),
+            scenario,
+            oracle,
+            random,
+            started: Instant::now(),
+            core: core::Agent::new(Timestamp::default()),
+            session: Session::new(Timestamp::default(), FIRST_HEARTBEAT),
+            conversation: None,
+            session_opened: Instant::now(),
+            connection: None,
+            commands: Commands::default(),
+            produced: BTreeMap::new(),
+            unadopted: BTreeMap::new(),
+            end: None,
+        }
+    }
+
+    pub(crate) async fn run(mut self, mut listener: mpsc::Receiver<Socket>) {
+        let (mut buffer, mut next_tick) = (vec![0; READ_BYTES], Instant::now());
+        while self.end.is_none() {
+            let deadline = [self.transmit(), self.commands.next_deadline()].into_iter().flatten();
+            let wakeup = tokio::select! {
+                Some(accepted) = listener.recv() => Wakeup::Accepted(accepted),
+                wakeup = transfer(self.connection.as_mut(), &mut buffer) => wakeup,
+                () = sleep_until(deadline.fold(next_tick, Instant::min)) => Wakeup::Timer,
+            };
+            match wakeup {
+                Wakeup::Accepted(accepted) => self.accept(accepted),
+                Wakeup::Read(length) => self.on_bytes(&buffer[..length]),
+                Wakeup::Wrote(length) => {
+                    self.connection.iter_mut().for_each(|open| open.unsent = open.unsent.slice(length..));
+                }
+                Wakeup::Disconnected => self.disconnect(),
+                Wakeup::Timer => self.run_commands(),
+            }
+            if Instant::now() >= next_tick {
+                next_tick = Instant::now() + MAX_TICK / 2;
+                self.tick();
+            }
+        }
+    }
+
+    fn now(&self) -> Timestamp {
+        Timestamp::default() + self.started.elapsed()
+    }
+
+    fn tick(&mut self) {
+        self.handle(Event::Tick);
+        let is_overdue =
+            |open: &Connection| matches!(open.stage, Stage::Handshake(_)) && open.opened.elapsed() > HANDSHAKE_TIMEOUT;
+        if self.connection.as_ref().is_some_and(is_overdue) {
+            self.disconnect();
+        }
+    }
+
+    /// Replaces the current connection, if there is one.
+    fn accept(&mut self, socket: Socket) {
+        let hello = Hello {
+            version: PROTOCOL_VERSION,
+            role: Role::Agent,
+            build: titan_agent::build(),
+            target: titan_agent::machine::target(),
+            cores: 4,
+            memory_bytes: 8 << 30,
+            kernels: Vec::new(),
+            batch: None,
+            session: self.conversation.map(|current| current.session),
+            epoch: self.conversation.map_or(Epoch(0), |current| current.epoch),
+            last_seen: self.session.last_seen(),
+            is_alone: true,
+            adopts: false,
+            surroundings: Surroundings::default(),
+        };
+        let (stage, unsent) = (Stage::Handshake(Vec::new()), hello.encode().into());
+        self.connection = Some(Connection { socket, opened: Instant::now(), stage, unsent });
+    }
+
+    fn disconnect(&mut self) {
+        debug!("disconnected");
+        self.connection = None;
+        match self.conversation {
+            Some(_) => self.handle(Event::ChannelClosed),
+            None => self.end = Some(AgentEnd::Dismissed),
+        }
+    }
+
+    /// Fills the send buffer if it is empty. Returns when the next heartbeat is due.
+    fn transmit(&mut self) -> Option<Instant> {
+        let now = self.now();
+        let is_idle = |open: &&mut Connection| open.unsent.is_empty() && matches!(open.stage, Stage::Established(_));
+        let connection = self.connection.as_mut().filter(is_idle)?;
+        connection.unsent = self.session.poll_transmit(now).unwrap_or_default().into();
+        Some(self.started + self.session.next_deadline().since(Timestamp::default()))
+    }
+
+    fn on_bytes(&mut self, bytes: &[u8]) {
+        let Some(connection) = &mut self.connection else { return };
+        match &mut connection.stage {
+            Stage::Established(decoder) => decoder.push(bytes),
+            Stage::Handshake(received) => {
+                received.extend_from_slice(bytes);
+                match Opening::decode(received).expect("the manager sends a valid handshake") {
+                    None => {}
+                    Some((Opening::Goodbye, _)) => self.end = Some(AgentEnd::Dismissed),
+                    Some((Opening::Hello(hello), length)) => {
+                        let mut decoder = Decoder::default();
+                        decoder.push(&received[length..]);
+                        connection.stage = Stage::Established(decoder);
+                        let opened = connection.opened;
+                        self.on_hello(&hello, opened);
+                    }
+                }
+            }
+        }
+        self.receive();
+    }
+
+    fn on_hello(&mut self, hello: &Hello, opened: Instant) {
+        let asked = Conversation { session: hello.session.unwrap_or(SessionId(0)), epoch: hello.epoch };
+        let admission = admit(self.conversation, asked, hello.adopts);
+        debug!(epoch = hello.epoch.0, ?admission, "handshake");
+        match admission {
+            Admission::GoesOn => {
+                self.session.resume(self.now(), hello.last_seen).expect("the manager resumes a valid session");
+            }
+            Admission::Begins | Admission::TakesOver => {
+                (self.conversation, self.session_opened) = (Some(asked), opened);
+                self.oracle.manager_connected(hello.epoch);
+                if admission == Admission::TakesOver {
+                    self.take_over();
+                }
+            }
+            Admission::IsOver => {
+                if let Some(mut connection) = self.connection.take() {
+                    connection.socket.writer.write_now(GOODBYE);
+                }
+            }
+            Admission::Ends => {
+                // A manager may give up on an agent a moment before the agent's own tick does.
+                let (renewed, lease) = self.core.lease();
+                let is_expired = self.now().since(renewed) >= lease;
+                self.end = Some(if is_expired { AgentEnd::LeaseExpired } else { AgentEnd::Dismissed });
+            }
+        }
+    }
+
+    fn take_over(&mut self) {
+        let session = Session::new(self.now(), FIRST_HEARTBEAT);
+        let streams = std::mem::replace(&mut self.session, session).into_unacknowledged();
+        self.handle(Event::TakenOver);
+        let mut held = Vec::new();
+        for (attempt, task, state) in self.core.held() {
+            let rest = self.unadopted.entry(attempt).or_default();
+            rest.extend(streams.get(&attempt.stream()).into_iter().flatten());
+            let from = self.produced.get(&attempt).map_or(0, |bytes| bytes.saturating_sub(rest.len() as u64));
+            held.push(Held { attempt, task, state, from });
+        }
+        debug!(?held, "taken over");
+        self.session.send(encode(&ToManager::Holds { held }));
+    }
+
+    fn receive(&mut self) {
+        while self.end.is_none()
+            && let Some(Connection { stage: Stage::Established(decoder), .. }) = &mut self.connection
+        {
+            match decoder.next_frame().expect("the manager sends valid frames") {
+                None => break,
+                Some(Received::Goodbye) => self.handle(Event::Goodbye),
+                Some(Received::Frame(frame)) => {
+                    let incoming = self.session.on_frame(self.now(), frame).expect("frames arrive in order");
+                    if let Incoming::Control(bytes) = incoming {
+                        self.on_message(codec::decode(&bytes).expect("the manager sends valid messages"));
+                    }
+                }
+            }
+        }
+        if let Some(at) = self.session.last_answered().filter(|at| *at > self.core.lease().0) {
+            self.handle(Event::Heard { at });
+        }
+    }
+
+    fn on_message(&mut self, message: ToAgent) {
+        match &message {
+            ToAgent::Configure(_) | ToAgent::Job { .. } | ToAgent::Start { .. } => {}
+            message => debug!("received {message:?}"),
+        }
+        if let ToAgent::Acknowledge { attempt } = message {
+            self.oracle.acknowledged(attempt);
+        }
+        self.handle(Event::Message(message));
+    }
+
+    fn handle(&mut self, event: Event) {
+        let mut effects = Vec::new();
+        self.core.handle(self.now(), event, &mut effects);
+        effects.into_iter().for_each(|effect| self.apply(effect));
+    }
+
+    fn apply(&mut self, effect: Effect) {
+        match effect {
+            Effect::Configure(configure) => self.session.set_heartbeat(Duration::from_millis(configure.heartbeat_ms)),
+            Effect::Prepare { .. } | Effect::Serving { .. } => {}
+            Effect::Send(ToManager::Finished { attempt, .. }) | Effect::SendResult { attempt, .. }
+                if self.unadopted.contains_key(&attempt) => {}
+            Effect::Send(message) => self.session.send(encode(&message)),
+            Effect::SendResult { attempt, result, then } => {
+                self.session.send_bulk(attempt.stream(), result, encode(&then));
+            }
+            Effect::SayAgain { attempt, have, then, .. } => self.resend(attempt, have, then),
+            Effect::Drop { attempt } => {
+                self.unadopted.remove(&attempt);
+                self.produced.remove(&attempt);
+            }
+            Effect::Start { attempt, task, part, waits: false, .. } => self.start(attempt, task, &part),
+            Effect::Stop { attempt } => self.commands.signal(attempt, Exit::Stopped, self.random.millis(1, 300)),
+            Effect::Retire { attempt } => self.commands.signal(attempt, Exit::Success, self.random.millis(1, 300)),
+            Effect::Exit(core::Exit::LeaseOver) => self.end = Some(AgentEnd::LeaseExpired),
+            Effect::Exit(core::Exit::Protocol { reason }) => panic!("{reason}"),
+            Effect::Exit(_) => self.end = Some(AgentEnd::Dismissed),
+            Effect::Start { waits: true, .. } | Effect::Withdraw { .. } => {
+                unreachable!("simulated batches are too small to queue commands ahead of their slots")
+            }
+            Effect::Files { .. } | Effect::Stage { .. } | Effect::Piece { .. } | Effect::Release { .. } => {
+                unreachable!("simulated tasks have no files")
+            }
+        }
+    }
+
+    /// Sends the output that the adopting manager lacks, and the outcome if there is one.
+    fn resend(&mut self, attempt: AttemptId, have: u64, outcome: Option<ToManager>) {
+        let rest = Bytes::from(self.unadopted.remove(&attempt).unwrap_or_default());
+        let from = self.produced.get(&attempt).map_or(0, |bytes| bytes.saturating_sub(rest.len() as u64));
+        let rest = rest.slice(have.saturating_sub(from).min(rest.len() as u64) as usize..);
+        match outcome {
+            Some(outcome) => self.session.send_bulk(attempt.stream(), rest, encode(&outcome)),
+            None => self.session.send_chunk(attempt.stream(), rest),
+        }
+    }
+
+    fn start(&mut self, attempt: AttemptId, task: TaskId, part: &Part) {
+        let (version, value) = parse_command(part);
+        let start = Start { agent: self.id, attempt, task, version, value, session_opened: self.session_opened };
+        let exit = self.oracle.task_started(&start);
+        match self.scenario.job(task).kind {
+            JobKind::Service => self.commands.start_replica(attempt, self.scenario.task(task)),
+            JobKind::SideEffects | JobKind::Idempotent => {
+                self.commands.start_task(attempt, self.scenario.task(task), exit);
+            }
+        }
+    }
+
+    fn run_commands(&mut self) {
+        while let Some((attempt, action)) = self.commands.next_due() {
+            match action {
+                Action::Write(bytes) => {
+                    *self.produced.entry(attempt).or_default() += bytes.len() as u64;
+                    match self.unadopted.get_mut(&attempt) {
+                        Some(rest) => rest.extend(bytes),
+                        None => self.session.send_chunk(attempt.stream(), bytes.into()),
+                    }
+                }
+                Action::BecomeReady => {
+                    let endpoint = Endpoint { address: Ipv4Addr::LOCALHOST.into(), ports: Vec::new() };
+                    self.handle(Event::Ready { attempt, endpoint });
+                }
+                Action::Exit(exit, end) => {
+                    self.oracle.task_exited(attempt, exit);
+                    self.handle(Event::Computed { attempt, end });
+                }
+            }
+        }
+    }
+}
+
+impl Drop for Agent {
+    /// The agent's watcher kills all commands, however the agent exits.
+    fn drop(&mut self) {
+        self.oracle.agent_exited(self.id, self.end.unwrap_or(AgentEnd::Killed));
+    }
+}
+
+async fn transfer(connection: Option<&mut Connection>, buffer: &mut [u8]) -> Wakeup {
+    let Some(Connection { socket, unsent, .. }) = connection else { return std::future::pending().await };
+    tokio::select! {
+        read = socket.reader.read(buffer) => match read {
+            Ok(length @ 1..) => Wakeup::Read(length),
+            _ => Wakeup::Disconnected,
+        },
+        // After a failed write the reader still delivers what was sent before the peer closed the connection.
+        Ok(length) = socket.writer.write(unsent), if !unsent.is_empty() => Wakeup::Wrote(length),
+    }
+}
+
+fn encode(message: &ToManager) -> Vec<u8> {
+    codec::encode(message).expect("simulated messages are short")
+}

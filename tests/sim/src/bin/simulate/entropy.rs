@@ -1,0 +1,26 @@
+//! Replaces the C library's `getrandom`, which seeds hash maps, `tokio::select!` and the product's random identifiers.
+
+#![expect(unsafe_code, reason = "a C symbol can only be interposed with unsafe code")]
+
+use std::ffi::{c_uint, c_void};
+use std::sync::{Mutex, PoisonError};
+
+use titan_sim::Random;
+
+static GENERATOR: Mutex<Random> = Mutex::new(Random::new(0));
+
+/// Seeds all randomness of the threads that have not drawn any yet.
+pub(crate) fn seed(seed: u64) {
+    *GENERATOR.lock().unwrap_or_else(PoisonError::into_inner) = Random::new(!seed);
+}
+
+/// # Safety
+/// `buffer` must be valid for writing `length` bytes.
+#[unsafe(no_mangle)]
+unsafe extern "C" fn getrandom(buffer: *mut c_void, length: usize, _flags: c_uint) -> isize {
+    let mut bytes = vec![0; length];
+    GENERATOR.lock().unwrap_or_else(PoisonError::into_inner).fill(&mut bytes);
+    // SAFETY: the caller provides `length` writable bytes, which cannot overlap the new vector.
+    unsafe { std::ptr::copy_nonoverlapping(bytes.as_ptr(), buffer.cast(), length) };
+    length.cast_signed()
+}

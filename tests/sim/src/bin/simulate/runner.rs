@@ -1,0 +1,78 @@
+//! Runs a range of seeds on all cores, each in a fresh process, and prints a summary.
+
+use std::collections::BTreeMap;
+use std::num::NonZero;
+use std::ops::Range;
+use std::process::{Command, ExitCode};
+use std::sync::{Mutex, mpsc};
+use std::time::Instant;
+use std::{env, thread};
+
+use titan_sim::{Outcome, Rule, Scenario, Violation};
+
+/// The subcommand that runs one seed and prints only its outcome.
+pub(crate) const CHILD: &str = "child";
+/// Number of violations of each rule that are printed with their scenario.
+const MAX_DETAILED: usize = 2;
+/// Number of seeds that the summary lists for each rule.
+const MAX_LISTED: usize = 20;
+
+#[derive(Default)]
+struct Summary {
+    seeds: u64,
+    counts: BTreeMap<String, u64>,
+    violations: BTreeMap<Rule, Vec<u64>>,
+}
+
+pub(crate) fn run(seeds: Range<u64>, max_violations: usize) -> ExitCode {
+    let (started, seeds, mut summary) = (Instant::now(), Mutex::new(seeds), Summary::default());
+    let next_seed = || seeds.lock().ok()?.next();
+    thread::scope(|scope| {
+        let (sender, outcomes) = mpsc::sync_channel(0);
+        for _ in 0..thread::available_parallelism().map_or(1, NonZero::get) {
+            let sender = sender.clone();
+            scope
+                .spawn(move || std::iter::from_fn(next_seed).try_for_each(|seed| sender.send((seed, run_child(seed)))));
+        }
+        drop(sender);
+        for (seed, outcome) in outcomes {
+            summary.add(seed, outcome);
+            if summary.failed() >= max_violations {
+                break;
+            }
+        }
+    });
+    summary.counts.iter().for_each(|(event, count)| println!("{count:>10}  {event}"));
+    for (rule, seeds) in &mut summary.violations {
+        seeds.sort_unstable();
+        println!("{:>10}  violations of {rule:?}, seeds {:?}", seeds.len(), &seeds[..seeds.len().min(MAX_LISTED)]);
+    }
+    println!("{} seeds, {} violations, {:.1?}", summary.seeds, summary.failed(), started.elapsed());
+    ExitCode::from(u8::from(summary.failed() > 0))
+}
+
+fn run_child(seed: u64) -> Outcome {
+    let program = env::current_exe().expect("the path of this program is known");
+    let output = Command::new(program).args([CHILD, &seed.to_string()]).output().expect("this program can be run");
+    serde_json::from_slice(&output.stdout).unwrap_or_else(|_| {
+        Outcome::failed(Rule::Panic, format!("{}: {}", output.status, String::from_utf8_lossy(&output.stderr)))
+    })
+}
+
+impl Summary {
+    fn add(&mut self, seed: u64, outcome: Outcome) {
+        self.seeds += 1;
+        outcome.counts.into_iter().for_each(|(event, count)| *self.counts.entry(event).or_default() += count);
+        let Some(Violation { rule, detail }) = outcome.violation else { return };
+        let seeds = self.violations.entry(rule).or_default();
+        seeds.push(seed);
+        println!("seed {seed} violates {rule:?}: {detail}");
+        if seeds.len() <= MAX_DETAILED {
+            println!("{}  to see the trace, run: simulate seed {seed}", Scenario::generate(seed));
+        }
+    }
+
+    fn failed(&self) -> usize {
+        self.violations.values().map(Vec::len).sum()
+    }
+}

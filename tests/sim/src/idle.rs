@@ -1,0 +1,23 @@
+//! Waits until no other task can run at the current virtual time.
+
+use std::cell::RefCell;
+use std::collections::VecDeque;
+
+use tokio::sync::oneshot;
+
+thread_local! {
+    static WAITERS: RefCell<VecDeque<oneshot::Sender<()>>> = const { RefCell::new(VecDeque::new()) };
+}
+
+pub(crate) async fn idle() {
+    let (sender, receiver) = oneshot::channel();
+    WAITERS.with_borrow_mut(|waiters| waiters.push_back(sender));
+    let _ = receiver.await;
+}
+
+/// Wakes one waiter. The runtime calls this before it advances the clock.
+pub(crate) fn on_park() {
+    while let Some(waiter) = WAITERS.with_borrow_mut(VecDeque::pop_front)
+        && waiter.send(()).is_err()
+    {}
+}

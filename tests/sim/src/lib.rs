@@ -1,0 +1,30 @@
+//! Runs Titan's real driver, handover, replication and request code on one thread, in virtual time, under a seeded
+//! schedule of user actions and faults.
+//!
+//! - `scenario`, `workload`: what a seed stands for. `simulation`: runs it. `user`, `faults`: its steps.
+//! - `world`, `process`, `network`, `disk`, `idle`: simulated machines. `platform`: connects the product to them.
+//! - `agent`: the real agent core with virtual commands.
+//! - `oracle`: checks each [`Rule`]. `outcome`, `trace`: what a run reports.
+
+mod agent;
+mod disk;
+mod faults;
+mod idle;
+mod network;
+mod oracle;
+mod outcome;
+mod platform;
+mod process;
+mod random;
+mod scenario;
+mod simulation;
+mod sync;
+mod trace;
+mod user;
+mod workload;
+mod world;
+
+pub use outcome::{Outcome, Rule, Violation};
+pub use random::Random;
+pub use scenario::Scenario;
+pub use simulation::{Trace, simulate};

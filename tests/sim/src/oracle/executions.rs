@@ -1,0 +1,194 @@
+//! Rules about what runs on the agents: no overlap, no needless rerun, and requests take effect.
+
+use std::time::Duration;
+
+use titan_proto::id::{AttemptId, JobId, TaskId};
+use tokio::time::Instant;
+use tracing::info;
+
+use super::{History, Oracle};
+use crate::outcome::Rule;
+use crate::scenario::{JobKind, MachineId};
+use crate::sync::lock;
+use crate::workload::value_of;
+
+/// Time in which an acknowledged cancel must stop all tasks if nothing fails.
+const CANCEL_GRACE: Duration = Duration::from_millis(1_500);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct AgentId(usize);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum AgentEnd {
+    /// A fault killed the agent or its host.
+    Killed,
+    LeaseExpired,
+    /// A manager made the agent exit.
+    Dismissed,
+}
+
+/// How a command exits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Exit {
+    Success,
+    Failure,
+    Stopped,
+}
+
+/// The start of a command on an agent.
+#[derive(Debug, Clone)]
+pub(crate) struct Start {
+    pub(crate) agent: AgentId,
+    pub(crate) attempt: AttemptId,
+    pub(crate) task: TaskId,
+    /// The arguments of the command.
+    pub(crate) version: u32,
+    pub(crate) value: String,
+    /// When the manager that started the command first connected to this agent.
+    pub(crate) session_opened: Instant,
+}
+
+pub(super) struct AgentRecord {
+    machine: MachineId,
+    end: Option<AgentEnd>,
+}
+
+pub(super) struct Execution {
+    pub(super) start: Start,
+    pub(super) exit: Option<Exit>,
+    /// When the agent was told that the outcome is recorded.
+    pub(super) acknowledged: Option<Instant>,
+}
+
+impl Oracle {
+    pub(crate) fn agent_started(&self, machine: MachineId) -> AgentId {
+        let agents = &mut lock(&self.history).agents;
+        agents.push(AgentRecord { machine, end: None });
+        AgentId(agents.len() - 1)
+    }
+
+    pub(crate) fn agent_exited(&self, agent: AgentId, end: AgentEnd) {
+        let mut history = lock(&self.history);
+        let machine = history.agents[agent.0].machine;
+        info!(?machine, ?end, "agent exited");
+        history.agents[agent.0].end = Some(end);
+        let mut executions = history.executions.values_mut().filter(|it| it.start.agent == agent).peekable();
+        let has_worked = executions.peek().is_some();
+        executions.for_each(|execution| execution.exit = execution.exit.or(Some(Exit::Stopped)));
+        if end == AgentEnd::LeaseExpired {
+            self.count("agent: lease expired");
+            if has_worked && history.disturbed_until.is_none() {
+                self.fail(Rule::Leftover, format!("the agent on {machine:?} was abandoned although nothing failed"));
+            }
+        }
+    }
+
+    /// Checks and records a start. Returns how the command will exit unless it is stopped.
+    pub(crate) fn task_started(&self, start: &Start) -> Exit {
+        let Start { attempt, task, version, .. } = *start;
+        info!(%task, %attempt, version, "task started");
+        let mut history = lock(&self.history);
+        if let Err((rule, problem)) = self.check_start(&history, start) {
+            self.fail(rule, format!("task {task} started as attempt {attempt}, but {problem}"));
+        }
+        self.count(if history.executions_of(task).next().is_some() { "task: restarted" } else { "task: started" });
+        history.executions.insert(attempt, Execution { start: start.clone(), exit: None, acknowledged: None });
+        if history.failures(task) < self.scenario.task(task).failures { Exit::Failure } else { Exit::Success }
+    }
+
+    fn check_start(&self, history: &History, start: &Start) -> Result<(), (Rule, String)> {
+        let job = self.scenario.job(start.task);
+        if history.executions.contains_key(&start.attempt) {
+            return Err((Rule::Rerun, "that attempt has run before".to_owned()));
+        }
+        if start.value != value_of(start.task.index) {
+            return Err((Rule::Output, format!("it has the value '{}'", start.value)));
+        }
+        if let Some(cancelled) = history.cancel_acknowledged
+            && (start.session_opened > cancelled || history.is_cancel_overdue())
+        {
+            return Err((Rule::Cancel, format!("a cancel was acknowledged {:?} ago", cancelled.elapsed())));
+        }
+        let has_succeeded = |task| history.executions_of(task).any(|it| it.exit == Some(Exit::Success));
+        if let Some(after) = job.after.filter(|after| self.scenario.jobs[*after].kind != JobKind::Service)
+            && let Some(missing) = self.tasks_of(after).find(|task| !has_succeeded(*task))
+        {
+            return Err((Rule::Dependency, format!("task {missing} has not succeeded")));
+        }
+        let may_overlap = job.kind == JobKind::Idempotent || (job.kind == JobKind::Service && job.tasks.len() > 1);
+        if !may_overlap && let Some(running) = history.executions_of(start.task).find(|it| it.exit.is_none()) {
+            return Err((Rule::Overlap, format!("attempt {} is still running", running.start.attempt)));
+        }
+        let mut unexcused = history.executions_of(start.task).filter(|earlier| !history.is_excused(earlier));
+        let needless = match job.kind {
+            JobKind::SideEffects => {
+                let mut retries = 0..job.retries;
+                unexcused.find(|earlier| earlier.exit != Some(Exit::Failure) || retries.next().is_none())
+            }
+            // Titan may replace these as soon as a host is silent, or speculatively.
+            JobKind::Idempotent => None,
+            JobKind::Service if may_overlap && history.disturbed_until.is_some() => None,
+            JobKind::Service => {
+                let last = history.executions_of(start.task).last();
+                last.filter(|last| last.start.version == start.version && !history.is_excused(last))
+            }
+        };
+        needless.map_or(Ok(()), |Execution { start, exit, .. }| {
+            let machine = history.agents[start.agent.0].machine;
+            Err((Rule::Rerun, format!("attempt {} on {machine:?} ({exit:?}) was not lost", start.attempt)))
+        })
+    }
+
+    pub(crate) fn task_exited(&self, attempt: AttemptId, exit: Exit) {
+        let mut history = lock(&self.history);
+        let is_overdue = history.is_cancel_overdue();
+        let execution = history.executions.get_mut(&attempt).expect("only started commands exit");
+        let task = execution.start.task;
+        info!(%task, %attempt, ?exit, "task exited");
+        execution.exit = Some(exit);
+        if is_overdue {
+            self.fail(Rule::Cancel, format!("task {task} kept running after a cancel was acknowledged"));
+        }
+    }
+
+    pub(crate) fn acknowledged(&self, attempt: AttemptId) {
+        if let Some(execution) = lock(&self.history).executions.get_mut(&attempt) {
+            execution.acknowledged.get_or_insert_with(Instant::now);
+        }
+    }
+
+    /// Returns a replica that does not run exactly once, in the last acknowledged version.
+    pub(crate) fn unsettled_replica(&self) -> Option<TaskId> {
+        let history = lock(&self.history);
+        let is_current =
+            |version| version == history.acknowledged_version || history.pending_versions.contains(&version);
+        (0..self.scenario.jobs.len()).flat_map(|job| self.tasks_of(job)).find(|task| {
+            let running: Vec<_> = history.executions_of(*task).filter(|it| it.exit.is_none()).collect();
+            !matches!(running[..], [only] if is_current(only.start.version))
+        })
+    }
+
+    pub(super) fn tasks_of(&self, job: usize) -> impl Iterator<Item = TaskId> + use<> {
+        (0..self.scenario.jobs[job].tasks.len() as u32).map(move |index| TaskId { job: JobId(job as u32), index })
+    }
+}
+
+impl History {
+    pub(super) fn failures(&self, task: TaskId) -> u32 {
+        self.executions_of(task).filter(|execution| execution.exit == Some(Exit::Failure)).count() as u32
+    }
+
+    /// True if the outcome of an execution was lost with its agent, or dropped because the batch was interrupted.
+    pub(super) fn is_excused(&self, execution: &Execution) -> bool {
+        let Execution { start, acknowledged, .. } = execution;
+        let has_failed = matches!(self.agents[start.agent.0].end, Some(AgentEnd::Killed | AgentEnd::LeaseExpired));
+        let is_interrupted = self.interruptions.iter().any(|interruption| {
+            start.attempt.epoch <= interruption.epoch && acknowledged.is_none_or(|at| at >= interruption.since)
+        });
+        (has_failed && acknowledged.is_none()) || is_interrupted
+    }
+
+    fn is_cancel_overdue(&self) -> bool {
+        self.cancel_acknowledged.is_some_and(|at| at.elapsed() > CANCEL_GRACE && self.is_calm_since(at))
+    }
+}

@@ -1,0 +1,114 @@
+//! Rules about what the user receives: every task ends, truthfully, with the whole output of one attempt.
+
+use titan_manager::{Lifecycle, TaskEnd};
+use titan_proto::id::{AttemptId, TaskId};
+use tracing::info;
+
+use super::{Exit, History, Oracle};
+use crate::outcome::Rule;
+use crate::random::Random;
+use crate::scenario::JobKind;
+use crate::sync::lock;
+
+/// The last report of a task.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Delivered {
+    state: Lifecycle,
+    attempt: Option<AttemptId>,
+}
+
+/// Returns the output of an attempt. It differs between attempts, so a mixture is detected.
+pub(crate) fn output_of(attempt: AttemptId, bytes: usize) -> Vec<u8> {
+    let mut output = vec![0; bytes];
+    Random::new(attempt.stream()).fill(&mut output);
+    output
+}
+
+impl Oracle {
+    pub(crate) fn delivered(&self, end: &TaskEnd, output: &[u8]) {
+        let (task, report) = (end.task, Delivered { state: end.state, attempt: end.attempt });
+        info!(%task, state = ?end.state, attempt = end.attempt.map(tracing::field::display), "delivered");
+        let mut history = lock(&self.history);
+        if let Err((rule, problem)) = self.check_report(&history, task, report, output) {
+            self.fail(rule, format!("task {task} was reported as {:?} ({:?}), but {problem}", end.state, end.reason));
+        }
+        history.delivered.insert(task, report);
+    }
+
+    fn check_report(
+        &self,
+        history: &History,
+        task: TaskId,
+        report: Delivered,
+        output: &[u8],
+    ) -> Result<(), (Rule, String)> {
+        let job = self.scenario.job(task);
+        // A resumed batch starts its services again.
+        if job.kind == JobKind::Service && report.state != Lifecycle::Failed {
+            return Ok(());
+        }
+        if let Some(earlier) = history.delivered.get(&task).filter(|earlier| earlier.state != Lifecycle::Cancelled)
+            && (*earlier != report || !history.may_redeliver)
+        {
+            return Err((Rule::Result, format!("it was already reported as {earlier:?}")));
+        }
+        let exit = match report.state {
+            Lifecycle::Completed => Exit::Success,
+            Lifecycle::Failed if history.failures(task) > job.retries => Exit::Failure,
+            Lifecycle::Cancelled => return Ok(()),
+            _ => return Err((Rule::Result, format!("it failed only {} times", history.failures(task)))),
+        };
+        let execution = report.attempt.and_then(|attempt| history.executions.get(&attempt));
+        let Some(execution) = execution.filter(|it| it.start.task == task && it.exit == Some(exit)) else {
+            return Err((Rule::Result, format!("attempt {:?} did not end that way", report.attempt)));
+        };
+        let expected = output_of(execution.start.attempt, self.scenario.task(task).output_bytes);
+        if output != expected {
+            return Err((
+                Rule::Output,
+                format!("its {} bytes differ from the {} written", output.len(), expected.len()),
+            ));
+        }
+        Ok(())
+    }
+
+    /// Checks a count of completed tasks that `status` reported.
+    pub(crate) fn status_reported(&self, completed: u64) {
+        let history = lock(&self.history);
+        let has_succeeded = |task: &TaskId| {
+            self.scenario.job(*task).kind == JobKind::Service
+                || history.executions_of(*task).any(|execution| execution.exit == Some(Exit::Success))
+        };
+        let succeeded = (0..self.scenario.jobs.len()).flat_map(|job| self.tasks_of(job)).filter(has_succeeded).count();
+        if completed > succeeded as u64 {
+            self.fail(Rule::Status, format!("status counts {completed} completed tasks, but {succeeded} succeeded"));
+        }
+    }
+
+    /// Checks that no task or result was lost, once the batch is over.
+    pub(crate) fn batch_finished(&self, is_cancelled: bool) {
+        let history = lock(&self.history);
+        let cancel_requested = history.cancel_requested.filter(|_| is_cancelled);
+        let state = |task| history.delivered.get(&task).map(|report| report.state);
+        for (index, job) in self.scenario.jobs.iter().enumerate().filter(|(_, job)| job.kind != JobKind::Service) {
+            let is_blocked = job.after.is_some_and(|after| {
+                self.scenario.jobs[after].kind != JobKind::Service
+                    && self.tasks_of(after).any(|task| state(task) != Some(Lifecycle::Completed))
+            });
+            for task in self.tasks_of(index) {
+                let is_kept = match (state(task), cancel_requested) {
+                    (Some(Lifecycle::Completed | Lifecycle::Failed), _) => true,
+                    (state, None) => state.is_some() && is_blocked,
+                    (_, Some(cancelled)) => !history.executions_of(task).any(|execution| {
+                        execution.exit == Some(Exit::Success)
+                            && execution.acknowledged.is_some_and(|at| at < cancelled)
+                            && !history.is_excused(execution)
+                    }),
+                };
+                if !is_kept {
+                    self.fail(Rule::LostTask, format!("the batch is over, but task {task} is {:?}", state(task)));
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,139 @@
+//! Runs one scenario: the schedule, then the user's efforts to finish the batch, then the final checks.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::runtime::{Builder, LocalOptions};
+use tokio::task::{JoinSet, spawn_local};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tracing::info;
+
+use crate::outcome::{Outcome, Rule};
+use crate::process::kill;
+use crate::scenario::{Command, MachineId, Scenario, Step};
+use crate::trace::Printer;
+use crate::user::User;
+use crate::world::{Role, World};
+use crate::{faults, idle};
+
+/// Time after the last fault in which the batch must end: a lease, its margins, and all tasks with their retries.
+const FINISH_TIMEOUT: Duration = Duration::from_secs(150);
+/// Time after the last fault in which all replicas must be up to date.
+const UPDATE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time beyond the lease in which all processes must exit.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Whether a simulation prints its events.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Trace {
+    /// Events are dropped.
+    Off,
+    /// Events are printed to stdout.
+    Print,
+}
+
+/// Runs a scenario, with the machines' disks in `directory`. The run is reproducible only if it is the first in its
+/// process and `getrandom` is seeded, which the `simulate` binary ensures.
+pub fn simulate(scenario: Scenario, directory: &Path, trace: Trace) -> io::Result<Outcome> {
+    let mut builder = Builder::new_current_thread();
+    let runtime = builder.enable_time().start_paused(true).on_thread_park(idle::on_park);
+    let runtime = runtime.build_local(LocalOptions::default())?;
+    let outcome = runtime.block_on(async {
+        let _printing = (trace == Trace::Print).then(|| tracing::subscriber::set_default(Printer::new(directory)));
+        let (world, started) = (World::new(scenario, directory)?, Instant::now());
+        tokio::select! {
+            _ = spawn_local(run(Arc::clone(&world))) => {}
+            () = world.oracle.violated() => {}
+        }
+        let mut outcome = world.oracle.outcome();
+        outcome.counts.insert("virtual seconds".to_owned(), started.elapsed().as_secs());
+        Ok(outcome)
+    });
+    // After a violation, processes are still running, and their destructors must not hide it.
+    std::mem::forget(runtime);
+    outcome
+}
+
+async fn run(world: Arc<World>) {
+    let user = User::new(Arc::clone(&world));
+    play_schedule(&world, &user).await;
+    info!("the schedule is over");
+    if world.scenario.has_only_services() {
+        settle_services(&world, &user).await;
+    }
+    if timeout(FINISH_TIMEOUT, finish(&world, &user)).await.is_err() {
+        return world
+            .oracle
+            .fail(Rule::Liveness, format!("the batch is not over {FINISH_TIMEOUT:?} after the last fault"));
+    }
+    world.oracle.batch_finished(user.is_cancelled());
+    check_cleanup(&world, &user).await;
+}
+
+/// Returns when all faults are repaired and all scheduled kills have happened.
+async fn play_schedule(world: &Arc<World>, user: &Arc<User>) {
+    let (started, mut pending) = (Instant::now(), JoinSet::new());
+    for (at, step) in &world.scenario.schedule {
+        sleep_until(started + *at).await;
+        match *step {
+            Step::User(command, lifetime) => {
+                if let (Some(process), Some(lifetime)) = (user.start(command), lifetime) {
+                    pending.spawn_local(async move {
+                        sleep(lifetime).await;
+                        kill(|| vec![process]).await;
+                    });
+                }
+            }
+            Step::Interrupt => user.interrupt(),
+            Step::Fault(fault, target, duration) => {
+                pending.spawn_local(faults::inject(Arc::clone(world), fault, target, duration));
+            }
+        }
+    }
+    pending.join_all().await;
+}
+
+/// Waits until every replica runs the last acknowledged version, and then cancels the batch.
+async fn settle_services(world: &World, user: &Arc<User>) {
+    let deadline = Instant::now() + UPDATE_TIMEOUT;
+    while !world.oracle.is_cancel_requested()
+        && let Some(replica) = world.oracle.unsettled_replica()
+    {
+        if Instant::now() > deadline {
+            return world.oracle.fail(Rule::Update, format!("replica {replica} is missing, duplicated or out of date"));
+        }
+        user.keep_going();
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn finish(world: &World, user: &Arc<User>) {
+    while !user.is_finished() || !world.processes(MachineId::LOCAL, Role::is_user).is_empty() {
+        if !user.is_finished() {
+            user.keep_going();
+            if world.scenario.has_only_services() && !world.oracle.is_cancel_acknowledged() {
+                user.start(Command::Cancel);
+            }
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn check_cleanup(world: &World, user: &Arc<User>) {
+    user.clean().await;
+    let deadline = Instant::now() + world.scenario.lease + CLEANUP_TIMEOUT;
+    for machine in world.scenario.machines() {
+        while let Some(process) = world.processes(machine, |_| true).first() {
+            if Instant::now() > deadline {
+                return world.oracle.fail(Rule::Leftover, format!("{} is still running", process.name()));
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        if let Some(file) = world.disk(machine).files().first().filter(|_| machine != MachineId::LOCAL) {
+            world.oracle.fail(Rule::Leftover, format!("{} was not removed", file.display()));
+        }
+    }
+}

@@ -1,0 +1,372 @@
+//! The user's commands. Each is a process on the local machine that calls the engine and the client as the CLI does.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use titan_config::Error;
+use titan_control::client::{Client, Delivery, Placement};
+use titan_engine::batch::change::changes;
+use titan_engine::driver::notification::Notification;
+use titan_engine::driver::{Ended, Observer};
+use titan_engine::ending::{Ending, Endings};
+use titan_engine::request::Request;
+use titan_engine::run::{Options, Ready};
+use titan_engine::sinks::Reporter;
+use titan_engine::sinks::record::TaskRecord;
+use titan_engine::state::detached::Detached;
+use titan_engine::state::dir::{BatchDir, Conclusion, Opened};
+use titan_engine::state::ended::{BatchState, EndMark};
+use titan_engine::state::specification::{Heading, Specification, refuse};
+use titan_engine::state::spool::Spool;
+use titan_engine::state::{Store, Stored, now_ms};
+use titan_manager::journal::Past;
+use titan_manager::{End, Manager};
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+use tracing::{debug, info};
+
+use crate::oracle::Oracle;
+use crate::outcome::Rule;
+use crate::platform::transport;
+use crate::process::Process;
+use crate::scenario::{Command, MachineId};
+use crate::sync::lock;
+use crate::workload;
+use crate::world::{Role, World};
+
+pub(crate) struct User {
+    world: Arc<World>,
+    foreground: Mutex<Option<Foreground>>,
+}
+
+/// The process that delivers results.
+struct Foreground {
+    signals: mpsc::UnboundedSender<Ending>,
+    interrupted: Option<Instant>,
+}
+
+impl User {
+    pub(crate) fn new(world: Arc<World>) -> Arc<Self> {
+        Arc::new(Self { world, foreground: Mutex::default() })
+    }
+
+    /// Starts a command, unless the local machine is off or the same request is still in progress.
+    pub(crate) fn start(self: &Arc<Self>, command: Command) -> Option<Arc<Process>> {
+        let is_request = matches!(command, Command::Cancel | Command::Update);
+        if !self.world.is_up(MachineId::LOCAL) || (is_request && self.is_running(|other| other == command)) {
+            return None;
+        }
+        let name = format!("{command:?}").split(' ').next().unwrap_or_default().to_owned();
+        let process = self.world.new_process(MachineId::LOCAL, &name, Role::User(command));
+        let (user, store) = (Arc::clone(self), self.store().with_system(Arc::clone(&process) as _));
+        process.start(async move {
+            info!("started");
+            let result = user.execute(command, &store).await;
+            info!(?result, "exited");
+            user.world.oracle.count(format!("{name}: {}", result.unwrap_or("failed")));
+        });
+        Some(process)
+    }
+
+    /// Presses Ctrl-C.
+    pub(crate) fn interrupt(&self) {
+        if let Some(foreground) = lock(&self.foreground).as_mut().filter(|it| it.interrupted.is_none()) {
+            info!("Ctrl-C");
+            foreground.interrupted = Some(Instant::now());
+            let _ = foreground.signals.send(Ending::Interrupt);
+        }
+    }
+
+    /// Submits, resumes or attaches to the batch if no process is working on it.
+    pub(crate) fn keep_going(self: &Arc<Self>) {
+        if !self.is_running(|command| !matches!(command, Command::Status | Command::Cancel | Command::Update)) {
+            self.start(match self.batch() {
+                None => Command::Run,
+                Some(batch) if Detached::of(&batch.path).is_some() => Command::Attach,
+                Some(_) => Command::Resume,
+            });
+        }
+    }
+
+    pub(crate) fn is_finished(&self) -> bool {
+        self.batch().is_some_and(|batch| EndMark::read(&batch.path).is_some() && Detached::of(&batch.path).is_none())
+    }
+
+    pub(crate) fn is_cancelled(&self) -> bool {
+        self.batch().and_then(|batch| EndMark::read(&batch.path)).is_some_and(|end| end.state == BatchState::Cancelled)
+    }
+
+    /// Runs `titan clean`, which removes the batch from hosts that were unreachable earlier.
+    pub(crate) async fn clean(&self) {
+        if let Some(batch) = self.batch() {
+            self.client(&batch).remove_leftovers().await;
+        }
+    }
+
+    fn is_running(&self, is_wanted: impl Fn(Command) -> bool) -> bool {
+        !self.world.processes(MachineId::LOCAL, |role| matches!(role, Role::User(it) if is_wanted(*it))).is_empty()
+    }
+
+    fn store(&self) -> Store {
+        Store::at(&self.world.disk(MachineId::LOCAL).root().join("batches"))
+    }
+
+    fn batch(&self) -> Option<Stored> {
+        self.store().list().pop()
+    }
+
+    fn client(&self, batch: &Stored) -> Client {
+        Client::new(batch).with_transport(transport(&self.world, MachineId::LOCAL))
+    }
+
+    fn options(&self) -> Options {
+        Options { transport: transport(&self.world, MachineId::LOCAL), ..Options::default() }
+    }
+
+    /// Returns a word for the result.
+    async fn execute(&self, command: Command, store: &Store) -> Result<&'static str, Error> {
+        let started = Instant::now();
+        let result = match (command, self.batch()) {
+            (Command::Run, _) => self.submit(store, None).await,
+            (Command::RunDetached { managers }, _) => self.submit(store, Some(Placement::Count(managers))).await,
+            (_, None) => Ok("no batch"),
+            (Command::Detach { managers }, Some(batch)) => self.detach(store, &batch, managers).await,
+            (Command::Attach, Some(batch)) => self.attach(store, &batch).await,
+            (Command::Resume, Some(batch)) => self.resume(store, &batch).await,
+            (Command::Status, Some(batch)) => self.status(&batch).await,
+            (Command::Cancel, Some(batch)) => self.cancel(&batch).await,
+            (Command::Update, Some(batch)) => self.update(&batch).await,
+        };
+        // The other commands are refused when they race with another process, or with the end of the batch.
+        let must_succeed = matches!(command, Command::Run | Command::Status | Command::Cancel);
+        if let Some(error) = result.as_ref().err().filter(|_| must_succeed && self.world.oracle.is_calm_since(started))
+        {
+            self.world.oracle.fail(Rule::Command, format!("{command:?} failed although nothing else did: {error}"));
+        }
+        result
+    }
+
+    async fn submit(&self, store: &Store, placement: Option<Placement>) -> Result<&'static str, Error> {
+        let batch = workload::batch(&self.world.scenario, self.world.disk(MachineId::LOCAL).root())?;
+        let heading = Heading { name: batch.name.clone(), began_ms: now_ms(), ..Heading::default() };
+        let specification = Specification { heading, secret: self.world.random().draw(), batch };
+        let directory = store.create(&specification, specification.batch.cluster.state)?;
+        let ready = Ready::new(&specification.batch, &directory, Past::default(), self.options())?;
+        let Some(placement) = placement else { return self.run(ready, &directory).await };
+        let (client, mut guard) = (self.client(&store.named(directory.id().as_str())?), self.guard(Stake::Handover));
+        let handover = client.prepare_start(&refuse, (ready, &directory), &placement, &mut report).await?;
+        handover.commit(&mut report).await?;
+        guard.has_exited = true;
+        Ok("ok")
+    }
+
+    async fn resume(&self, store: &Store, batch: &Stored) -> Result<&'static str, Error> {
+        if EndMark::read(&batch.path).is_some() {
+            return Ok("already finished");
+        }
+        let Opened { directory, specification, past } = store.open(batch, &refuse)?;
+        // The agents have been without a manager.
+        self.world.oracle.disturbed(Duration::ZERO);
+        self.run(Ready::new(&specification.batch, &directory, past, self.options())?, &directory).await
+    }
+
+    async fn run(&self, ready: Ready<'_>, directory: &BatchDir) -> Result<&'static str, Error> {
+        let (mut endings, mut guard) = (self.take_foreground(), self.guard(Stake::Tasks));
+        let ended = ready.run(&mut Invariants, self.reporter(), &mut endings).await?;
+        let result = conclude(directory, &ended)?;
+        guard.has_exited = ended.write_error.is_none();
+        if result == "stopped" && ended.ending.is_none() && !guard.has_disk_failed() {
+            self.world.oracle.fail(Rule::Command, format!("the batch stopped without a reason: {ended:?}"));
+        }
+        Ok(result)
+    }
+
+    async fn detach(&self, store: &Store, batch: &Stored, managers: usize) -> Result<&'static str, Error> {
+        let (client, mut guard) = (self.client(batch), self.guard(Stake::Handover));
+        let result = match client.prepare_detach(store, &refuse, &Placement::Count(managers), &mut report).await {
+            Ok(handover) => handover.commit(&mut report).await,
+            Err(error) => Err(error),
+        };
+        guard.has_exited = true;
+        // A race with another command or with the end of the batch is the only excuse, short of a fault.
+        let is_race =
+            |error: &Error| ["already", "finished", "stopping", "exited"].iter().any(|it| error.problem.contains(it));
+        if let Some(error) = result.as_ref().err().filter(|error| !is_race(error) && self.world.oracle.is_undisturbed())
+        {
+            self.world.oracle.fail(Rule::Detach, format!("detach failed although nothing else did: {error}"));
+        }
+        result.map(|_| "ok")
+    }
+
+    async fn attach(&self, store: &Store, batch: &Stored) -> Result<&'static str, Error> {
+        let (client, Some(detached)) = (self.client(batch), Detached::of(&batch.path)) else {
+            return Ok("not detached");
+        };
+        let Opened { directory, specification, past } = store.open_shared(batch, &refuse)?;
+        if EndMark::read(&batch.path).is_none() {
+            let (mut endings, mut guard) = (self.take_foreground(), self.guard(Stake::Results));
+            let opened = (Ready::for_download(&specification.batch, &directory, past)?, &directory);
+            let ended = client.download(&detached, opened, &mut Invariants, self.reporter(), &mut endings).await?;
+            if ended.is_lost {
+                self.world.oracle.fail(Rule::LostTask, "the hosts have lost the batch");
+            }
+            let result = conclude(&directory, &ended)?;
+            guard.has_exited = ended.write_error.is_none();
+            if result != "ok" {
+                return Ok(result);
+            }
+        }
+        client.release(&detached).await;
+        Ok("ok")
+    }
+
+    async fn status(&self, batch: &Stored) -> Result<&'static str, Error> {
+        self.world.oracle.status_reported(self.client(batch).status().await?.live.completed);
+        Ok("ok")
+    }
+
+    async fn cancel(&self, batch: &Stored) -> Result<&'static str, Error> {
+        self.world.oracle.cancel_requested();
+        self.request(batch, &Request::Cancel, Oracle::cancel_acknowledged).await
+    }
+
+    async fn update(&self, batch: &Stored) -> Result<&'static str, Error> {
+        let (scenario, version) = (&self.world.scenario, self.world.oracle.update_requested());
+        let changes =
+            changes(&workload::jobs(scenario, 0), &workload::jobs(scenario, version)).map_err(Error::asked)?;
+        self.request(batch, &Request::UpdateServices(changes), |oracle| oracle.update_acknowledged(version)).await
+    }
+
+    async fn request(
+        &self,
+        batch: &Stored,
+        request: &Request,
+        on_commit: impl FnOnce(&Oracle),
+    ) -> Result<&'static str, Error> {
+        if self.client(batch).request(request, &BTreeSet::new()).await? == Delivery::NoManager {
+            return Ok("no manager");
+        }
+        on_commit(&self.world.oracle);
+        Ok("ok")
+    }
+
+    fn take_foreground(&self) -> Endings {
+        let (signals, endings) = Endings::channel();
+        *lock(&self.foreground) = Some(Foreground { signals, interrupted: None });
+        endings
+    }
+
+    fn reporter(&self) -> Box<dyn Reporter> {
+        Box::new(Terminal(Arc::clone(&self.world.oracle)))
+    }
+
+    fn guard(&self, stake: Stake) -> ExitGuard<'_> {
+        let failed_appends = self.world.disk(MachineId::LOCAL).failed_appends();
+        let batch = self.batch().map(|batch| batch.path).unwrap_or_default();
+        ExitGuard { user: self, stake, failed_appends, batch, has_exited: false }
+    }
+}
+
+fn report(message: &str) {
+    info!("{message}");
+}
+
+/// Records the end of a run or a download.
+fn conclude(directory: &BatchDir, ended: &Ended) -> io::Result<&'static str> {
+    let verdict = match (ended.verdict, &ended.write_error) {
+        _ if ended.is_left => return Ok("left running"),
+        (Some(verdict), None) => verdict,
+        _ => return Ok("stopped"),
+    };
+    let is_stopped = ended.ending.is_some() || verdict.end == End::NoWorkers || ended.feed_error.is_some();
+    let (state, exit_code) = match verdict.failed + verdict.cancelled {
+        _ if ended.is_cancelled => (BatchState::Cancelled, 1),
+        0 => (BatchState::Completed, 0),
+        _ => (BatchState::Failed, 1),
+    };
+    let is_final = ended.is_cancelled || !is_stopped;
+    directory.conclude(Conclusion { verdict, exit_code, is_final, state })?;
+    Ok(if is_final { "ok" } else { "stopped" })
+}
+
+/// What a process is responsible for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Stake {
+    /// It runs the manager and delivers results.
+    Tasks,
+    /// It only delivers results.
+    Results,
+    Handover,
+}
+
+/// Tells the oracle what the end of a process excuses, also if it is killed.
+struct ExitGuard<'a> {
+    user: &'a User,
+    stake: Stake,
+    failed_appends: u32,
+    batch: std::path::PathBuf,
+    has_exited: bool,
+}
+
+impl ExitGuard<'_> {
+    fn has_disk_failed(&self) -> bool {
+        self.user.world.disk(MachineId::LOCAL).failed_appends() > self.failed_appends
+    }
+}
+
+impl Drop for ExitGuard<'_> {
+    fn drop(&mut self) {
+        let World { oracle, .. } = &*self.user.world;
+        if self.stake == Stake::Handover {
+            // After its commit, a killed client may leave daemons that wait to be started.
+            let batch = self.user.world.disk(MachineId::LOCAL).current_path(&self.batch);
+            if !self.has_exited && Detached::of(&batch).is_some() {
+                oracle.disturbed(Duration::ZERO);
+            }
+            return;
+        }
+        let interrupted = lock(&self.user.foreground).take().and_then(|foreground| foreground.interrupted);
+        if !self.has_exited {
+            oracle.allow_redelivery();
+        }
+        if self.stake == Stake::Tasks {
+            interrupted.or(self.has_disk_failed().then(Instant::now)).inspect(|since| oracle.interrupted(*since));
+            if !self.has_exited {
+                oracle.disturbed(Duration::ZERO);
+            }
+        }
+    }
+}
+
+/// Checks the manager's own invariants.
+struct Invariants;
+
+impl Observer for Invariants {
+    fn note(&mut self, notification: &Notification) {
+        if !matches!(notification, Notification::Moved { .. } | Notification::UpToDate) {
+            debug!("{notification:?}");
+        }
+    }
+
+    fn wants_sessions(&self) -> bool {
+        false
+    }
+
+    fn tick(&mut self, manager: &Manager) {
+        manager.check();
+    }
+}
+
+/// Shows the oracle what the user would see.
+struct Terminal(Arc<Oracle>);
+
+impl Reporter for Terminal {
+    fn ended(&mut self, task: &TaskRecord, spool: &Spool) -> io::Result<()> {
+        let mut output = Vec::new();
+        task.each_piece(spool, |_, piece| io::Write::write_all(&mut output, piece))?;
+        self.0.delivered(&task.end, &output);
+        Ok(())
+    }
+}

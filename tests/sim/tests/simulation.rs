@@ -1,0 +1,28 @@
+//! Runs the `simulate` binary. `.ci/full` runs many more seeds, and `.ci/mutations` checks that they find bugs.
+
+use std::process::Command;
+
+/// Returns the output of a run without violations.
+fn simulate(arguments: &[&str]) -> String {
+    let output = Command::new(env!("CARGO_BIN_EXE_simulate")).args(arguments).output().unwrap();
+    let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
+    assert!(output.status.success(), "simulate {arguments:?}:\n{stdout}{}", String::from_utf8_lossy(&output.stderr));
+    stdout
+}
+
+#[test]
+fn the_first_seeds_break_no_rule_and_cover_every_recovery_path() {
+    let summary = simulate(&["0", "200"]);
+    for event in ["manager: resumed", "manager: handed over", "manager: failed over", "Cancel: ok", "Update: ok"] {
+        assert!(summary.contains(event), "no seed covers '{event}':\n{summary}");
+    }
+}
+
+#[test]
+fn a_seed_always_gives_the_same_trace() {
+    for seed in 0..8 {
+        let [first, second] = [(); 2].map(|()| simulate(&["seed", &seed.to_string()]));
+        let difference = first.lines().zip(second.lines()).find(|(one, other)| one != other);
+        assert_eq!(difference, None, "seed {seed}");
+    }
+}
