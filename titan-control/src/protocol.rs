@@ -57,6 +57,8 @@ pub(crate) enum Call {
     /// Turns the stream into a connection between two Raft replicas.
     Raft,
     Ping,
+    /// Shows that the client is still there. It has no reply.
+    KeepAlive,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]

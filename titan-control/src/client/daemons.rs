@@ -12,7 +12,9 @@ use titan_config::units::human_duration;
 use titan_engine::launch::{Direct, Transport};
 use titan_engine::state::detached::{Detached, Protocol};
 use titan_engine::state::now_ms;
+use tokio::sync::Mutex;
 use tokio::task::JoinSet;
+use tokio::time::sleep;
 
 use super::placement::{Connectivity, Placement, can_run_detached};
 use crate::connection::{Connection, Connector, daemon_name};
@@ -20,9 +22,11 @@ use crate::membership::{Membership, Node, NodeId};
 use crate::protocol::{Call, Listening, Reply};
 use crate::tls::Authority;
 use crate::transfer::Source;
+use crate::wire;
 
 /// Difference between two wall clocks from which on the user is told.
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(300);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Receives messages for the user.
 pub type Report<'r> = &'r mut dyn FnMut(&str);
@@ -39,7 +43,11 @@ pub(super) struct Daemons {
 
 struct Member {
     host: Host,
-    connection: Connection,
+    connection: Arc<Mutex<Connection>>,
+    /// Keeps the daemon from timing out while the handover waits for tasks or for other hosts.
+    _keepalive: JoinSet<()>,
+    /// Size of the agent, if it had to be uploaded.
+    sent_bytes: u64,
     listening: Listening,
     /// How far the host's clock is ahead of the local one.
     skew_ms: i128,
@@ -167,14 +175,12 @@ impl Daemons {
 
     pub(super) async fn upload(&mut self, sources: &[Source]) -> Result<(), Error> {
         let Member { host, connection, .. } = &mut self.members[usize::from(self.replicas[0]) - 1];
-        connection.upload(sources).await.map_err(|problem| failed(host, &problem))
+        connection.lock().await.upload(sources).await.map_err(|problem| failed(host, &problem))
     }
 
     /// Returns how many bytes of the agent were sent to each host.
     pub(super) fn sent_bytes(&self) -> impl Iterator<Item = (&str, u64)> {
-        self.members
-            .iter()
-            .map(|member| (member.host.name.as_str(), member.connection.link.story.sent_bytes.unwrap_or(0)))
+        self.members.iter().map(|member| (member.host.name.as_str(), member.sent_bytes))
     }
 
     /// Makes the configuration durable, and returns the record that commits the handover.
@@ -204,9 +210,12 @@ impl Daemons {
         call: impl Fn(NodeId) -> Call,
     ) -> Result<Vec<T>, Error> {
         let mut calls = JoinSet::new();
-        for (id, mut member) in self.connectivity.ids().zip(std::mem::take(&mut self.members)) {
+        for (id, member) in self.connectivity.ids().zip(std::mem::take(&mut self.members)) {
             let call = call(id);
-            calls.spawn(async move { (id, member.connection.call(&call).await, member) });
+            calls.spawn(async move {
+                let reply = member.connection.lock().await.call(&call).await;
+                (id, reply, member)
+            });
         }
         let mut finished = calls.join_all().await;
         finished.sort_by_key(|(id, ..)| *id);
@@ -231,7 +240,10 @@ impl Member {
         let advertised = host.advertise.as_ref().and_then(|it| it.port).map(|port| Ports { first: port, last: port });
         let listening: Listening = connection.call(&Call::Listen { ports: ports.or(advertised) }).await?;
         let skew_ms = i128::from(listening.now_ms) - i128::from(now_ms());
-        Ok(Self { host, connection, listening, skew_ms })
+        let sent_bytes = connection.link.story.sent_bytes.unwrap_or(0);
+        let (connection, mut keepalive) = (Arc::new(Mutex::new(connection)), JoinSet::new());
+        keepalive.spawn(keep_alive(Arc::clone(&connection)));
+        Ok(Self { host, connection, _keepalive: keepalive, sent_bytes, listening, skew_ms })
     }
 
     fn node(&self, secret: u64, certificate: &[u8]) -> Node {
@@ -246,6 +258,15 @@ impl Member {
 
     fn describe_skew(&self) -> Option<String> {
         describe_skew(&self.host.name, self.skew_ms)
+    }
+}
+
+async fn keep_alive(connection: Arc<Mutex<Connection>>) {
+    loop {
+        sleep(KEEPALIVE_INTERVAL).await;
+        if wire::send(&mut *connection.lock().await.link.writer, &Call::KeepAlive).await.is_err() {
+            return;
+        }
     }
 }
 

@@ -20,8 +20,8 @@ use crate::protocol::{AgentStart, Call, Outcome, ReplicaStatus, Reply, Upload};
 use crate::transfer::{self, Source};
 use crate::{diagnostics, wire};
 
-/// Maximum silence of a client, which keeps its connections open while a handover waits for local tasks.
-const CLIENT_IDLE_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3600);
+/// Maximum silence of a client. A machine that has lost power does not close its connections.
+const CLIENT_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time in which the leader must answer a follower that asks for its status.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -92,6 +92,7 @@ async fn answer_calls(daemon: &Arc<Daemon>, caller: Caller, mut stream: Stream) 
                 return daemon.raft()?.serve(id, stream).await;
             }
             Call::Ping => reply(to, Ok(())).await?,
+            Call::KeepAlive => {}
         }
     }
 }
