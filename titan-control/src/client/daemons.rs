@@ -186,13 +186,18 @@ impl Daemons {
     /// Makes the configuration durable, and returns the record that commits the handover.
     pub(super) async fn stage(&mut self, cluster: &Cluster) -> Result<Detached, Error> {
         self.call_all::<()>(|_| Call::Stage).await?;
+        Ok(self.record(cluster))
+    }
+
+    /// Returns what a client needs to find these daemons again.
+    pub(super) fn record(&self, cluster: &Cluster) -> Detached {
         let hosts = |are_replicas: bool| {
             let members =
                 self.connectivity.ids().zip(&self.members).filter(|(id, _)| self.replicas.contains(id) == are_replicas);
             members.map(|(_, member)| member.host.clone()).collect()
         };
         let (replicas, workers, ssh) = (hosts(true), hosts(false), cluster.ssh.clone());
-        Ok(Detached { replicas, workers, ssh, secret: self.secret, adopted: None, protocol: Protocol::Raft })
+        Detached { replicas, workers, ssh, secret: self.secret, adopted: None, protocol: Protocol::Raft }
     }
 
     /// Tells the daemons that the handover is committed.
@@ -200,8 +205,14 @@ impl Daemons {
         self.call_all::<bool>(|_| Call::Start).await.map(drop)
     }
 
-    pub(super) async fn remove(&mut self) {
-        let _ = self.call_all::<()>(|_| Call::Remove).await;
+    /// Returns the hosts that may still have files.
+    pub(super) async fn remove(&mut self) -> Vec<String> {
+        let replies = self.call_each::<()>(|_| Call::Remove).await;
+        replies.into_iter().zip(self.hosts()).filter_map(|(reply, host)| reply.is_err().then_some(host)).collect()
+    }
+
+    pub(super) fn hosts(&self) -> Vec<String> {
+        self.connectivity.hosts.clone()
     }
 
     /// Makes a call on all daemons at once. Each gets its call even if another fails.
@@ -209,6 +220,14 @@ impl Daemons {
         &mut self,
         call: impl Fn(NodeId) -> Call,
     ) -> Result<Vec<T>, Error> {
+        let replies = self.call_each(call).await.into_iter().zip(&self.members);
+        replies.map(|(reply, member)| reply.map_err(|problem| failed(&member.host, &problem))).collect()
+    }
+
+    async fn call_each<T: DeserializeOwned + Send + 'static>(
+        &mut self,
+        call: impl Fn(NodeId) -> Call,
+    ) -> Vec<Reply<T>> {
         let mut calls = JoinSet::new();
         for (id, member) in self.connectivity.ids().zip(std::mem::take(&mut self.members)) {
             let call = call(id);
@@ -223,10 +242,6 @@ impl Daemons {
             finished.into_iter().map(|(_, reply, member)| (reply, member)).unzip();
         self.members = members;
         replies
-            .into_iter()
-            .zip(&self.members)
-            .map(|(reply, member)| reply.map_err(|problem| failed(&member.host, &problem)))
-            .collect()
     }
 }
 

@@ -153,6 +153,8 @@ impl Client {
         report: Report<'_>,
     ) -> Result<Handover, Error> {
         let daemons = Daemons::start(&self.transport, &specification.batch.cluster, report).await?;
+        // Neither a killed client nor a host that reboots removes what is uploaded from now on.
+        daemons.record(&specification.batch.cluster).set_leftover(&self.batch.path, &daemons.hosts());
         let (batch, uploaded) = (self.batch.path.clone(), HashSet::new());
         let mut handover = Handover { batch, specification, daemons, uploaded, _directory: None, _lock: lock };
         match handover.daemons.configure(self.batch.id.as_str(), placement, report).await {
@@ -218,6 +220,7 @@ impl Handover {
             Err(error) => return Err(self.abandon(error).await),
         };
         tracing::info!(replicas = ?detached.replica_names(), "the handover is committed");
+        detached.set_leftover(&self.batch, &[]);
         // From here on, a failure is one that the group has to survive like any later one.
         if let Err(error) = self.daemons.activate().await {
             report(&format!("{}; check the batch with 'titan status'", error.problem));
@@ -226,10 +229,11 @@ impl Handover {
     }
 
     async fn abandon(self, error: Error) -> Error {
-        let Self { mut daemons, _lock: lock, .. } = self;
+        let Self { batch, specification, mut daemons, _lock: lock, .. } = self;
         // The manager continues first: a host that has failed may take long to time out.
         drop(lock);
-        daemons.remove().await;
+        let unreachable = daemons.remove().await;
+        daemons.record(&specification.batch.cluster).set_leftover(&batch, &unreachable);
         error
     }
 

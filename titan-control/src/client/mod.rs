@@ -195,12 +195,24 @@ impl Client {
         unreachable
     }
 
-    /// Removes the copies that [`Client::release`] could not. Returns the hosts that are still unreachable.
+    /// Removes the copies that [`Client::release`] or a failed handover has left. Returns the hosts that are still unreachable.
     pub async fn remove_leftovers(&self) -> Vec<String> {
-        let Some(leftover) = Detached::leftover(&self.batch.path) else { return Vec::new() };
-        let unreachable = self.remove(&leftover).await;
-        leftover.set_leftover(&self.batch.path, &unreachable);
-        unreachable
+        // In this order, so that daemons that are about to be committed are never taken for leftovers.
+        let (path, mut remaining) = (&self.batch.path, Vec::new());
+        let (leftovers, handover, owner) = (Detached::leftovers(path), lock::handover(path), Detached::of(path));
+        for mut leftover in leftovers {
+            if handover.is_some() || owner.as_ref().is_some_and(|owner| owner.secret == leftover.secret) {
+                continue;
+            }
+            if leftover.protocol == Protocol::Raft {
+                // Looking for a leader would start the replicas of a handover that was never committed.
+                leftover.workers.append(&mut leftover.replicas);
+            }
+            let unreachable = self.remove(&leftover).await;
+            leftover.set_leftover(path, &unreachable);
+            remaining.extend(unreachable);
+        }
+        remaining
     }
 
     async fn remove(&self, detached: &Detached) -> Vec<String> {

@@ -1,5 +1,6 @@
 //! The local record of a batch that runs on its hosts. Writing it commits a handover.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, Write};
 use std::path::Path;
@@ -12,7 +13,7 @@ use super::{disk, make_file, replace_file};
 
 // The first two names, like the renamed fields below, are part of the stored format.
 const FILE: &str = "deputies.json";
-const LEFTOVER_FILE: &str = "deputies-left.json";
+const LEFTOVER_PREFIX: &str = "deputies-left";
 const STATUS_FILE: &str = "remote-status.json";
 
 /// The hosts that have a batch, and how to reach them.
@@ -51,7 +52,19 @@ impl Detached {
 
     /// Returns the daemons that could not be told to delete their copy of the batch.
     pub fn leftover(batch: &Path) -> Option<Self> {
-        Self::read(&batch.join(LEFTOVER_FILE))
+        Self::leftovers(batch).pop()
+    }
+
+    /// Returns the daemons of each handover, committed or not, that may still have a copy of the batch.
+    pub fn leftovers(batch: &Path) -> Vec<Self> {
+        Self::leftover_files(batch).into_values().collect()
+    }
+
+    fn leftover_files(batch: &Path) -> BTreeMap<String, Self> {
+        let names =
+            fs::read_dir(batch).into_iter().flatten().flatten().filter_map(|it| it.file_name().into_string().ok());
+        let names = names.filter(|name| name.starts_with(LEFTOVER_PREFIX) && name.ends_with(".json"));
+        names.filter_map(|name| Self::read(&batch.join(&name)).map(|leftover| (name, leftover))).collect()
     }
 
     fn read(path: &Path) -> Option<Self> {
@@ -77,16 +90,19 @@ impl Detached {
 
     /// Makes the batch local again, and remembers the `unreachable` hosts for `titan clean`.
     pub fn release(&self, batch: &Path, unreachable: &[String]) {
+        self.set_leftover(batch, unreachable);
         let _ = fs::remove_file(batch.join(FILE));
         let _ = fs::remove_file(batch.join(STATUS_FILE));
-        self.set_leftover(batch, unreachable);
     }
 
+    /// Records which of these daemons may have a copy of the batch that nobody else will remove.
     pub fn set_leftover(&self, batch: &Path, unreachable: &[String]) {
         let replicas: Vec<Host> = self.hosts().filter(|host| unreachable.contains(&host.name)).cloned().collect();
+        let existing = Self::leftover_files(batch).into_iter().find(|(_, leftover)| leftover.secret == self.secret);
+        let name = existing.map_or_else(|| format!("{LEFTOVER_PREFIX}-{:016x}.json", self.secret), |(name, _)| name);
         let _ = match replicas.is_empty() {
-            true => fs::remove_file(batch.join(LEFTOVER_FILE)),
-            false => Self { replicas, workers: Vec::new(), ..self.clone() }.write_as(batch, LEFTOVER_FILE),
+            true => fs::remove_file(batch.join(name)),
+            false => Self { replicas, workers: Vec::new(), ..self.clone() }.write_as(batch, &name),
         };
     }
 
