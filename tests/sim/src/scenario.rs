@@ -113,6 +113,8 @@ pub(crate) enum Fault {
     KillManager,
     KillAgent,
     PowerLoss,
+    /// Kills all processes of a machine without closing their connections. Its disk loses nothing.
+    Crash,
     FullDisk,
     ResetConnections,
     Isolate,
@@ -138,7 +140,10 @@ impl Scenario {
         let local_slots = random.pick(&[0, 0, 0, 1]);
         let slots: Vec<u32> = [local_slots].into_iter().chain((0..hosts).map(|_| random.pick(&[1, 1, 2]))).collect();
         let has_only_services = random.chance(12);
-        let jobs = if has_only_services { services(random) } else { jobs(random, slots.iter().sum()) };
+        let mut jobs = if has_only_services { services(random) } else { jobs(random, slots.iter().sum()) };
+        if random.clone().fork().chance(20) {
+            jobs.iter_mut().flat_map(|job| &mut job.tasks).for_each(|task| task.output_bytes = 0);
+        }
         Self {
             seed,
             lease: Duration::from_secs(random.pick(&[5, 12, 12])),
@@ -169,6 +174,10 @@ impl Scenario {
 
     pub(crate) fn task(&self, task: TaskId) -> TaskPlan {
         self.job(task).tasks[task.index as usize]
+    }
+
+    pub(crate) fn has_output(&self) -> bool {
+        self.jobs.iter().flat_map(|job| &job.tasks).any(|task| task.output_bytes > 0)
     }
 
     /// True if the batch runs until it is cancelled.

@@ -22,8 +22,10 @@ use crate::{faults, idle};
 const FINISH_TIMEOUT: Duration = Duration::from_secs(150);
 /// Time after the last fault in which all replicas must be up to date.
 const UPDATE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time beyond the lease in which all processes must exit.
-const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time beyond the lease in which all agents must exit.
+const AGENT_EXIT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time in which a daemon must notice that its client has vanished, even in the middle of an upload.
+const DAEMON_EXIT_TIMEOUT: Duration = Duration::from_secs(130);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Whether a simulation prints its events.
@@ -89,7 +91,7 @@ async fn play_schedule(world: &Arc<World>, user: &Arc<User>) {
             }
             Step::Interrupt => user.interrupt(),
             Step::Fault(fault, target, duration) => {
-                pending.spawn_local(faults::inject(Arc::clone(world), fault, target, duration));
+                pending.spawn_local(faults::inject(Arc::clone(world), Arc::clone(user), fault, target, duration));
             }
         }
     }
@@ -122,18 +124,26 @@ async fn finish(world: &World, user: &Arc<User>) {
     }
 }
 
-async fn check_cleanup(world: &World, user: &Arc<User>) {
+async fn check_cleanup(world: &World, user: &User) {
+    if user.is_clean_advised() {
+        user.clean().await;
+    }
+    wait_for_exit(world, world.scenario.lease + AGENT_EXIT_TIMEOUT, |role| matches!(role, Role::Agent { .. })).await;
+    wait_for_exit(world, DAEMON_EXIT_TIMEOUT, |_| true).await;
+    // Only this removes the files of a handover whose client or daemon was killed.
     user.clean().await;
-    let deadline = Instant::now() + world.scenario.lease + CLEANUP_TIMEOUT;
-    for machine in world.scenario.machines() {
-        while let Some(process) = world.processes(machine, |_| true).first() {
-            if Instant::now() > deadline {
-                return world.oracle.fail(Rule::Leftover, format!("{} is still running", process.name()));
-            }
-            sleep(POLL_INTERVAL).await;
+    wait_for_exit(world, DAEMON_EXIT_TIMEOUT, |_| true).await;
+    if let Some(file) = world.scenario.machines().skip(1).find_map(|host| world.disk(host).files().pop()) {
+        world.oracle.fail(Rule::Leftover, format!("{} was not removed", file.display()));
+    }
+}
+
+async fn wait_for_exit(world: &World, limit: Duration, is_wanted: impl Fn(&Role) -> bool) {
+    let deadline = Instant::now() + limit;
+    while let Some(process) = world.scenario.machines().find_map(|machine| world.processes(machine, &is_wanted).pop()) {
+        if Instant::now() > deadline {
+            return world.oracle.fail(Rule::Leftover, format!("{} is still running", process.name()));
         }
-        if let Some(file) = world.disk(machine).files().first().filter(|_| machine != MachineId::LOCAL) {
-            world.oracle.fail(Rule::Leftover, format!("{} was not removed", file.display()));
-        }
+        sleep(POLL_INTERVAL).await;
     }
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use tokio::time::Instant;
 use tracing::field::Field;
 use tracing::span::{Attributes, Id, Record};
-use tracing::{Event, Metadata, Subscriber};
+use tracing::{Event, Level, Metadata, Subscriber};
 
 thread_local! {
     /// Name of the process that is being polled. Unknown for tasks that the product spawns itself.
@@ -39,7 +39,7 @@ impl Printer {
 
 impl Subscriber for Printer {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
-        metadata.is_event() && metadata.target().starts_with("titan")
+        metadata.is_event() && *metadata.level() <= Level::DEBUG && metadata.target().starts_with("titan")
     }
 
     fn event(&self, event: &Event<'_>) {
@@ -54,7 +54,7 @@ impl Subscriber for Printer {
         let process = PROCESS.with_borrow(Clone::clone).unwrap_or_default();
         let (seconds, text) = (self.start.elapsed().as_secs_f64(), text.replace(&self.root, ""));
         // The reader may be `head`.
-        let _ = writeln!(io::stdout(), "{seconds:8.3} {process:<18} {source:<7}{text}");
+        let _ = writeln!(io::stdout(), "{seconds:8.3} {process:<18.18} {source:<7}{text}");
     }
 
     fn new_span(&self, _: &Attributes<'_>) -> Id {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -25,7 +26,7 @@ use titan_manager::journal::Past;
 use titan_manager::{End, Manager};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
-use tracing::{debug, info};
+use tracing::info;
 
 use crate::oracle::Oracle;
 use crate::outcome::Rule;
@@ -39,6 +40,8 @@ use crate::world::{Role, World};
 pub(crate) struct User {
     world: Arc<World>,
     foreground: Mutex<Option<Foreground>>,
+    /// True if the user was told that some hosts still have the batch.
+    is_clean_advised: AtomicBool,
 }
 
 /// The process that delivers results.
@@ -49,7 +52,7 @@ struct Foreground {
 
 impl User {
     pub(crate) fn new(world: Arc<World>) -> Arc<Self> {
-        Arc::new(Self { world, foreground: Mutex::default() })
+        Arc::new(Self { world, foreground: Mutex::default(), is_clean_advised: AtomicBool::new(false) })
     }
 
     /// Starts a command, unless the local machine is off or the same request is still in progress.
@@ -90,12 +93,20 @@ impl User {
         }
     }
 
+    pub(crate) fn is_detached(&self) -> bool {
+        self.batch().is_some_and(|batch| Detached::of(&batch.path).is_some())
+    }
+
     pub(crate) fn is_finished(&self) -> bool {
         self.batch().is_some_and(|batch| EndMark::read(&batch.path).is_some() && Detached::of(&batch.path).is_none())
     }
 
     pub(crate) fn is_cancelled(&self) -> bool {
         self.batch().and_then(|batch| EndMark::read(&batch.path)).is_some_and(|end| end.state == BatchState::Cancelled)
+    }
+
+    pub(crate) fn is_clean_advised(&self) -> bool {
+        self.is_clean_advised.load(Ordering::Relaxed)
     }
 
     /// Runs `titan clean`, which removes the batch from hosts that were unreachable earlier.
@@ -184,6 +195,7 @@ impl User {
     }
 
     async fn detach(&self, store: &Store, batch: &Stored, managers: usize) -> Result<&'static str, Error> {
+        self.world.oracle.detach_requested();
         let (client, mut guard) = (self.client(batch), self.guard(Stake::Handover));
         let result = match client.prepare_detach(store, &refuse, &Placement::Count(managers), &mut report).await {
             Ok(handover) => handover.commit(&mut report).await,
@@ -218,7 +230,9 @@ impl User {
                 return Ok(result);
             }
         }
-        client.release(&detached).await;
+        if !client.release(&detached).await.is_empty() {
+            self.is_clean_advised.store(true, Ordering::Relaxed);
+        }
         Ok("ok")
     }
 
@@ -344,11 +358,7 @@ impl Drop for ExitGuard<'_> {
 struct Invariants;
 
 impl Observer for Invariants {
-    fn note(&mut self, notification: &Notification) {
-        if !matches!(notification, Notification::Moved { .. } | Notification::UpToDate) {
-            debug!("{notification:?}");
-        }
-    }
+    fn note(&mut self, _: &Notification) {}
 
     fn wants_sessions(&self) -> bool {
         false

@@ -130,7 +130,9 @@ impl Oracle {
             JobKind::Service if may_overlap && history.disturbed_until.is_some() => None,
             JobKind::Service => {
                 let last = history.executions_of(start.task).last();
-                last.filter(|last| last.start.version == start.version && !history.is_excused(last))
+                // A detach moves replicas off the hosts that it leaves out, by stopping them gracefully.
+                let is_moved = |last: &Execution| history.is_detach_requested && last.exit == Some(Exit::Success);
+                last.filter(|last| last.start.version == start.version && !history.is_excused(last) && !is_moved(last))
             }
         };
         needless.map_or(Ok(()), |Execution { start, exit, .. }| {

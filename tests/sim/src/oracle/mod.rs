@@ -44,6 +44,7 @@ struct History {
     interruptions: Vec<Interruption>,
     /// True if a process that delivers results ended abruptly, so that it may not have recorded a delivery.
     may_redeliver: bool,
+    is_detach_requested: bool,
     cancel_requested: Option<Instant>,
     cancel_acknowledged: Option<Instant>,
     requested_version: u32,
@@ -127,6 +128,10 @@ impl Oracle {
 
     pub(crate) fn allow_redelivery(&self) {
         lock(&self.history).may_redeliver = true;
+    }
+
+    pub(crate) fn detach_requested(&self) {
+        lock(&self.history).is_detach_requested = true;
     }
 
     pub(crate) fn cancel_requested(&self) {
