@@ -17,6 +17,7 @@ use titan_proto::message::Part;
 
 use crate::scenario::{JobKind, JobPlan, MachineId, Scenario, ValueSource};
 
+pub(crate) const UNHEALTHY_AFTER: Duration = Duration::from_secs(3);
 const VALUES_FILE: &str = "values";
 const STOP_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -60,7 +61,7 @@ fn cluster(scenario: &Scenario) -> Cluster {
     let scheduler = Scheduler {
         tick: Duration::from_millis(500),
         heartbeat: Duration::from_secs(1),
-        unhealthy_after: Duration::from_secs(3),
+        unhealthy_after: UNHEALTHY_AFTER,
         lease: scenario.lease,
         // Every fault is repaired, so neither limit may end a task or the batch.
         wait_for_hosts: Some(Duration::from_secs(600)),

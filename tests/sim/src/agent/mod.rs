@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use titan_agent::admission::{Admission, Conversation, admit};
-use titan_agent::core::{self, Effect, Event, MAX_TICK};
+use titan_agent::core::{self, Effect, Event};
 use titan_proto::frame::{Decoder, Received};
 use titan_proto::handshake::{GOODBYE, Hello, Opening, Role, Surroundings};
 use titan_proto::id::{AttemptId, Epoch, SessionId, TaskId};
@@ -29,9 +29,10 @@ use crate::network::Socket;
 use crate::oracle::{AgentEnd, AgentId, Exit, Oracle, Start};
 use crate::random::Random;
 use crate::scenario::{JobKind, MachineId, Scenario};
-use crate::workload::parse_command;
+use crate::workload::{UNHEALTHY_AFTER, parse_command};
 use commands::{Action, Commands};
 
+const TICK_INTERVAL: Duration = Duration::from_millis(500);
 const FIRST_HEARTBEAT: Duration = Duration::from_secs(10);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(60);
 const READ_BYTES: usize = 16 << 10;
@@ -73,6 +74,8 @@ pub(crate) struct Agent {
     produced: BTreeMap<AttemptId, u64>,
     /// Attempts of an earlier manager that are not adopted yet, with their unacknowledged output.
     unadopted: BTreeMap<AttemptId, Vec<u8>>,
+    /// True if the manager has had reason to consider the host unhealthy, and has not used it since.
+    is_cut_off: bool,
     end: Option<AgentEnd>,
 }
 
@@ -92,6 +95,7 @@ impl Agent {
             commands: Commands::default(),
             produced: BTreeMap::new(),
             unadopted: BTreeMap::new(),
+            is_cut_off: false,
             end: None,
         }
     }
@@ -115,7 +119,7 @@ impl Agent {
                 Wakeup::Timer => self.run_commands(),
             }
             if Instant::now() >= next_tick {
-                next_tick = Instant::now() + MAX_TICK / 2;
+                next_tick = Instant::now() + TICK_INTERVAL;
                 self.tick();
             }
         }
@@ -127,6 +131,7 @@ impl Agent {
 
     fn tick(&mut self) {
         self.handle(Event::Tick);
+        self.is_cut_off |= self.now().since(self.core.lease().0) + TICK_INTERVAL >= UNHEALTHY_AFTER;
         let is_overdue =
             |open: &Connection| matches!(open.stage, Stage::Handshake(_)) && open.opened.elapsed() > HANDSHAKE_TIMEOUT;
         if self.connection.as_ref().is_some_and(is_overdue) {
@@ -268,6 +273,7 @@ impl Agent {
         if let ToAgent::Acknowledge { attempt } = message {
             self.oracle.acknowledged(attempt);
         }
+        self.is_cut_off &= !matches!(message, ToAgent::Configure(_) | ToAgent::Start { .. });
         self.handle(Event::Message(message));
     }
 
@@ -356,7 +362,11 @@ impl Agent {
 impl Drop for Agent {
     /// The agent's watcher kills all commands, however the agent exits.
     fn drop(&mut self) {
-        self.oracle.agent_exited(self.id, self.end.unwrap_or(AgentEnd::Killed));
+        let end = match self.end {
+            Some(AgentEnd::Dismissed) if self.is_cut_off => AgentEnd::CutOff,
+            end => end.unwrap_or(AgentEnd::Killed),
+        };
+        self.oracle.agent_exited(self.id, end);
     }
 }
 

@@ -23,6 +23,8 @@ pub(crate) enum AgentEnd {
     /// A fault killed the agent or its host.
     Killed,
     LeaseExpired,
+    /// A manager made the agent exit after its host had been unreachable for longer than `unhealthy_after`.
+    CutOff,
     /// A manager made the agent exit.
     Dismissed,
 }
@@ -183,7 +185,12 @@ impl History {
     /// True if the outcome of an execution was lost with its agent, or dropped because the batch was interrupted.
     pub(super) fn is_excused(&self, execution: &Execution) -> bool {
         let Execution { start, acknowledged, .. } = execution;
-        let has_failed = matches!(self.agents[start.agent.0].end, Some(AgentEnd::Killed | AgentEnd::LeaseExpired));
+        let has_failed = match self.agents[start.agent.0].end {
+            Some(AgentEnd::Killed | AgentEnd::LeaseExpired) => true,
+            // A detach does not wait for the lease of an unreachable host that it leaves out.
+            Some(AgentEnd::CutOff) => self.is_detach_requested,
+            Some(AgentEnd::Dismissed) | None => false,
+        };
         let is_interrupted = self.interruptions.iter().any(|interruption| {
             start.attempt.epoch <= interruption.epoch && acknowledged.is_none_or(|at| at >= interruption.since)
         });
