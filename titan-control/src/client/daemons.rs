@@ -86,7 +86,7 @@ impl Daemons {
         let hosts: Vec<Host> = cluster.hosts.iter().filter(|host| can_run_detached(host)).cloned().collect();
         // Each handover has its own names, so it never meets what an earlier one has left on an unreachable host.
         let (connector, secret) =
-            (Connector::new(transport, hosts.clone(), &cluster.ssh)?, RandomState::new().hash_one(now_ms()));
+            (Connector::new(transport, hosts.clone(), &cluster.ssh)?, RandomState::new().hash_one(0));
         let mut starts = JoinSet::new();
         for (index, host) in hosts.into_iter().enumerate() {
             let (connector, ports) = (connector.clone(), cluster.scheduler.ports);
