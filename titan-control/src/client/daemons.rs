@@ -12,7 +12,9 @@ use titan_config::units::human_duration;
 use titan_engine::launch::{Direct, Transport};
 use titan_engine::state::detached::{Detached, Protocol};
 use titan_engine::state::now_ms;
+use tokio::sync::Mutex;
 use tokio::task::JoinSet;
+use tokio::time::sleep;
 
 use super::placement::{Connectivity, Placement, can_run_detached};
 use crate::connection::{Connection, Connector, daemon_name};
@@ -20,9 +22,11 @@ use crate::membership::{Membership, Node, NodeId};
 use crate::protocol::{Call, Listening, Reply};
 use crate::tls::Authority;
 use crate::transfer::Source;
+use crate::wire;
 
 /// Difference between two wall clocks from which on the user is told.
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(300);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Receives messages for the user.
 pub type Report<'r> = &'r mut dyn FnMut(&str);
@@ -39,7 +43,11 @@ pub(super) struct Daemons {
 
 struct Member {
     host: Host,
-    connection: Connection,
+    connection: Arc<Mutex<Connection>>,
+    /// Keeps the daemon from timing out while the handover waits for tasks or for other hosts.
+    _keepalive: JoinSet<()>,
+    /// Size of the agent, if it had to be uploaded.
+    sent_bytes: u64,
     listening: Listening,
     /// How far the host's clock is ahead of the local one.
     skew_ms: i128,
@@ -78,7 +86,7 @@ impl Daemons {
         let hosts: Vec<Host> = cluster.hosts.iter().filter(|host| can_run_detached(host)).cloned().collect();
         // Each handover has its own names, so it never meets what an earlier one has left on an unreachable host.
         let (connector, secret) =
-            (Connector::new(transport, hosts.clone(), &cluster.ssh)?, RandomState::new().hash_one(now_ms()));
+            (Connector::new(transport, hosts.clone(), &cluster.ssh)?, RandomState::new().hash_one(0));
         let mut starts = JoinSet::new();
         for (index, host) in hosts.into_iter().enumerate() {
             let (connector, ports) = (connector.clone(), cluster.scheduler.ports);
@@ -167,26 +175,29 @@ impl Daemons {
 
     pub(super) async fn upload(&mut self, sources: &[Source]) -> Result<(), Error> {
         let Member { host, connection, .. } = &mut self.members[usize::from(self.replicas[0]) - 1];
-        connection.upload(sources).await.map_err(|problem| failed(host, &problem))
+        connection.lock().await.upload(sources).await.map_err(|problem| failed(host, &problem))
     }
 
     /// Returns how many bytes of the agent were sent to each host.
     pub(super) fn sent_bytes(&self) -> impl Iterator<Item = (&str, u64)> {
-        self.members
-            .iter()
-            .map(|member| (member.host.name.as_str(), member.connection.link.story.sent_bytes.unwrap_or(0)))
+        self.members.iter().map(|member| (member.host.name.as_str(), member.sent_bytes))
     }
 
     /// Makes the configuration durable, and returns the record that commits the handover.
     pub(super) async fn stage(&mut self, cluster: &Cluster) -> Result<Detached, Error> {
         self.call_all::<()>(|_| Call::Stage).await?;
+        Ok(self.record(cluster))
+    }
+
+    /// Returns what a client needs to find these daemons again.
+    pub(super) fn record(&self, cluster: &Cluster) -> Detached {
         let hosts = |are_replicas: bool| {
             let members =
                 self.connectivity.ids().zip(&self.members).filter(|(id, _)| self.replicas.contains(id) == are_replicas);
             members.map(|(_, member)| member.host.clone()).collect()
         };
         let (replicas, workers, ssh) = (hosts(true), hosts(false), cluster.ssh.clone());
-        Ok(Detached { replicas, workers, ssh, secret: self.secret, adopted: None, protocol: Protocol::Raft })
+        Detached { replicas, workers, ssh, secret: self.secret, adopted: None, protocol: Protocol::Raft }
     }
 
     /// Tells the daemons that the handover is committed.
@@ -194,8 +205,14 @@ impl Daemons {
         self.call_all::<bool>(|_| Call::Start).await.map(drop)
     }
 
-    pub(super) async fn remove(&mut self) {
-        let _ = self.call_all::<()>(|_| Call::Remove).await;
+    /// Returns the hosts that may still have files.
+    pub(super) async fn remove(&mut self) -> Vec<String> {
+        let replies = self.call_each::<()>(|_| Call::Remove).await;
+        replies.into_iter().zip(self.hosts()).filter_map(|(reply, host)| reply.is_err().then_some(host)).collect()
+    }
+
+    pub(super) fn hosts(&self) -> Vec<String> {
+        self.connectivity.hosts.clone()
     }
 
     /// Makes a call on all daemons at once. Each gets its call even if another fails.
@@ -203,10 +220,21 @@ impl Daemons {
         &mut self,
         call: impl Fn(NodeId) -> Call,
     ) -> Result<Vec<T>, Error> {
+        let replies = self.call_each(call).await.into_iter().zip(&self.members);
+        replies.map(|(reply, member)| reply.map_err(|problem| failed(&member.host, &problem))).collect()
+    }
+
+    async fn call_each<T: DeserializeOwned + Send + 'static>(
+        &mut self,
+        call: impl Fn(NodeId) -> Call,
+    ) -> Vec<Reply<T>> {
         let mut calls = JoinSet::new();
-        for (id, mut member) in self.connectivity.ids().zip(std::mem::take(&mut self.members)) {
+        for (id, member) in self.connectivity.ids().zip(std::mem::take(&mut self.members)) {
             let call = call(id);
-            calls.spawn(async move { (id, member.connection.call(&call).await, member) });
+            calls.spawn(async move {
+                let reply = member.connection.lock().await.call(&call).await;
+                (id, reply, member)
+            });
         }
         let mut finished = calls.join_all().await;
         finished.sort_by_key(|(id, ..)| *id);
@@ -214,10 +242,6 @@ impl Daemons {
             finished.into_iter().map(|(_, reply, member)| (reply, member)).unzip();
         self.members = members;
         replies
-            .into_iter()
-            .zip(&self.members)
-            .map(|(reply, member)| reply.map_err(|problem| failed(&member.host, &problem)))
-            .collect()
     }
 }
 
@@ -231,7 +255,10 @@ impl Member {
         let advertised = host.advertise().and_then(|it| it.port).map(|port| Ports { first: port, last: port });
         let listening: Listening = connection.call(&Call::Listen { ports: ports.or(advertised) }).await?;
         let skew_ms = i128::from(listening.now_ms) - i128::from(now_ms());
-        Ok(Self { host, connection, listening, skew_ms })
+        let sent_bytes = connection.link.story.sent_bytes.unwrap_or(0);
+        let (connection, mut keepalive) = (Arc::new(Mutex::new(connection)), JoinSet::new());
+        keepalive.spawn(keep_alive(Arc::clone(&connection)));
+        Ok(Self { host, connection, _keepalive: keepalive, sent_bytes, listening, skew_ms })
     }
 
     fn node(&self, secret: u64, certificate: &[u8]) -> Node {
@@ -246,6 +273,15 @@ impl Member {
 
     fn describe_skew(&self) -> Option<String> {
         describe_skew(&self.host.name, self.skew_ms)
+    }
+}
+
+async fn keep_alive(connection: Arc<Mutex<Connection>>) {
+    loop {
+        sleep(KEEPALIVE_INTERVAL).await;
+        if wire::send(&mut *connection.lock().await.link.writer, &Call::KeepAlive).await.is_err() {
+            return;
+        }
     }
 }
 
