@@ -30,7 +30,7 @@ pub mod faults;
 mod files;
 pub mod machine;
 mod own_file;
-mod own_folder;
+pub mod own_folder;
 mod panics;
 mod process;
 mod room;

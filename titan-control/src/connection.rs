@@ -1,16 +1,18 @@
 //! Reaches a host's daemon the way its agent is reached, and starts it if it is not running.
 
+use std::collections::BTreeMap;
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use serde::de::DeserializeOwned;
 use titan_config::Error;
 use titan_config::cluster::{Cluster, Host, SshOptions};
 use titan_engine::driver::handshake::meeting;
-use titan_engine::launch::{LaunchError, Launching, Link, Transport};
-use tokio::time::timeout;
+use titan_engine::faults::lock;
+use titan_engine::launch::{Lasting, LaunchError, Launching, Link, Transport};
+use tokio::time::{Instant, timeout};
 
 use crate::protocol::{Call, Reply, Upload};
 use crate::transfer::{self, Source};
@@ -22,6 +24,9 @@ pub(crate) const DAEMON_PREFIX: &str = "daemon";
 pub(crate) const BY_BATCH_PREFIX: &str = "daemonof";
 /// Time in which a daemon must reply.
 pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
+/// Pause after a failed login, and after one that was refused: some hosts ban addresses that fail often.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+const REFUSED_RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// Returns the name of a host's daemon. Nobody who lacks the secret can guess it.
 pub(crate) fn daemon_name(secret: u64, host: &str) -> String {
@@ -33,6 +38,8 @@ pub(crate) fn daemon_name(secret: u64, host: &str) -> String {
 pub(crate) struct Connector {
     transport: Arc<dyn Transport>,
     launching: Arc<Launching>,
+    /// The last failure to reach each host, and until when it is repeated instead of logging in again.
+    failures: Arc<Mutex<BTreeMap<String, (LaunchError, Instant)>>>,
 }
 
 /// A connection to a daemon.
@@ -46,17 +53,24 @@ impl Connector {
         static COUNT: AtomicUsize = AtomicUsize::new(0);
         let name = format!("client-{}-{}", std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
         let launching = transport.launching(&Cluster { hosts, ssh: ssh.clone(), ..Cluster::default() }, &name, None)?;
-        Ok(Self { transport: Arc::clone(transport), launching: Arc::new(launching) })
+        Ok(Self { transport: Arc::clone(transport), launching: Arc::new(launching), failures: Arc::default() })
     }
 
     pub(crate) async fn connect(&self, host: &Host, name: &str) -> Result<Connection, LaunchError> {
+        if let Some((error, _)) = lock(&self.failures).get(&host.name).filter(|(_, until)| Instant::now() < *until) {
+            return Err(error.clone());
+        }
         // A daemon does not need the tasks' working directory, which may be gone.
         let launcher = self.transport.launcher(&Host { workdir: None, ..host.clone() }, &self.launching.ssh);
         let limit = self.launching.ssh.start_timeout;
-        let link = timeout(limit, launcher.launch(&self.launching, name))
-            .await
-            .map_err(|_| LaunchError::too_slow(limit))??;
-        Ok(Connection { link })
+        let launched = timeout(limit, launcher.launch(&self.launching, name)).await;
+        let launched = launched.unwrap_or_else(|_| Err(LaunchError::too_slow(limit)));
+        if let Err(error) = &launched {
+            let is_refused = matches!(error.lasting, Lasting::Permanent | Lasting::Stranger);
+            let until = Instant::now() + if is_refused { REFUSED_RETRY_DELAY } else { RETRY_DELAY };
+            lock(&self.failures).insert(host.name.clone(), (error.clone(), until));
+        }
+        launched.map(|link| Connection { link })
     }
 
     /// Makes one call on a new connection.

@@ -97,7 +97,8 @@ pub(crate) async fn send(to: &mut (impl AsyncWrite + Unpin + ?Sized), sources: &
     let mut buffer = vec![0; PIECE_BYTES];
     for source in sources {
         wire::send(to, &Some(&source.header)).await?;
-        let Kind::File { bytes: mut left } = source.header.kind else { continue };
+        // An empty file is not opened: it may be a FIFO.
+        let Kind::File { bytes: mut left @ 1.. } = source.header.kind else { continue };
         let mut file = File::open(&source.path).map_err(|error| named(&source.path, &error))?;
         while left > 0 {
             let piece = &mut buffer[..left.min(PIECE_BYTES as u64) as usize];
@@ -140,7 +141,11 @@ pub(crate) async fn receive(
 fn create(directory: &Path, header: &Header) -> io::Result<Option<File>> {
     // A link out of the directory would take later files with it.
     let escapes = matches!(&header.kind, Kind::Link { target } if !stays_inside(&header.destination, target));
-    if !is_inside(&header.destination) || escapes {
+    let is_below_link = || {
+        let parents = Path::new(OsStr::from_bytes(&header.destination)).ancestors().skip(1);
+        parents.filter(|parent| *parent != "").any(|parent| directory.join(parent).is_symlink())
+    };
+    if !is_inside(&header.destination) || escapes || is_below_link() {
         return Err(io::Error::other("received a file path outside the destination directory"));
     }
     let path = directory.join(OsStr::from_bytes(&header.destination));

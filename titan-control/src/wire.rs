@@ -45,7 +45,8 @@ pub(crate) async fn receive<T: DeserializeOwned>(
         if from.take(length.into()).read_to_end(&mut body).await? < length as usize {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        codec::decode_long(&body).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
+        codec::decode_limited::<T, { MAX_FRAME_BYTES as usize }>(&body)
+            .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
     })
     .await
 }

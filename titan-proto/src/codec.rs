@@ -83,6 +83,14 @@ pub fn decode_long<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
     whole(bytes, bincode::serde::decode_from_slice(bytes, config::<MAX_LONG_BYTES>()))
 }
 
+/// Decodes a value that [`encode_long`] has encoded, and allocates at most `MAX_BYTES` whatever lengths it claims.
+///
+/// # Errors
+/// The bytes are no such value, or more bytes follow it.
+pub fn decode_limited<T: DeserializeOwned, const MAX_BYTES: usize>(bytes: &[u8]) -> Result<T, CodecError> {
+    whole(bytes, bincode::serde::decode_from_slice(bytes, config::<MAX_BYTES>()))
+}
+
 /// Encodes a value as [`encode`] does, but with numbers only as long as they need to be. This takes a third of the
 /// bytes and more time. It is for values that are kept in great numbers.
 ///

@@ -1,6 +1,6 @@
 //! Copies the replicated log of a detached batch into a local spool, over as many connections as it takes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
 use std::io;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use titan_engine::driver::{Ended, Observer};
 use titan_engine::ending::Endings;
 use titan_engine::run::Ready;
 use titan_engine::sinks::Reporter;
-use titan_engine::state::arrivals::Writer;
+use titan_engine::state::arrivals::{SpoolError, Writer};
 use titan_engine::state::detached::Detached;
 use titan_engine::state::dir::BatchDir;
 use titan_engine::state::spool::Spool;
@@ -28,6 +28,8 @@ use crate::record::{Record, ended_attempt, result_of};
 
 /// Maximum number of items between the connection and the spool, and between the spool and the follower.
 pub(super) const MAX_QUEUED: usize = 32;
+/// The entries that one failure causes, the end of its task among them, are spread over at most this many records.
+const MAX_RECORDS_PER_EVENT: u32 = 8;
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
 
@@ -108,6 +110,8 @@ pub(super) struct Assembler {
     writer: Writer,
     /// The position of the first record of each unfinished result.
     unfinished: BTreeMap<AttemptId, u64>,
+    /// Failed attempts whose output may still become the result of their task, and for how many more records.
+    failed: VecDeque<(AttemptId, u32)>,
     /// Entries before this position were applied by an earlier download.
     applied: u64,
     pub(super) next: u64,
@@ -116,7 +120,43 @@ pub(super) struct Assembler {
 impl Assembler {
     pub(super) fn new(spool: &Spool, past: &Past) -> Self {
         let (next, applied) = past.downloaded;
-        Self { writer: spool.writer(u64::MAX, usize::MAX), unfinished: BTreeMap::new(), applied, next }
+        Self {
+            writer: spool.writer(u64::MAX, usize::MAX),
+            unfinished: BTreeMap::new(),
+            failed: VecDeque::new(),
+            applied,
+            next,
+        }
+    }
+
+    /// Completes or discards the result of an attempt that has ended. Only a result that is `is_new` is sure to be whole.
+    fn finish_result(&mut self, entry: &Entry, is_new: bool) -> io::Result<()> {
+        let (Entry::Manager { record, .. }, Some(attempt)) = (entry, ended_attempt(entry)) else { return Ok(()) };
+        let expected = match record {
+            ManagerRecord::AttemptFailed { .. } => {
+                self.failed.push_back((attempt, MAX_RECORDS_PER_EVENT));
+                return Ok(());
+            }
+            ManagerRecord::Kept(kept) => Some(kept.summary),
+            ManagerRecord::Ended { summary, .. } => *summary,
+            _ => None,
+        };
+        match expected.filter(|_| is_new && self.writer.received(attempt) > 0) {
+            Some(summary) if !self.writer.finish(attempt, summary).map_err(SpoolError::into_io)? => {
+                return Err(io::Error::other(format!(
+                    "the result of attempt {attempt} in the replicated log is corrupt"
+                )));
+            }
+            None if result_of(entry).is_some() => drop(self.writer.end(attempt)?),
+            _ => {}
+        }
+        self.discard(attempt);
+        Ok(())
+    }
+
+    fn discard(&mut self, attempt: AttemptId) {
+        self.unfinished.remove(&attempt);
+        self.writer.abandon(attempt);
     }
 
     /// Takes the next record. Returns its entries once the results that they refer to are in the spool.
@@ -131,12 +171,12 @@ impl Assembler {
                 return self.writer.add_part(attempt, offset, body).map(|()| None);
             }
         };
-        for (_, attempt) in entries.iter().filter_map(result_of) {
-            self.writer.end(attempt)?;
+        for entry in &entries {
+            self.finish_result(entry, position >= self.applied)?;
         }
-        for attempt in entries.iter().filter_map(ended_attempt) {
-            self.unfinished.remove(&attempt);
-            self.writer.abandon(attempt);
+        self.failed.iter_mut().for_each(|(_, records_left)| *records_left -= 1);
+        while let Some((attempt, _)) = self.failed.pop_front_if(|(_, records_left)| *records_left == 0) {
+            self.discard(attempt);
         }
         if position < self.applied {
             // The end of a task is ignored unless its result was lost locally, and the task reopened.
@@ -167,8 +207,8 @@ mod tests {
     }
 
     fn kept(number: u32) -> Entry {
-        let (task, summary) =
-            (TaskId { job: JobId(0), index: number }, ResultSummary { bytes: 0, crc: 0, compute_us: 0 });
+        let (task, result) = (TaskId { job: JobId(0), index: number }, if number == 1 { b"one" } else { b"two" });
+        let summary = ResultSummary { bytes: 3, crc: crc32fast::hash(result), compute_us: 0 };
         let kept = Kept { task, attempt: attempt(number), host: HostId(0), process: None, summary };
         Entry::Manager { record: ManagerRecord::Kept(kept), at_ms: 0 }
     }
@@ -212,14 +252,30 @@ mod tests {
 
     #[test]
     fn bytes_that_two_leaders_have_logged_are_stored_once() {
-        let log = [output(1, 0, "abc"), (Record::Empty, ""), output(1, 1, "bcd"), entries(&[kept(1)])];
-        assert_eq!(download(&log, 0, 0).1[0].as_deref(), Some("abcd"));
+        let log = [output(1, 0, "on"), (Record::Empty, ""), output(1, 1, "ne"), entries(&[kept(1)])];
+        assert_eq!(download(&log, 0, 0).1[0].as_deref(), Some("one"));
+    }
+
+    #[test]
+    fn a_result_that_differs_from_its_checksum_is_an_error() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut assembler = Assembler::new(&spool_of(directory.path()), &Past::default());
+        assembler.add(output(1, 0, "").0, b"eno").unwrap();
+        assert!(assembler.add(entries(&[kept(1)]).0, b"").unwrap_err().to_string().contains("corrupt"));
+    }
+
+    #[test]
+    fn the_output_of_a_failed_attempt_survives_until_the_end_of_its_task_arrives() {
+        let (task, host, reason) = (TaskId { job: JobId(0), index: 1 }, HostId(0), String::new());
+        let record = ManagerRecord::AttemptFailed { task, attempt: attempt(1), host, reason, is_its_own: true };
+        let log = [output(1, 0, "one"), entries(&[Entry::Manager { record, at_ms: 0 }]), entries(&[kept(1)])];
+        assert_eq!(download(&log, 0, 0).1[0].as_deref(), Some("one"));
     }
 
     #[test]
     fn an_attempt_that_ends_without_a_result_leaves_nothing_and_frees_the_cursor() {
         let over = Entry::Manager { record: ManagerRecord::Over { attempt: attempt(1) }, at_ms: 0 };
-        let (added, results) = download(&[output(1, 0, "abc"), entries(&[over])], 0, 0);
+        let (added, results) = download(&[output(1, 0, "on"), entries(&[over])], 0, 0);
         assert_eq!((added[0].1, results), (Cursor { from: 2, until: 2 }, [None, None]));
     }
 }

@@ -29,7 +29,7 @@ use titan_engine::state::{Store, journal, lock, mailbox, make_file, make_folders
 use titan_engine::tasks::inputs;
 use titan_manager::HostId;
 use titan_manager::journal::{Aside, Entry, Journal, Past, Traffic};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::Client;
 use super::daemons::{Daemons, Report};
@@ -44,6 +44,8 @@ const STDIN: &str = "stdin";
 /// Size of an upload, and duration of a wait, from which on the user is told.
 const REPORTED_BYTES: u64 = 1 << 20;
 const REPORTED_WAIT: Duration = Duration::from_secs(1);
+/// Time that the manager may stay paused, however short the lease.
+const MIN_PAUSE_LIMIT: Duration = Duration::from_secs(15);
 
 /// A handover that is ready to be committed. Dropping it leaves the batch as it was.
 pub struct Handover {
@@ -82,7 +84,16 @@ impl Client {
             view::read(&self.batch.path, |entry| past.add(entry, true))?;
             handover.upload(Vec::new(), past, report).await?;
             self.pause_manager(&handover, report).await?;
-            handover.upload_state(report).await.map(drop)
+            // Agents get no heartbeats during the pause.
+            let limit = (lease_of(&handover.specification) / 2).max(MIN_PAUSE_LIMIT);
+            timeout(limit, handover.upload_state(report)).await.map_err(|_| {
+                let problem = format!(
+                    "cannot detach batch {}: its state takes more than half the lease to upload",
+                    self.batch.id
+                );
+                Error::here(problem).with_remedy("try again when the running tasks have less output")
+            })??;
+            Ok(())
         };
         match prepared.await {
             Ok(()) => Ok(handover),
@@ -184,9 +195,8 @@ impl Client {
     }
 
     async fn pause_manager(&self, handover: &Handover, report: Report<'_>) -> Result<(), Error> {
-        let batch = &handover.specification.batch;
         // Without a lease, an agent exits with its connection, so no task can be adopted.
-        let has_lease = !batch.rules.over(&batch.cluster.scheduler).lease.is_zero();
+        let has_lease = !lease_of(&handover.specification).is_zero();
         let adopted_hosts = if has_lease { handover.daemons.reachable_hosts() } else { Vec::new() };
         let report_wait = async {
             sleep(REPORTED_WAIT).await;
@@ -265,6 +275,10 @@ impl Handover {
         }
         Ok(bytes)
     }
+}
+
+fn lease_of(Specification { batch, .. }: &Specification) -> Duration {
+    batch.rules.over(&batch.cluster.scheduler).lease
 }
 
 /// Copies into `outgoing` what the next manager needs of a batch directory, and returns the state in that copy.

@@ -1,12 +1,13 @@
 //! Talks to the Raft group of a detached batch: finds its leader, or explains why it has none.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use titan_config::Error;
 use titan_config::cluster::Host;
 use titan_engine::driver::notification::Notification;
+use titan_engine::faults::lock;
 use titan_engine::launch::Transport;
 use titan_engine::request::{Request, Response};
 use titan_engine::state::detached::Detached;
@@ -34,12 +35,14 @@ const REQUEST_PATIENCE: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Silence after which a download chooses another replica.
 const FOLLOW_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time between two attempts of a download to restart daemons.
+/// Minimum time between two attempts to restart a daemon.
 const RESTART_INTERVAL: Duration = Duration::from_secs(15);
 
 pub(super) struct RaftGroup {
     detached: Detached,
     connector: Connector,
+    /// The attempt to restart the daemon of each host. It outlives a poll, which does not wait for slow logins.
+    restarts: Mutex<BTreeMap<String, JoinSet<()>>>,
 }
 
 /// The answers of all replicas to one question about their status.
@@ -53,7 +56,7 @@ struct Poll {
 impl RaftGroup {
     pub(super) fn new(transport: &Arc<dyn Transport>, detached: &Detached) -> Result<Self, Error> {
         let connector = Connector::new(transport, detached.hosts().cloned().collect(), &detached.ssh)?;
-        Ok(Self { detached: detached.clone(), connector })
+        Ok(Self { detached: detached.clone(), connector, restarts: Mutex::default() })
     }
 
     fn name(&self, host: &Host) -> String {
@@ -74,6 +77,26 @@ impl RaftGroup {
             calls.spawn(async move { (index, (host.name.clone(), connector.call(&host, &name, &call).await)) });
         }
         calls.join_all().await.into_iter().collect::<BTreeMap<_, _>>().into_values().collect()
+    }
+
+    /// Starts the daemons of hosts that have rebooted, in the background and for as long as it takes.
+    fn restart_daemons(&self) {
+        let mut restarts = lock(&self.restarts);
+        for host in self.detached.hosts() {
+            let restart = restarts.entry(host.name.clone()).or_default();
+            if restart.is_empty() || restart.try_join_next().is_some() {
+                let (connector, name, host) = (self.connector.clone(), self.name(host), host.clone());
+                restart.spawn(async move {
+                    loop {
+                        let is_up = connector.call::<bool>(&host, &name, &Call::Start).await.is_ok();
+                        sleep(RESTART_INTERVAL).await;
+                        if is_up {
+                            return;
+                        }
+                    }
+                });
+            }
+        }
     }
 
     async fn poll(&self) -> Result<(Connection, ReplicaStatus, BTreeMap<String, String>), Unavailable> {
@@ -102,6 +125,9 @@ impl RaftGroup {
                 timeout(ELECTION_PATIENCE, self.call_each::<bool>(self.detached.workers.iter(), &Call::Start)).await;
         }
         let Poll { best, problems } = poll;
+        if !calls.is_empty() && best.as_ref().is_none_or(|(_, status)| status.leader.is_none()) {
+            self.restart_daemons();
+        }
         match best {
             Some((connection, status)) => Ok((connection, status, problems)),
             None if problems.values().filter(|problem| problem.contains(NO_BATCH)).count()
@@ -234,20 +260,9 @@ impl Replicas for RaftGroup {
     }
 
     fn follow(&self, from: u64, items: mpsc::Sender<Item>) -> BoxFuture<'_, Result<(), Unavailable>> {
-        let restart_daemons = async {
-            let mut hosts: Vec<&Host> = self.detached.hosts().collect();
-            while !hosts.is_empty() {
-                let replies = self.call_each::<bool>(hosts.iter().copied(), &Call::Start).await;
-                hosts.retain(|host| replies.iter().any(|(name, reply)| *name == host.name && reply.is_err()));
-                sleep(RESTART_INTERVAL).await;
-            }
-            std::future::pending().await
-        };
         Box::pin(async move {
-            tokio::select! {
-                ended = self.stream(from, &items) => ended,
-                never = restart_daemons => never,
-            }
+            self.restart_daemons();
+            self.stream(from, &items).await
         })
     }
 

@@ -72,6 +72,7 @@ impl Directory {
     }
 
     pub(super) fn mark_started(&self) -> io::Result<()> {
+        // Truncating updates the modification time.
         make_file(&self.0.join(STARTED)).map(drop)
     }
 
@@ -90,10 +91,15 @@ impl Directory {
 pub(super) struct Root(PathBuf);
 
 impl Root {
-    pub(super) fn find() -> Self {
-        let state =
-            dirs::state_dir().map(|state| state.join("titan/daemons")).filter(|root| make_folders(root).is_ok());
-        Self(state.unwrap_or_else(|| format!("/var/tmp/titan-daemons-{}", rustix::process::geteuid().as_raw()).into()))
+    pub(super) fn find() -> io::Result<Self> {
+        if let Some(root) =
+            dirs::state_dir().map(|state| state.join("titan/daemons")).filter(|root| make_folders(root).is_ok())
+        {
+            return Ok(Self(root));
+        }
+        // Anyone can create this name, and the directory holds private keys.
+        let shared = PathBuf::from(format!("/var/tmp/titan-daemons-{}", rustix::process::geteuid().as_raw()));
+        titan_agent::own_folder::make(&shared).map(|()| Self(shared))
     }
 
     pub(super) fn directory(&self, name: &str) -> Directory {
@@ -141,10 +147,10 @@ impl Root {
         matching.map(|(_, name)| name.clone()).ok_or_else(|| format!("{NO_BATCH} {prefix}{available}"))
     }
 
-    /// Removes this directory and its ancestors as far as they are empty: they may have been created for a daemon.
+    /// Removes `.local/state/titan/daemons` as far as it is empty: it may have been created for a daemon.
     pub(super) fn remove_if_empty(&self) {
         let home = dirs::home_dir().unwrap_or_default();
-        let _ = self.0.ancestors().take_while(|ancestor| *ancestor != home).try_for_each(fs::remove_dir);
+        let _ = self.0.ancestors().take(4).take_while(|ancestor| *ancestor != home).try_for_each(fs::remove_dir);
     }
 }
 

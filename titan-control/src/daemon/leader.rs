@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use titan_config::paths::FILES_OF_OTHERS;
+use titan_config::{Error, ErrorKind};
 use titan_engine::driver::Observer;
 use titan_engine::driver::notification::Notification;
 use titan_engine::faults::lock;
@@ -23,7 +24,7 @@ use titan_engine::tally::Tally;
 use titan_engine::tally::live::live;
 use titan_engine::tally::names::Names;
 use titan_manager::journal::Entry;
-use titan_manager::{End, HostId, Manager, Verdict};
+use titan_manager::{Counts, End, HostId, Manager, Verdict};
 use titan_proto::codec;
 use titan_proto::id::TaskId;
 use titan_raft::{Leadership, Raft};
@@ -132,14 +133,28 @@ async fn manage(
     requests: mpsc::Receiver<Call>,
 ) -> io::Result<Verdict> {
     let transport = Arc::new(ThroughDaemons::new(daemon, leadership.clone())?);
-    let ready =
-        Ready::new(&batch, &directory, past, Options { transport, ..Options::default() }).map_err(io::Error::other)?;
+    let Counts { total, completed, failed, .. } = past.counts();
+    // No other replica would fare better. Finishing lets the user download the results and resume the batch locally.
+    let give_up = |error: Error| match error.kind {
+        ErrorKind::Usage => {
+            tracing::error!(%error, "the batch cannot run on its hosts");
+            Ok(Verdict { end: End::NoWorkers, completed, failed, cancelled: total.saturating_sub(completed + failed) })
+        }
+        _ => Err(io::Error::other(error)),
+    };
+    let ready = match Ready::new(&batch, &directory, past, Options { transport, ..Options::default() }) {
+        Ok(ready) => ready,
+        Err(error) => return give_up(error),
+    };
     let mut tally = Tally::new(ready.hosts().iter().cloned());
     tally.leave_out(|name| batch.cluster.find_host(name).is_none());
     ready.past().failed().for_each(|end| tally.add_missed(end));
     let names = Names::of(&batch, ready.jobs());
     let mut publisher = Publisher { daemon, work: directory.path(), tally, names, next_report: Instant::now() };
-    let ended = ready.lead(&mut publisher, requests).await.map_err(io::Error::other)?;
+    let ended = match ready.lead(&mut publisher, requests).await {
+        Ok(ended) => ended,
+        Err(error) => return give_up(error),
+    };
     match (ended.write_error, ended.verdict) {
         (Some(error), _) => Err(error),
         (None, verdict) => verdict.ok_or_else(|| io::Error::other("the manager stopped without a result")),

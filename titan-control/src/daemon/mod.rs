@@ -29,6 +29,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use serde::de::DeserializeOwned;
+use titan_config::cluster::Ports;
 use titan_engine::faults::lock;
 use titan_engine::launch::Transport;
 use titan_engine::state::{disk, make_folders};
@@ -108,9 +109,10 @@ impl Daemon {
             callers: watch::Sender::new(()),
             is_removed: watch::Sender::new(false),
         });
-        daemon.restore().await?;
+        daemon.restore()?;
         // A task of its own, because recovery and the driver block this one at times.
         let mut listener = JoinSet::new();
+        listener.spawn(Arc::clone(&daemon).listen_again());
         listener.spawn(Arc::clone(&daemon).accept(clients));
         let keeps_directory = tokio::select! {
             never = leader::run(&daemon) => match never {},
@@ -126,18 +128,23 @@ impl Daemon {
     }
 
     /// Continues where an earlier process stopped.
-    async fn restore(&self) -> io::Result<()> {
+    fn restore(&self) -> io::Result<()> {
         let Some(membership) = self.directory.membership()? else { return Ok(()) };
-        let port = membership
-            .node(membership.id)
-            .map(|node| titan_config::cluster::Ports { first: node.port, last: node.port });
-        self.platform.listen(port).await?;
         tracing::info!(batch = membership.batch, "the daemon has restarted");
         self.configure(membership)?;
         if self.directory.is_started() {
             self.start()?;
         }
         Ok(())
+    }
+
+    /// Listens on the port that the other daemons know. If something else has taken it, clients are still served.
+    async fn listen_again(self: Arc<Self>) {
+        let Some(port) = self.membership().ok().and_then(|it| Some(it.node(it.id)?.port)) else { return };
+        while let Err(error) = self.platform.listen(Some(Ports { first: port, last: port })).await {
+            tracing::warn!(port, %error, "cannot listen for the other daemons");
+            sleep(PEER_TIMEOUT).await;
+        }
     }
 
     async fn accept(self: Arc<Self>, mut clients: mpsc::Receiver<Stream>) {
@@ -162,9 +169,14 @@ impl Daemon {
 
     /// Waits until neither a client nor a leader has been in contact for too long.
     async fn unneeded(&self) {
-        let mut last_contact = Instant::now();
+        let (mut last_contact, mut last_touched) = (Instant::now(), Instant::now());
         loop {
             sleep(IDLE_TIMEOUT / 3).await;
+            if last_touched.elapsed() >= RETENTION / 90 {
+                // Hosts that share this directory tell from modification times that it is in use.
+                let _ = self.is_started().then(|| self.directory.mark_started());
+                last_touched = Instant::now();
+            }
             let has_leader = self.raft().is_ok_and(|raft| raft.state().borrow().leader.is_some());
             if has_leader || self.callers.receiver_count() > 0 {
                 last_contact = Instant::now();

@@ -49,7 +49,7 @@ fn run(name: &str, role: Option<&str>) -> io::Result<()> {
     let name = match name.strip_prefix(BY_BATCH_PREFIX) {
         None => name.to_owned(),
         Some(id) => {
-            let root = Root::find();
+            let root = Root::find()?;
             root.find_batch(id, is_running).inspect_err(|_| root.remove_if_empty()).map_err(io::Error::other)?
         }
     };
@@ -135,7 +135,7 @@ fn supervise(name: &str, meeting: &Meeting) -> io::Result<()> {
 fn serve(name: &str, meeting: &Meeting) -> io::Result<()> {
     // Agents outlive this process, and must not inherit its lock.
     close_others_on_exec();
-    let root = Root::find();
+    let root = Root::find()?;
     root.sweep(RETENTION, |other| other == name || is_running(other));
     let directory = root.directory(name);
     diagnostics::log_to_directory(directory.path());

@@ -135,8 +135,7 @@ impl Driver<'_> {
         let mut deferred = Vec::new();
         if self.recorder.flush() && !self.is_over() && reply.send(Ok(())).is_ok() {
             tracing::info!("paused for a handover");
-            deferred = self.wait_for_client().await;
-            if Detached::of(self.directory.path()).is_some() {
+            if self.wait_for_client(&mut deferred).await {
                 return true;
             }
         }
@@ -147,16 +146,18 @@ impl Driver<'_> {
         false
     }
 
-    /// Waits until the client has committed the handover or is gone. Returns the requests that arrived meanwhile.
-    async fn wait_for_client(&mut self) -> Vec<Call> {
-        let (path, mut deferred) = (self.directory.path(), Vec::new());
+    /// Waits until the client has committed the handover or is gone, and returns which. An error means neither: two
+    /// managers must never run at once. Requests that arrive meanwhile are added to `deferred`.
+    async fn wait_for_client(&mut self, deferred: &mut Vec<Call>) -> bool {
         // The next client may have taken the lock before its release was seen. Then only its requests give it away.
         let is_of_next_client = |call: &Call| matches!(call.request, Request::ReadAllValues | Request::Pause { .. });
-        while lock::handover(path).is_some() && Detached::of(path).is_none() && !deferred.iter().any(is_of_next_client)
-        {
-            sleep(REFRESH_INTERVAL / 4).await;
+        loop {
+            let is_gone = lock::is_handover_released(self.directory.path()) || deferred.iter().any(is_of_next_client);
+            match Detached::exists(self.directory.path()) {
+                Ok(is_committed) if is_committed || is_gone => return is_committed,
+                _ => sleep(REFRESH_INTERVAL / 4).await,
+            }
             deferred.extend(self.inputs.requests.try_recv());
         }
-        deferred
     }
 }

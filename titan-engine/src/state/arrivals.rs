@@ -24,7 +24,7 @@ pub enum SpoolError {
 }
 
 impl SpoolError {
-    fn into_io(self) -> io::Error {
+    pub fn into_io(self) -> io::Error {
         match self {
             Self::Sender { reason } => io::Error::other(reason),
             Self::Here { path, cause } => named(&path, &cause),

@@ -50,6 +50,11 @@ impl Detached {
         Self::read(&batch.join(FILE))
     }
 
+    /// Checks whether the record exists, without taking an error for its absence.
+    pub fn exists(batch: &Path) -> io::Result<bool> {
+        batch.join(FILE).try_exists()
+    }
+
     /// Returns the daemons that could not be told to delete their copy of the batch.
     pub fn leftover(batch: &Path) -> Option<Self> {
         Self::leftovers(batch).pop()

@@ -111,6 +111,14 @@ pub fn handover(batch: &Path) -> Option<Holder> {
     holder_of(&batch.join(HANDOVER))
 }
 
+/// Returns true if no process holds the handover lock. An error, which [`handover`] ignores, proves nothing.
+pub fn is_handover_released(batch: &Path) -> bool {
+    match File::open(batch.join(HANDOVER)) {
+        Ok(lock) => lock.try_lock_shared().is_ok(),
+        Err(error) => error.kind() == io::ErrorKind::NotFound,
+    }
+}
+
 fn holder_of(path: &Path) -> Option<Holder> {
     let mut lock = File::open(path).ok()?;
     match lock.try_lock_shared() {
