@@ -133,7 +133,7 @@ pub(crate) struct SinkThread {
     announcements: mpsc::UnboundedSender<Vec<Announcement>>,
     /// Announcements that are sent next, together: waking the thread costs more than an announcement.
     outbox: Vec<Announcement>,
-    news: mpsc::UnboundedReceiver<SinkEvent>,
+    events: mpsc::UnboundedReceiver<SinkEvent>,
     /// True if the reporter follows what attempts write while they run.
     follows: bool,
 }
@@ -147,7 +147,7 @@ impl SinkThread {
     ) -> io::Result<Self> {
         // Both queues are bounded by the number of open tasks.
         let (announcements, mut announced) = mpsc::unbounded_channel();
-        let (told, news) = mpsc::unbounded_channel();
+        let (told, events) = mpsc::unbounded_channel();
         let follows = reporter.follows();
         let spool = directory.spool();
         let work = async move {
@@ -156,7 +156,7 @@ impl SinkThread {
             let _ = told.send(SinkEvent::Ended(end));
         };
         directory.system().spawn_thread("sink", Box::pin(work))?;
-        Ok(Self { announcements, outbox: Vec::new(), news, follows })
+        Ok(Self { announcements, outbox: Vec::new(), events, follows })
     }
 
     /// Announces that an attempt at a task begins.
@@ -196,16 +196,16 @@ impl SinkThread {
 
     /// Ends the thread when it has handled all announcements. Outputs that aren't complete are given up.
     pub(crate) async fn close(self) {
-        let Self { announcements, outbox, mut news, .. } = self;
+        let Self { announcements, outbox, mut events, .. } = self;
         let _ = announcements.send(outbox);
         drop(announcements);
-        while let Some(SinkEvent::Committed { .. }) = news.recv().await {}
+        while let Some(SinkEvent::Committed { .. }) = events.recv().await {}
     }
 
     /// Waits for the thread's next message. If the thread has panicked there is none, and the bug ends titan.
     pub(crate) async fn next(&mut self) -> SinkEvent {
-        match self.news.recv().await {
-            Some(news) => news,
+        match self.events.recv().await {
+            Some(event) => event,
             None => future::pending().await,
         }
     }
