@@ -3,8 +3,8 @@
 use titan_fuzz::{Chance, arbitrary, run};
 
 use super::*;
-use crate::desk::{Desk, Results, StoreError};
 use crate::event::Serves;
+use crate::session_state::{Results, SessionState, StoreError};
 use titan_proto::codec;
 use titan_proto::frame::{Frame, FrameKind};
 use titan_proto::session::Session;
@@ -188,7 +188,7 @@ fn strange_sessions() {
         Chance::fork,
         |_| BOUND_BYTES,
         |mut chance| {
-            let mut desk = Desk::new(Session::new(Timestamp::default(), Duration::from_secs(10)));
+            let mut session_state = SessionState::new(Session::new(Timestamp::default(), Duration::from_secs(10)));
             for sequence in 1..=chance.below(20) as u64 {
                 let said = match chance.below(3) {
                     0 => ToAgent::Acknowledge { attempt: any_attempt(&mut chance) },
@@ -197,14 +197,14 @@ fn strange_sessions() {
                     }
                     _ => arbitrary::value(&mut chance),
                 };
-                let _ = desk.say(&said, &mut Fickle(&mut chance));
+                let _ = session_state.say(&said, &mut Fickle(&mut chance));
                 let (kind, payload) = match chance.below(3) {
                     0 => (FrameKind::Bulk, [&any_attempt(&mut chance).stream().to_le_bytes()[..], b"some"].concat()),
                     1 => (FrameKind::Control, chance.bytes(40)),
                     _ => (FrameKind::Control, codec::encode(&message(&mut chance)).unwrap_or_default()),
                 };
                 let frame = Frame { kind, sequence, acknowledged: 0, payload: payload.into() };
-                if desk.on_frame(Timestamp::default(), frame, &mut Fickle(&mut chance)).is_err() {
+                if session_state.on_frame(Timestamp::default(), frame, &mut Fickle(&mut chance)).is_err() {
                     return;
                 }
             }
