@@ -1,4 +1,5 @@
-//! Replaces the C library's `getrandom`, which seeds hash maps, `tokio::select!` and the product's random identifiers.
+//! Replaces the C library's `getrandom`, which seeds hash maps, `tokio::select!` and the product's random identifiers,
+//! and `getpid`, which is mixed into some of them.
 
 #![expect(unsafe_code, reason = "a C symbol can only be interposed with unsafe code")]
 
@@ -7,11 +8,19 @@ use std::sync::{Mutex, PoisonError};
 
 use titan_sim::Random;
 
+/// Above the highest process ID that Linux assigns.
+const PROCESS_ID: libc::pid_t = 1 << 23;
+
 static GENERATOR: Mutex<Random> = Mutex::new(Random::new(0));
 
 /// Seeds all randomness of the threads that have not drawn any yet.
 pub(crate) fn seed(seed: u64) {
     *GENERATOR.lock().unwrap_or_else(PoisonError::into_inner) = Random::new(!seed);
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn getpid() -> libc::pid_t {
+    PROCESS_ID
 }
 
 /// # Safety

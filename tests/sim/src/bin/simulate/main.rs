@@ -39,8 +39,8 @@ fn main() -> ExitCode {
 /// Runs one seed and exits. A process can run only one, because tokio's randomness depends on a process-wide counter.
 fn simulate(seed: u64, trace: Trace) -> ! {
     entropy::seed(seed);
-    // The name has a fixed length because paths end up in messages, whose sizes affect the schedule.
-    let name = format!("titan-sim-{:010}", process::id());
+    // `rustix` asks the kernel for the real ID. The name has a fixed length because paths end up in messages.
+    let name = format!("titan-sim-{:010}", rustix::process::getpid().as_raw_pid());
     let shared_memory = Path::new("/dev/shm").join(&name);
     let directory = if fs::create_dir(&shared_memory).is_ok() { shared_memory } else { env::temp_dir().join(name) };
 
