@@ -111,6 +111,14 @@ pub fn handover(batch: &Path) -> Option<Holder> {
     holder_of(&batch.join(HANDOVER))
 }
 
+/// Returns true if no process holds the handover lock. An error, which [`handover`] ignores, proves nothing.
+pub fn is_handover_released(batch: &Path) -> bool {
+    match File::open(batch.join(HANDOVER)) {
+        Ok(lock) => lock.try_lock_shared().is_ok(),
+        Err(error) => error.kind() == io::ErrorKind::NotFound,
+    }
+}
+
 fn holder_of(path: &Path) -> Option<Holder> {
     let mut lock = File::open(path).ok()?;
     match lock.try_lock_shared() {
@@ -172,12 +180,12 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_has_one_handover_at_a_time_and_an_owner_throughout() {
+    fn a_batch_has_one_handover_at_a_time() {
         let batch = tempfile::tempdir().unwrap();
         let handover = Handover::start(batch.path()).unwrap().unwrap();
-        assert_eq!(Handover::start(batch.path()).unwrap().err(), Some(owner(batch.path()).unwrap()));
+        assert_eq!(Handover::start(batch.path()).unwrap().err(), Some(super::handover(batch.path()).unwrap()));
         assert_eq!(holder(batch.path()), None);
         drop(handover);
-        assert_eq!(owner(batch.path()), None);
+        assert_eq!(super::handover(batch.path()), None);
     }
 }
