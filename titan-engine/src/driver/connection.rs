@@ -46,7 +46,7 @@ const MAX_MESSAGES_PER_EVENT: usize = 64;
 const MAX_BULK_BYTES: u64 = 8 << 20;
 
 /// Maximum number of bytes that are read while acknowledgments are held back.
-const MAX_HELD_BYTES: usize = 4 << 20;
+const MAX_HELD_BYTES: usize = 1 << 20;
 /// Maximum number of messages queued for an agent. An agent holds fewer attempts than this, and answers each.
 const MAX_QUEUED: usize = 1 << 16;
 

@@ -26,7 +26,7 @@ pub(super) async fn show(batch: &Stored, as_json: bool) -> Result<u8, Failure> {
                 print(line("diagnostics", object) + "\n")?;
             }
             Ok(log) => {
-                drop(print(log.lines().map(|line| printable(&format!("{host}  {line}")) + "\n").collect::<String>())?)
+                print(log.lines().map(|line| printable(&format!("{host}  {line}")) + "\n").collect::<String>())?;
             }
             Err(reason) => to_stderr(&printable(&format!("titan: cannot fetch the log of {host}: {reason}"))),
         }
