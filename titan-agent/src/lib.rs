@@ -29,7 +29,7 @@ pub mod descriptors;
 pub mod faults;
 mod files;
 pub mod machine;
-mod own_file;
+pub mod own_file;
 mod own_folder;
 mod panics;
 mod process;

@@ -2,7 +2,7 @@
 
 use std::ffi::OsStr;
 use std::fs::{self, Metadata};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use crate::own_folder;
@@ -23,9 +23,34 @@ pub(crate) fn prune_cache() {
     if let (Some(folder), Some(name)) = (own.parent(), own.file_name())
         && is_agent(name)
         && own_folder::is_ours(folder)
+        // After a reboot, a host daemon of Titan 0.2.0 can only be restarted from its cached executable.
+        && legacy_daemon_roots().flat_map(fs::read_dir).flatten().next().is_none()
     {
         prune(folder, name, SystemTime::now());
     }
+}
+
+/// Returns the agents in all of this user's caches. The directories are those that the start script tries.
+pub fn cached_agents() -> Vec<PathBuf> {
+    let user = rustix::process::geteuid().as_raw();
+    let shared = ["/var/tmp", "/tmp", "/dev/shm"].map(|parent| format!("{parent}/titan-{user}"));
+    let others = shared.into_iter().chain([format!("/run/user/{user}/titan")]).map(PathBuf::from);
+    let caches = xdg_home("XDG_CACHE_HOME", ".cache").map(|home| home.join("titan")).into_iter().chain(others);
+    let entries = caches.filter(|cache| own_folder::is_ours(cache)).flat_map(fs::read_dir).flatten().flatten();
+    entries.filter(|entry| is_agent(&entry.file_name())).map(|entry| entry.path()).collect()
+}
+
+/// Returns the directories in which host daemons of Titan 0.2.0 have their directories, as far as they exist.
+pub fn legacy_daemon_roots() -> impl Iterator<Item = PathBuf> {
+    let fallback = format!("/var/tmp/titan-deputies-{}", rustix::process::geteuid().as_raw());
+    let preferred = xdg_home("XDG_STATE_HOME", ".local/state").map(|home| home.join("titan/deputies"));
+    let fallback = Some(PathBuf::from(fallback)).filter(|root| own_folder::is_ours(root));
+    preferred.filter(|root| root.is_dir()).into_iter().chain(fallback)
+}
+
+fn xdg_home(variable: &str, below_home: &str) -> Option<PathBuf> {
+    let chosen = std::env::var_os(variable).map(PathBuf::from).filter(|path| path.is_absolute());
+    chosen.or_else(|| Some(std::env::home_dir()?.join(below_home)))
 }
 
 fn prune(folder: &Path, own: &OsStr, now: SystemTime) {

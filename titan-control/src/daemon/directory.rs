@@ -96,6 +96,10 @@ impl Root {
         Self(state.unwrap_or_else(|| format!("/var/tmp/titan-daemons-{}", rustix::process::geteuid().as_raw()).into()))
     }
 
+    pub(super) fn at(path: &Path) -> Self {
+        Self(path.to_owned())
+    }
+
     pub(super) fn directory(&self, name: &str) -> Directory {
         Directory(self.0.join(name))
     }

@@ -9,10 +9,12 @@
 //!   [`replicated_log`], [`transport`]: the log and the launchers that the leader gives the driver.
 //! - [`revive`]: restarts the daemons of hosts that have rebooted.
 //! - [`directory`]: its files. [`platform`]: its network. [`process`]: its processes.
+//! - [`legacy`]: reaches and restarts the daemons of Titan 0.2.0.
 
 mod directory;
 mod follow;
 mod leader;
+pub(crate) mod legacy;
 mod platform;
 pub mod process;
 mod recovery;

@@ -26,22 +26,25 @@ use tokio::sync::mpsc;
 
 use super::directory::Root;
 use super::platform::HostPlatform;
-use super::{Daemon, RETENTION};
+use super::{Daemon, RETENTION, legacy};
 use crate::connection::{BY_BATCH_PREFIX, DAEMON_PREFIX};
 use crate::diagnostics;
 
 const SUPERVISE: &str = "supervise";
 const SERVE: &str = "serve";
-const START_TIMEOUT: Duration = Duration::from_secs(20);
-const RETRY_DELAY: Duration = Duration::from_millis(20);
+pub(super) const START_TIMEOUT: Duration = Duration::from_secs(20);
+pub(super) const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// Minimum time between two starts of the `serve` process.
 const RESTART_INTERVAL: Duration = Duration::from_secs(1);
 const RELAY_BUFFER_BYTES: usize = 64 << 10;
 
 /// Runs the process that the arguments after `agent` ask for. Returns `None` if they ask for an agent.
 pub fn main(arguments: &[String]) -> Option<ExitCode> {
-    let name = arguments.first().filter(|name| name.starts_with(DAEMON_PREFIX))?;
-    let result = run(name, arguments.get(1).map(String::as_str));
+    let result = match arguments.first()? {
+        name if name.starts_with(DAEMON_PREFIX) => run(name, arguments.get(1).map(String::as_str)),
+        name if name.starts_with(legacy::NAME_PREFIX) => legacy::run(name),
+        _ => return None,
+    };
     Some(result.inspect_err(|error| eprintln!("titan: {error}")).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS))
 }
 
@@ -64,7 +67,7 @@ fn run(name: &str, role: Option<&str>) -> io::Result<()> {
     }
 }
 
-fn is_running(name: &str) -> bool {
+pub(super) fn is_running(name: &str) -> bool {
     Meeting::named(name).is_some_and(|meeting| meeting.connect().is_ok())
 }
 
@@ -92,7 +95,7 @@ fn start_supervisor(name: &str, meeting: &Meeting) -> io::Result<bool> {
     Ok(BufReader::new(stdout).read_line(&mut String::new())? > 0)
 }
 
-fn relay(daemon: UnixStream) -> io::Result<()> {
+pub(super) fn relay(daemon: UnixStream) -> io::Result<()> {
     let mut replies = daemon.try_clone()?;
     thread::spawn(move || {
         let _ = copy(&mut io::stdin().lock(), &mut &daemon);
@@ -137,6 +140,7 @@ fn serve(name: &str, meeting: &Meeting) -> io::Result<()> {
     close_others_on_exec();
     let root = Root::find();
     root.sweep(RETENTION, |other| other == name || is_running(other));
+    legacy::sweep(name);
     let directory = root.directory(name);
     diagnostics::log_to_directory(directory.path());
     // Unwinding would tell the agents to stop their tasks. After a crash, the next leader adopts them.

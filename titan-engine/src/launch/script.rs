@@ -177,10 +177,14 @@ titan_clean; }}
     .replace("CANDIDATES", CANDIDATES)
 }
 
-/// Leaves a folder alone from which an agent runs: its tasks may need what is kept there. Deputies need nothing of it.
+/// Leaves a cache alone from which an agent runs: its tasks may need what is kept there. So does a host daemon of Titan 0.2.0,
+/// which can only be restarted from its cached executable.
 const LOOK_FOR_AGENTS: &str = r#"b=no
 for p in $(ls -l /proc/[0-9]*/exe 2>/dev/null | grep -F -e " -> $d/agent-" | sed 's|.* /proc/\([0-9]*\)/exe -> .*|\1|'); do
 tr '\000' ' ' 2>/dev/null <"/proc/$p/cmdline" | grep -q ' watched ' && b=yes
+done
+for p in "${XDG_STATE_HOME:-$HOME/.local/state}/titan/deputies" "/var/tmp/titan-deputies-$u"; do
+[ -z "$(ls "$p" 2>/dev/null)" ] || b=yes
 done
 if [ $b = yes ]; then say fact busy yes; continue; fi"#;
 

@@ -1,0 +1,113 @@
+//! Connects a client to a host daemon of Titan 0.2.0, and restarts that daemon with its own executable if it is down.
+//!
+//! Only that release can read the daemon's directory. Removing the directory needs no daemon.
+
+use std::fs;
+use std::io;
+use std::net::SocketAddr;
+use std::os::unix::fs::MetadataExt;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::thread;
+use std::time::Instant;
+
+use titan_agent::own_file::{cached_agents, legacy_daemon_roots};
+use titan_agent::serve::meeting::Meeting;
+use titan_engine::launch::local::AGENT_WORD;
+use titan_proto::codec;
+
+use super::RETENTION;
+use super::directory::Root;
+use super::process::{RETRY_DELAY, START_TIMEOUT, is_running, relay};
+use crate::protocol::NO_BATCH;
+
+/// The prefix of a daemon's name.
+pub(crate) const NAME_PREFIX: &str = "deputy";
+/// The prefix of a name that stands for the daemon of a batch, whose ID follows.
+pub(crate) const BY_BATCH_PREFIX: &str = "deputyof";
+/// Precedes either name if the client wants to remove the batch. A daemon that is down is then not restarted.
+pub(crate) const REMOVAL_PREFIX: &str = "deputyremove";
+
+const MEMBERSHIP_FILE: &str = "appointment";
+/// The content of that file: the batch ID, this daemon's number, all daemons, the replicas, a certificate and a key.
+type Membership = (String, u16, Vec<(String, Vec<SocketAddr>, Vec<u8>)>, Vec<u16>, Vec<u8>, Vec<u8>);
+
+/// Serves `titan agent NAME` for a name that starts with [`NAME_PREFIX`].
+pub(super) fn run(name: &str) -> io::Result<()> {
+    let (name, is_removal) = name.strip_prefix(REMOVAL_PREFIX).map_or((name, false), |name| (name, true));
+    let name = name.strip_prefix(BY_BATCH_PREFIX).map_or_else(|| Ok(name.to_owned()), find_batch)?;
+    sweep(&name);
+    let meeting = Meeting::named(&name);
+    let meeting =
+        meeting.ok_or_else(|| io::Error::other("cannot create a private directory in /tmp, /var/tmp or /dev/shm"))?;
+    let deadline = Instant::now() + START_TIMEOUT;
+    // While its lock is held, the daemon is starting, being restarted after a crash, or exiting.
+    let lock = loop {
+        if let Ok(stream) = meeting.connect() {
+            return relay(stream);
+        }
+        if let Some(lock) = meeting.take_alive()? {
+            break lock;
+        }
+        if Instant::now() > deadline {
+            return Err(io::Error::other("the host daemon did not start"));
+        }
+        thread::sleep(RETRY_DELAY);
+    };
+    let root = legacy_daemon_roots().find(|root| root.join(&name).is_dir());
+    if is_removal && let Some(root) = &root {
+        fs::remove_dir_all(root.join(&name))?;
+        Root::at(root).remove_if_empty();
+    }
+    meeting.remove();
+    drop(lock);
+    match root.filter(|_| !is_removal) {
+        Some(root) => Err(Command::new(find_executable(&root.join(&name))?).args([AGENT_WORD, &name]).exec()),
+        None => Err(io::Error::other(NO_BATCH)),
+    }
+}
+
+/// Removes the directories of abandoned daemons, other than the one named `spared`.
+pub(super) fn sweep(spared: &str) {
+    for root in legacy_daemon_roots() {
+        Root::at(&root).sweep(RETENTION, |name| name == spared || is_running(name));
+        let _ = fs::remove_dir(root);
+    }
+}
+
+/// Returns the name of the daemon whose batch ID starts with `prefix`.
+fn find_batch(prefix: &str) -> io::Result<String> {
+    let directories = legacy_daemon_roots().flat_map(fs::read_dir).flatten().flatten();
+    let batch_of = |directory: fs::DirEntry| {
+        let (batch, ..): Membership =
+            codec::decode_long(&fs::read(directory.path().join(MEMBERSHIP_FILE)).ok()?).ok()?;
+        Some((batch, directory.file_name().into_string().ok()?))
+    };
+    let matching: Vec<_> = directories.filter_map(batch_of).filter(|(batch, _)| batch.starts_with(prefix)).collect();
+    if matching.iter().any(|(batch, _)| *batch != matching[0].0) {
+        return Err(io::Error::other("ambiguous batch ID"));
+    }
+    // Hosts that share a home directory each have a directory in it, but only one of these daemons runs on this host.
+    let name = matching.into_iter().map(|(_, name)| name).max_by_key(|name| is_running(name));
+    name.ok_or_else(|| io::Error::other(format!("{NO_BATCH} {prefix}")))
+}
+
+/// Returns a cached executable of Titan 0.2.0. Among several builds, the last one uploaded before the handover comes first.
+fn find_executable(directory: &Path) -> io::Result<PathBuf> {
+    let modified = |path: &Path| fs::metadata(path).map_or(0, |metadata| metadata.mtime());
+    let (mut agents, handed_over_at) = (cached_agents(), modified(&directory.join(MEMBERSHIP_FILE)));
+    agents.sort_by_cached_key(|agent| (modified(agent) > handed_over_at, modified(agent).abs_diff(handed_over_at)));
+    agents.into_iter().find(|agent| is_legacy_executable(agent)).ok_or_else(|| {
+        io::Error::other(
+            "cannot restart the host daemon: Titan 0.2.0 is no longer in the host's agent cache; run 'titan attach' \
+             once with that release, which uploads it again",
+        )
+    })
+}
+
+fn is_legacy_executable(path: &Path) -> bool {
+    // A standalone agent calls itself `titan-agent`, and contains no daemon.
+    let version = Command::new(path).arg("--version").output().map(|output| output.stdout).unwrap_or_default();
+    version.starts_with(b"titan ") && String::from_utf8_lossy(&version).contains("(protocol 7,")
+}
