@@ -30,6 +30,8 @@ fn detach(desk: &Desk) -> String {
     let script = format!("{}; echo file {{}} >{{}}.txt", task_script(desk, 2));
     let options = "--detach --managers 3 --cluster c.toml -k -o {}.txt";
     let batch = run_released(desk, &format!("map {options} -s '{script}' ::: 1 2 3 4 5"));
+    // This uploads the current agent, which on a busy machine takes longer than `titan status` waits.
+    desk.run(&format!("export {batch}")).expect(0);
     wait_for_counts(desk, 2, 3);
     batch
 }
@@ -105,7 +107,10 @@ fn status_names_the_remedy_if_the_old_executable_is_gone() {
     let desk = Desk::new();
     detach(&desk);
     reboot(&desk);
-    fs::remove_dir_all(desk.home().join(".cache/titan")).unwrap();
+    let agents = fs::read_dir(desk.home().join(".cache/titan")).unwrap().flatten();
+    let agents = agents.filter(|entry| entry.file_name().to_string_lossy().starts_with("agent-"));
+    let oldest = agents.min_by_key(|agent| agent.metadata().unwrap().modified().unwrap()).unwrap();
+    fs::remove_file(oldest.path()).unwrap();
     let status = desk.run("status --json").one_object();
     assert!(status.to_string().contains("no longer in the host's agent cache"), "{status}");
     assert_eq!(status["tasks"]["completed"], 2);
