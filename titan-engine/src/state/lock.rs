@@ -1,4 +1,4 @@
-//! The lock of a batch. A titan holds it while it lives, and writes into it who it is.
+//! The lock file of a batch. The process that runs the batch holds it and writes its identity into it.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -109,6 +109,14 @@ pub fn holder(batch: &Path) -> Option<Holder> {
 /// Returns the process that is detaching a batch.
 pub fn handover(batch: &Path) -> Option<Holder> {
     holder_of(&batch.join(HANDOVER))
+}
+
+/// Returns true if no process holds the handover lock. An error, which [`handover`] ignores, proves nothing.
+pub fn is_handover_released(batch: &Path) -> bool {
+    match File::open(batch.join(HANDOVER)) {
+        Ok(lock) => lock.try_lock_shared().is_ok(),
+        Err(error) => error.kind() == io::ErrorKind::NotFound,
+    }
 }
 
 fn holder_of(path: &Path) -> Option<Holder> {
