@@ -102,6 +102,10 @@ impl Root {
         titan_agent::own_folder::make(&shared).map(|()| Self(shared))
     }
 
+    pub(super) fn at(path: &Path) -> Self {
+        Self(path.to_owned())
+    }
+
     pub(super) fn directory(&self, name: &str) -> Directory {
         Directory(self.0.join(name))
     }
