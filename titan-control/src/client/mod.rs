@@ -46,7 +46,7 @@ pub use snapshot::Snapshot;
 
 /// Time in which the manager must commit a request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
-/// Time in which the hosts must report their status.
+/// Minimum time that the hosts get to report their status. After an upgrade, they first receive the new binary.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(15);
 const LOCAL_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const REMOTE_POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -91,7 +91,7 @@ impl Client {
     pub async fn status(&self) -> Result<View, Error> {
         let Owner::Hosts(detached) = self.owner() else { return View::of(&self.batch) };
         let replicas = self.replicas(&detached)?;
-        let status = timeout(STATUS_TIMEOUT, replicas.status()).await;
+        let status = timeout(STATUS_TIMEOUT.max(detached.ssh.start_timeout), replicas.status()).await;
         match status.unwrap_or_else(|_| Err(Unavailable::Unreachable("no host responded".to_owned()))) {
             Ok(live) => {
                 Detached::cache_status(&self.batch.path, &live);

@@ -154,7 +154,12 @@ impl Root {
     /// Removes `.local/state/titan/daemons` as far as it is empty: it may have been created for a daemon.
     pub(super) fn remove_if_empty(&self) {
         let home = dirs::home_dir().unwrap_or_default();
-        let _ = self.0.ancestors().take(4).take_while(|ancestor| *ancestor != home).try_for_each(fs::remove_dir);
+        let _ = self
+            .0
+            .ancestors()
+            .take(if self.0.starts_with("/var/tmp") { 1 } else { 4 })
+            .take_while(|ancestor| *ancestor != home)
+            .try_for_each(fs::remove_dir);
     }
 }
 
