@@ -102,6 +102,10 @@ impl Root {
         titan_agent::own_folder::make(&shared).map(|()| Self(shared))
     }
 
+    pub(super) fn at(path: &Path) -> Self {
+        Self(path.to_owned())
+    }
+
     pub(super) fn directory(&self, name: &str) -> Directory {
         Directory(self.0.join(name))
     }
@@ -150,7 +154,12 @@ impl Root {
     /// Removes `.local/state/titan/daemons` as far as it is empty: it may have been created for a daemon.
     pub(super) fn remove_if_empty(&self) {
         let home = dirs::home_dir().unwrap_or_default();
-        let _ = self.0.ancestors().take(4).take_while(|ancestor| *ancestor != home).try_for_each(fs::remove_dir);
+        let _ = self
+            .0
+            .ancestors()
+            .take(if self.0.starts_with("/var/tmp") { 1 } else { 4 })
+            .take_while(|ancestor| *ancestor != home)
+            .try_for_each(fs::remove_dir);
     }
 }
 

@@ -1,13 +1,14 @@
-//! Puts results where they go. The driver tells a thread which tasks have run well and which have ended. The thread hands each to its
-//! job's sink, which reads the task's result from the spool, and to the reporter.
+//! Delivers results. The driver reports completed and ended tasks to a thread, which passes each to the reporter and to
+//! its job's sink. The sink reads the result from the spool.
 //!
 //! # Layout
 //! - this file: the thread, and the traits of sinks and reporters.
-//! - [`command`]: puts the files of a command's tasks in their places, and has them reported.
-//! - [`kernel`]: writes the outputs that all tasks of a kernel make together; [`runs`]: those of an array of kernel runs.
-//! - [`parts`]: hands results to a program.
-//! - [`outputs`]: files that get their names when they are complete; [`video`]: those that ffmpeg encodes.
-//! - [`commit`]: moves output files into place. [`deferred`]: leaves results for `titan attach`. [`record`]: an ended task, and what it has written.
+//! - `command`: the sink of a command's tasks; `commit`: moves their output files into place.
+//! - `kernel`: the combined output of a kernel's tasks; `runs`: the outputs of an array of kernel runs.
+//! - `parts`: passes results to a program.
+//! - `deferred`: leaves results for `titan attach`.
+//! - [`outputs`]: files that are renamed when complete; [`video`]: those that ffmpeg encodes.
+//! - [`record`]: an ended task and its output.
 
 pub(crate) mod command;
 pub(crate) mod commit;
@@ -132,7 +133,7 @@ pub(crate) struct SinkThread {
     announcements: mpsc::UnboundedSender<Vec<Announcement>>,
     /// Announcements that are sent next, together: waking the thread costs more than an announcement.
     outbox: Vec<Announcement>,
-    news: mpsc::UnboundedReceiver<SinkEvent>,
+    events: mpsc::UnboundedReceiver<SinkEvent>,
     /// True if the reporter follows what attempts write while they run.
     follows: bool,
 }
@@ -146,7 +147,7 @@ impl SinkThread {
     ) -> io::Result<Self> {
         // Both queues are bounded by the number of open tasks.
         let (announcements, mut announced) = mpsc::unbounded_channel();
-        let (told, news) = mpsc::unbounded_channel();
+        let (told, events) = mpsc::unbounded_channel();
         let follows = reporter.follows();
         let spool = directory.spool();
         let work = async move {
@@ -155,7 +156,7 @@ impl SinkThread {
             let _ = told.send(SinkEvent::Ended(end));
         };
         directory.system().spawn_thread("sink", Box::pin(work))?;
-        Ok(Self { announcements, outbox: Vec::new(), news, follows })
+        Ok(Self { announcements, outbox: Vec::new(), events, follows })
     }
 
     /// Announces that an attempt at a task begins.
@@ -195,16 +196,16 @@ impl SinkThread {
 
     /// Ends the thread when it has handled all announcements. Outputs that aren't complete are given up.
     pub(crate) async fn close(self) {
-        let Self { announcements, outbox, mut news, .. } = self;
+        let Self { announcements, outbox, mut events, .. } = self;
         let _ = announcements.send(outbox);
         drop(announcements);
-        while let Some(SinkEvent::Committed { .. }) = news.recv().await {}
+        while let Some(SinkEvent::Committed { .. }) = events.recv().await {}
     }
 
     /// Waits for the thread's next message. If the thread has panicked there is none, and the bug ends titan.
     pub(crate) async fn next(&mut self) -> SinkEvent {
-        match self.news.recv().await {
-            Some(news) => news,
+        match self.events.recv().await {
+            Some(event) => event,
             None => future::pending().await,
         }
     }

@@ -34,7 +34,7 @@ async fn run_after_failed_write(agent_closes_output: bool) -> (String, Vec<ToMan
             attempt: AttemptId { epoch: Epoch(1), number: 2 },
         })]),
         traffic: Traffic::default(),
-        silence: HEARTBEAT,
+        idle_timeout: HEARTBEAT,
         gate: AckGate { committed: Journal::none().committed(), is_paused: watch::channel(false).1 },
         stop,
     };
@@ -49,7 +49,7 @@ async fn run_after_failed_write(agent_closes_output: bool) -> (String, Vec<ToMan
         }
     };
     let (end, ()) = tokio::join!(biased; connection.run(&mut reader, &mut writer), agent);
-    let messages = std::iter::from_fn(|| received.try_recv().ok()).flat_map(|news| match news {
+    let messages = std::iter::from_fn(|| received.try_recv().ok()).flat_map(|event| match event {
         HostEvent::Messages { messages, .. } => messages,
         _ => Vec::new(),
     });
