@@ -72,9 +72,10 @@ impl Gate {
             Effect::Keep { .. } | Effect::Record(_) | Effect::EndSession { .. } => true,
             Effect::Send { message: ToAgent::Start { .. }, .. } => !self.holds_starts,
             // An agent that doesn't know the attempt yet would ignore this, and run it.
-            Effect::Send { message: ToAgent::Cancel { attempt } | ToAgent::Recall { attempt }, .. } => {
-                !self.held.contains(attempt)
-            }
+            Effect::Send {
+                message: ToAgent::Cancel { attempt } | ToAgent::Recall { attempt } | ToAgent::Retire { attempt },
+                ..
+            } => !self.held.contains(attempt),
             Effect::Send { message, .. } => !matches!(message, ToAgent::Acknowledge { .. }),
             _ => false,
         }
