@@ -161,10 +161,6 @@ impl BatchDir {
         let in_file = |error| named(&path.join(super::journal::FILE), &io::Error::other(error));
         let journal = journal.map_err(|error| cannot(&in_file(error)))?;
         specification.batch.apply_updates(&past);
-        if path.join(UNSURE).exists() {
-            // The last records may be missing, so the batch is treated as if its machine had stopped.
-            past.boot = Boot::Unknown;
-        }
         journal.write(Live::left_running(path, &past.hosts), None);
         remove_left(path, id);
         let directory = Self::new(system, id.clone(), path, specification.secret, journal, lock);
@@ -172,6 +168,10 @@ impl BatchDir {
         directory.stays.store(true, Ordering::Relaxed);
         directory.spool.load(past.holders()).map_err(|error| cannot(&error))?;
         directory.check_results(&mut past).map_err(|error| cannot(&error))?;
+        if path.join(UNSURE).exists() {
+            // The last records may be missing, so the batch is treated as if its machine had stopped.
+            past.boot = Boot::Unknown;
+        }
         Ok(Opened { directory, specification, past })
     }
 
