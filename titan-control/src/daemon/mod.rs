@@ -258,10 +258,18 @@ impl Daemon {
             .collect())
     }
 
+    /// Makes the daemon exit. Unless a download needs the files, they go now: the caller forgets this host on the reply.
+    fn remove(&self) {
+        self.is_removed.send_replace(true);
+        if self.downloads.receiver_count() == 0 {
+            self.directory.remove();
+        }
+    }
+
     /// Removes the batch from all hosts, and returns those that could not be reached.
     async fn remove_all(self: &Arc<Self>) -> io::Result<Vec<String>> {
         let (membership, unreached) = (self.membership()?, self.call_all(&Call::Remove).await?);
-        self.is_removed.send_replace(true);
+        self.remove();
         Ok(unreached.into_keys().map(|id| membership.host(id)).collect())
     }
 

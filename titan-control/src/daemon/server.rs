@@ -79,7 +79,7 @@ async fn answer_calls(daemon: &Arc<Daemon>, caller: Caller, mut stream: Stream) 
             Call::Origin => origin(daemon, to).await?,
             Call::Diagnostics => reply(to, Ok(diagnostics::read(daemon.directory.path()))).await?,
             Call::Remove => {
-                daemon.is_removed.send_replace(true);
+                daemon.remove();
                 reply(to, Ok(())).await?;
             }
             Call::RemoveAll => reply(to, daemon.remove_all().await).await?,
