@@ -335,6 +335,7 @@ fn left_of_batch(batch: &Path) -> Vec<String> {
             "input",
             "input.part",
             "journal.unsure",
+            "requests",
         ],
     };
     let entries = fs::read_dir(batch).into_iter().flatten().flatten();

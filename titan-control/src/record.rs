@@ -56,7 +56,7 @@ pub(crate) fn encode_entries(entries: &[Entry], records: &mut Vec<titan_raft::Re
     match (codec::encode_compact(&entries), entries) {
         (_, []) => {}
         (Ok(bytes), _) => {
-            records.push(titan_raft::Record { header: [&[ENTRIES][..], &bytes].concat().into(), body: Bytes::new() })
+            records.push(titan_raft::Record { header: [&[ENTRIES][..], &bytes].concat().into(), body: Bytes::new() });
         }
         (Err(error), [entry]) => encode_entries(&entry.halves().ok_or_else(|| io::Error::other(error))?, records)?,
         (Err(_), _) => {

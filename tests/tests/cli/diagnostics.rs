@@ -1,6 +1,7 @@
 //! Diagnostic logs: `TITAN_LOG` and `titan logs --managers`.
 
 use titan_tests::budget::Permit;
+use titan_tests::cli::contract::Contract;
 use titan_tests::cli::hosts::{THREE_HOSTS, assert_each_ran_once, task_script, wait_for_counts, write_cluster};
 use titan_tests::cli::{Desk, Running};
 
@@ -20,6 +21,9 @@ fn the_logs_of_all_manager_replicas_can_be_fetched() {
     wait_for_counts(&desk, 0, 1);
     let logs = desk.run("logs map --managers").expect(0).text();
     assert!(logs.contains("leader") && THREE_HOSTS.iter().all(|host| logs.contains(host)), "{logs}");
+    let objects = desk.run("logs map --managers --json").expect(0).json();
+    assert_eq!(objects.len(), THREE_HOSTS.len());
+    objects.iter().for_each(|object| Contract::read().check(object));
     desk.unblock();
     assert_each_ran_once(&desk, 1, &desk.run("attach").expect(0).text());
 }

@@ -127,6 +127,9 @@ fn a_detach_that_is_killed_while_it_waits_leaves_the_batch_running_on_all_hosts(
     wait_for_starts(&desk, 5);
     desk.unblock();
     running.wait().expect(0);
+    // The killed process has left a record of the daemons that it had prepared.
+    let cleaned = desk.run("clean --local --json").expect(0).one_object();
+    assert_eq!(cleaned["batches"].as_array().map(Vec::len), Some(1), "{cleaned}");
     assert_each_ran_once(&desk, 20, &stdout(&desk));
 }
 

@@ -2,8 +2,8 @@
 //!
 //! # Layout
 //! - [`combine`]: makes the values of each task from the sources.
-//! - [`lines`], [`table`]: read a file or a pipe, one value or one row after the other.
-//! - [`columns`], [`quoted`], [`header`]: split a row into cells, and name them.
+//! - [`lines`], `table`: read a file or a pipe, one value or one row after the other.
+//! - [`columns`], `quoted`, [`header`]: split a row into cells, and name them.
 
 pub mod columns;
 pub mod combine;

@@ -217,8 +217,10 @@ mod tests {
         (Record::Entries(entries.to_vec()), "")
     }
 
+    type Added = (Vec<Entry>, Cursor);
+
     /// Downloads a log from a cursor on. Returns the entries and cursors, and the results of attempts 1 and 2.
-    fn download(log: &[(Record, &str)], from: u64, until: u64) -> (Vec<(Vec<Entry>, Cursor)>, [Option<String>; 2]) {
+    fn download(log: &[(Record, &str)], from: u64, until: u64) -> (Vec<Added>, [Option<String>; 2]) {
         let (directory, mut past) = (tempfile::tempdir().unwrap(), Past::default());
         let spool = spool_of(directory.path());
         spool.prepare().unwrap();

@@ -40,7 +40,7 @@ pub use handover::Handover;
 use legacy::LegacyGroup;
 pub use placement::{Placement, can_run_detached};
 use raft_group::RaftGroup;
-pub use replicas::Origin;
+pub use replicas::{ManagerLog, Origin};
 use replicas::{Replicas, Unavailable};
 pub use snapshot::Snapshot;
 
@@ -183,7 +183,7 @@ impl Client {
     }
 
     /// Returns the diagnostic log of each manager replica, or why it cannot be fetched.
-    pub async fn diagnostics(&self, detached: &Detached) -> Result<Vec<(String, Result<Vec<u8>, String>)>, Error> {
+    pub async fn diagnostics(&self, detached: &Detached) -> Result<Vec<ManagerLog>, Error> {
         Ok(self.replicas(detached)?.diagnostics().await)
     }
 

@@ -18,7 +18,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::replicas::{Item, Origin, Replicas, Unavailable};
+use super::replicas::{Item, ManagerLog, Origin, Replicas, Unavailable};
 use crate::connection::{BY_BATCH_PREFIX, Connection, Connector, daemon_name};
 use crate::protocol::{Call, Followed, NO_BATCH, Outcome, ReplicaStatus, Reply};
 use crate::record::Record;
@@ -278,7 +278,7 @@ impl Replicas for RaftGroup {
         })
     }
 
-    fn diagnostics(&self) -> BoxFuture<'_, Vec<(String, Result<Vec<u8>, String>)>> {
+    fn diagnostics(&self) -> BoxFuture<'_, Vec<ManagerLog>> {
         Box::pin(self.call_each(self.detached.replicas.iter(), &Call::Diagnostics))
     }
 

@@ -30,11 +30,14 @@ pub(super) trait Replicas: Send + Sync {
     fn origin(&self) -> BoxFuture<'_, Result<Origin, String>>;
 
     /// Returns the diagnostic log of each replica's host.
-    fn diagnostics(&self) -> BoxFuture<'_, Vec<(String, Result<Vec<u8>, String>)>>;
+    fn diagnostics(&self) -> BoxFuture<'_, Vec<ManagerLog>>;
 
     /// Removes the batch from all hosts, and returns those that could not be reached.
     fn remove(&self) -> BoxFuture<'_, Vec<String>>;
 }
+
+/// The name of a replica's host, and its diagnostic log or why that cannot be fetched.
+pub type ManagerLog = (String, Result<Vec<u8>, String>);
 
 /// Part of the stream of [`Replicas::follow`].
 pub(super) enum Item {

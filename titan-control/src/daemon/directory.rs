@@ -58,6 +58,7 @@ impl Directory {
     }
 
     pub(super) fn stage(&self, membership: &Membership) -> io::Result<()> {
+        make_folders(&self.0)?;
         let temporary = self.0.join(format!("{MEMBERSHIP}.new"));
         let mut file = make_file(&temporary)?;
         file.write_all(&codec::encode_long(membership).map_err(io::Error::other)?)?;

@@ -87,7 +87,7 @@ pub(super) async fn handle(daemon: &Daemon, request: Request) -> io::Result<Outc
         Request::Cancel if is_finished => return Ok(Outcome::Responded(Ok(()))),
         _ if is_finished => return Ok(Outcome::Responded(Err(Refusal::new("the batch has finished")))),
         Request::UpdateServices(_) if uploaded.exists() => {
-            drop(transfer::link_tree(&uploaded, &work.join(FILES_OF_OTHERS))?)
+            transfer::link_tree(&uploaded, &work.join(FILES_OF_OTHERS))?;
         }
         _ => {}
     }

@@ -82,7 +82,7 @@ impl Launcher for AgentLauncher {
                 let sending = async {
                     // What the agent has sent is still read after a write has failed.
                     let _ = send_while_leading(unsent, to_agent, &leadership).await;
-                    std::future::pending().await
+                    std::future::pending::<()>().await;
                 };
                 tokio::select! {
                     _ = tokio::io::copy(&mut from_agent, &mut received) => {}

@@ -116,7 +116,7 @@ impl<'a> Recorder<'a> {
         match effect {
             Effect::Send { .. } | Effect::EndSession { .. } | Effect::Keep { is_empty: true, .. } => {}
             Effect::Keep { attempt, task, .. } => {
-                self.spool.keep(attempt, task).unwrap_or_else(|error| self.fail(error))
+                self.spool.keep(attempt, task).unwrap_or_else(|error| self.fail(error));
             }
             Effect::Discard { attempt } => self.sink.discard(attempt, &self.spool),
             Effect::Commit { task } => self.sink.announce(Announcement::Commit(task)),

@@ -11,7 +11,7 @@ pub enum Owner {
     /// A process that holds the lock of the batch directory.
     Process(Holder),
     /// The manager replicas. A process that downloads their results also holds the lock, but owns nothing.
-    Hosts(Detached),
+    Hosts(Box<Detached>),
     /// No manager runs, and this process is about to detach the batch.
     Handover(Holder),
     /// The batch is interrupted or finished.
@@ -22,7 +22,7 @@ impl Owner {
     pub fn of(batch: &Path) -> Self {
         // Ownership moves from a process through a handover to the hosts, so checking in that order misses no owner.
         let local = lock::holder(batch).map(Self::Process).or_else(|| lock::handover(batch).map(Self::Handover));
-        Detached::of(batch).map(Self::Hosts).or(local).unwrap_or(Self::Nobody)
+        Detached::of(batch).map(|detached| Self::Hosts(Box::new(detached))).or(local).unwrap_or(Self::Nobody)
     }
 
     /// Returns the local process that is responsible for the batch.

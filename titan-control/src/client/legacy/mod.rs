@@ -25,7 +25,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::replicas::{Item, Origin, Replicas, Unavailable};
+use super::replicas::{Item, ManagerLog, Origin, Replicas, Unavailable};
 use crate::connection::{Connection, Connector};
 use crate::daemon::legacy::{BY_BATCH_PREFIX, NAME_PREFIX, REMOVAL_PREFIX};
 use crate::protocol::{NO_BATCH, Reply};
@@ -195,7 +195,7 @@ impl Replicas for LegacyGroup {
         })
     }
 
-    fn diagnostics(&self) -> BoxFuture<'_, Vec<(String, Result<Vec<u8>, String>)>> {
+    fn diagnostics(&self) -> BoxFuture<'_, Vec<ManagerLog>> {
         let explanation = "the batch was detached by Titan 0.2.0, whose manager replicas keep no diagnostic log";
         let hosts = self.detached.replica_names().into_iter();
         Box::pin(std::future::ready(hosts.map(|host| (host, Err(explanation.to_owned()))).collect()))
