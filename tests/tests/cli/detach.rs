@@ -97,7 +97,7 @@ fn an_interrupted_batch_goes_on_detached_and_others_cannot_be_attached() {
     let id = id(&desk);
     desk.sh(&format!("$titan attach {id}")).expect(2).says("titan status -f");
     desk.write("go", "");
-    desk.sh(&format!("$titan resume --retry-failed --detach {id}")).expect(0);
+    desk.sh(&format!("$titan resume --retry-failed --detach --managers 3 {id}")).expect(0).says("ignoring --managers");
     assert_eq!(desk.sh("$titan attach").expect(0).text(), "1\n2\n");
     desk.wait_until_tidy();
 }

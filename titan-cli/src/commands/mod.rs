@@ -34,10 +34,11 @@ mod short_help;
 mod status;
 
 use clap::{Parser, Subcommand};
+use titan_control::client::Placement;
 
 use crate::background;
 use crate::exit::{self, Failure};
-use crate::options::{CommonOptions, NoiseOptions};
+use crate::options::{CommonOptions, Managers, NoiseOptions};
 use crate::tell::{self, print};
 
 /// A distributed job scheduler for machines you can reach over SSH
@@ -98,6 +99,13 @@ impl Cli {
             && let Some(code) = batch::changed::change_running(args)?
         {
             return Ok(code);
+        }
+        if let (Some(_), Some(Command::Resume(args))) = (&detached, &self.command)
+            && matches!(&args.detach.managers, Some(Managers::Hosts(placement)) if *placement != Placement::Hosts(vec!["local".to_owned()]))
+        {
+            tell::to_stderr(
+                "titan: ignoring --managers: a resumed batch runs locally; move it to its hosts with 'titan detach'",
+            );
         }
         if let Some((noise, common)) = detached
             && !common.is_some_and(background::hands_over)
