@@ -115,9 +115,10 @@ impl Driver<'_> {
 
     /// Stages a task and sends its start to the worker.
     fn start(&mut self, worker: WorkerId, attempt: AttemptId, task: TaskId, tried: u32) {
+        let superseded = self.services.superseded.remove(&attempt);
         let Some(is_local) = self.connections.get(&worker).map(|connected| connected.is_local) else { return };
         self.recorder.sink.begun(attempt, task);
-        let source = &self.sources[task.job.0 as usize];
+        let source = superseded.as_ref().unwrap_or(&self.sources[task.job.0 as usize]);
         let (identity, files) = (source.identity(task.index), source.files(task.index));
         match source.part(task.index) {
             Part::Command(command) => {

@@ -36,7 +36,7 @@ pub(crate) struct Recorder<'a> {
     pub(super) observer: &'a mut dyn Observer,
     pub(super) ended: Ended,
     spool: Spool,
-    gate: Gate,
+    pub(super) gate: Gate,
     /// Log position of the manager's last record.
     appended: u64,
     committed: watch::Receiver<Committed>,

@@ -7,7 +7,7 @@ use sha2::{Digest, Sha256};
 use titan_manager::Event;
 use titan_manager::journal::{Entry, Past};
 use titan_proto::files::BlobId;
-use titan_proto::id::JobId;
+use titan_proto::id::{AttemptId, JobId};
 
 use super::Driver;
 use crate::batch::change::Change;
@@ -23,6 +23,8 @@ use crate::tasks::spec::ReadyJob;
 pub(crate) struct Services<'a> {
     batch: &'a Batch,
     versions: BTreeMap<JobId, Version>,
+    /// The earlier version of each attempt whose start still waited for the log when its service changed.
+    pub(super) superseded: BTreeMap<AttemptId, Arc<dyn JobTasks>>,
 }
 
 #[derive(PartialEq)]
@@ -45,7 +47,7 @@ impl<'a> Services<'a> {
                 versions.insert(job, Version { service: service.clone(), files });
             }
         }
-        Self { batch, versions }
+        Self { batch, versions, superseded: BTreeMap::new() }
     }
 }
 
@@ -97,7 +99,11 @@ impl Driver<'_> {
                 [Entry::Changed { job, service: encoded }, Entry::ServiceFiles { job, digest: version.files }];
             self.recorder.journal.append(entries, None);
             self.services.versions.insert(job, version);
-            self.sources[job.0 as usize] = tasks;
+            let previous = std::mem::replace(&mut self.sources[job.0 as usize], tasks);
+            // Their workers have the previous job description, and the manager counts them as outdated.
+            for attempt in self.recorder.gate.held_starts(job) {
+                self.services.superseded.entry(attempt).or_insert_with(|| Arc::clone(&previous));
+            }
             self.handle(Event::Change { job, spec: Box::new(spec) });
         }
         Ok(())

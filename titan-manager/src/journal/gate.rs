@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use titan_proto::id::AttemptId;
+use titan_proto::id::{AttemptId, JobId};
 use titan_proto::message::ToAgent;
 
 use crate::effect::Effect;
@@ -61,6 +61,14 @@ impl Gate {
         Some(effect)
     }
 
+    /// Returns the attempts of a job whose starts wait.
+    pub fn held_starts(&self, job: JobId) -> impl Iterator<Item = AttemptId> {
+        self.waiting.iter().filter_map(move |(_, effect)| match effect {
+            Effect::Send { message: ToAgent::Start { attempt, task, .. }, .. } if task.job == job => Some(*attempt),
+            _ => None,
+        })
+    }
+
     /// Returns true if nothing waits.
     pub fn is_empty(&self) -> bool {
         self.waiting.is_empty()
@@ -84,7 +92,7 @@ impl Gate {
 
 #[cfg(test)]
 mod tests {
-    use titan_proto::id::{Epoch, JobId, TaskId};
+    use titan_proto::id::{Epoch, TaskId};
     use titan_proto::message::Part;
 
     use super::*;
@@ -125,6 +133,17 @@ mod tests {
             [Some(start()), Some(recall()), Some(cancel())]
         );
         assert_eq!(gate.pass(2, cancel()), Some(cancel()));
+    }
+
+    #[test]
+    fn a_held_start_is_listed_under_its_job_until_it_is_released() {
+        let mut gate = Gate::new(0).holding_starts();
+        gate.pass(1, send(ToAgent::Start { attempt: ATTEMPT, task: TASK, tried: 1, part: Part::OfJob }));
+        assert_eq!(gate.held_starts(TASK.job).collect::<Vec<_>>(), [ATTEMPT]);
+        assert_eq!(gate.held_starts(JobId(1)).count(), 0);
+        gate.note_durable(1);
+        assert!(gate.next_due().is_some());
+        assert_eq!(gate.held_starts(TASK.job).count(), 0);
     }
 
     #[test]
