@@ -42,7 +42,8 @@ pub struct Session {
     on_wire: usize,
     pacer: Pacer,
     heartbeat: Duration,
-    last_sent_at: Timestamp,
+    /// When the last heartbeat, or a frame that serves as one, went out.
+    last_heartbeat_at: Timestamp,
     acknowledgement_owed: bool,
     goodbye: Goodbye,
 }
@@ -114,7 +115,7 @@ impl Session {
             on_wire: 0,
             pacer: Pacer::new(now),
             heartbeat,
-            last_sent_at: now,
+            last_heartbeat_at: now,
             acknowledgement_owed: false,
             goodbye: Goodbye::No,
         }
@@ -224,21 +225,24 @@ impl Session {
             }
             Goodbye::No => {}
         }
+        let is_due = self.next_deadline() <= now;
         self.transmit_again(now, &mut out);
         self.transmit_control(now, &mut out);
         self.transmit_bulk(now, &mut out);
         self.transmit_control(now, &mut out);
-        if out.is_empty() && self.next_deadline() <= now && self.on_wire == self.sent.len() {
+        if out.is_empty() && is_due && self.on_wire == self.sent.len() {
             self.transmit(Payload::Control(Vec::new()), now, &mut out);
         }
-        if out.is_empty() && (self.acknowledgement_owed || self.next_deadline() <= now) {
+        if out.is_empty() && (self.acknowledgement_owed || is_due) {
             frame::write_frame(FrameKind::Ack, 0, self.last_seen, &[], &mut out);
         }
         if out.is_empty() {
             return None;
         }
         self.acknowledgement_owed = false;
-        self.last_sent_at = now;
+        if is_due {
+            self.last_heartbeat_at = now;
+        }
         Some(out)
     }
 
@@ -284,6 +288,8 @@ impl Session {
         payload.write(self.next_sequence, self.last_seen, out);
         self.next_sequence += 1;
         self.sent.push_back((payload, now));
+        // A bare acknowledgement does not replace a heartbeat: nothing answers it, so it cannot renew a lease.
+        self.last_heartbeat_at = now;
         self.on_wire += 1;
     }
 
@@ -304,7 +310,7 @@ impl Session {
 
     /// Returns the time of the next heartbeat. [`Session::poll_transmit`] is to be called then, even if nothing else happens.
     pub fn next_deadline(&self) -> Timestamp {
-        self.last_sent_at + self.heartbeat
+        self.last_heartbeat_at + self.heartbeat
     }
 
     /// Returns when the last frame went out that the other side has acknowledged: the other side was there after that. None: it hasn't

@@ -128,21 +128,27 @@ async fn check_cleanup(world: &World, user: &User) {
     if user.is_clean_advised() {
         user.clean().await;
     }
-    wait_for_exit(world, world.scenario.lease + AGENT_EXIT_TIMEOUT, |role| matches!(role, Role::Agent { .. })).await;
-    wait_for_exit(world, DAEMON_EXIT_TIMEOUT, |_| true).await;
+    // An agent whose handshake never arrived has no lease and no tasks. It exits when the handshake times out.
+    let agent = || world.oracle.agent_in_session().map(|machine| format!("the agent on {machine:?}"));
+    wait_for_exit(world, world.scenario.lease + AGENT_EXIT_TIMEOUT, agent).await;
+    let process = || {
+        let process = world.scenario.machines().find_map(|machine| world.processes(machine, |_| true).pop());
+        process.map(|process| process.name().to_string())
+    };
+    wait_for_exit(world, DAEMON_EXIT_TIMEOUT, process).await;
     // Only this removes the files of a handover whose client or daemon was killed.
     user.clean().await;
-    wait_for_exit(world, DAEMON_EXIT_TIMEOUT, |_| true).await;
+    wait_for_exit(world, DAEMON_EXIT_TIMEOUT, process).await;
     if let Some(file) = world.scenario.machines().skip(1).find_map(|host| world.disk(host).files().pop()) {
         world.oracle.fail(Rule::Leftover, format!("{} was not removed", file.display()));
     }
 }
 
-async fn wait_for_exit(world: &World, limit: Duration, is_wanted: impl Fn(&Role) -> bool) {
+async fn wait_for_exit(world: &World, limit: Duration, running: impl Fn() -> Option<String>) {
     let deadline = Instant::now() + limit;
-    while let Some(process) = world.scenario.machines().find_map(|machine| world.processes(machine, &is_wanted).pop()) {
+    while let Some(process) = running() {
         if Instant::now() > deadline {
-            return world.oracle.fail(Rule::Leftover, format!("{} is still running", process.name()));
+            return world.oracle.fail(Rule::Leftover, format!("{process} is still running"));
         }
         sleep(POLL_INTERVAL).await;
     }

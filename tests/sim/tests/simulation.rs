@@ -19,6 +19,13 @@ fn the_first_seeds_break_no_rule_and_cover_every_recovery_path() {
 }
 
 #[test]
+fn a_paused_manager_neither_gives_up_its_hosts_nor_displaces_its_successor() {
+    for (seed, event) in [("57234", "the handover was abandoned"), ("48383", "the handover is committed")] {
+        assert!(simulate(&["seed", seed]).contains(event), "seed {seed} no longer covers '{event}'");
+    }
+}
+
+#[test]
 fn a_seed_always_gives_the_same_trace() {
     for seed in 0..8 {
         let [first, second] = [(); 2].map(|()| simulate(&["seed", &seed.to_string()]));

@@ -113,7 +113,8 @@ async fn lead(
         };
         journal.append([Entry::Ended { verdict, exit_code, is_final: true, at_ms: now_ms() }], None);
         journal.commit().await?;
-        tracing::info!(?verdict, "the batch has finished");
+        let Verdict { completed, failed, cancelled, .. } = verdict;
+        tracing::info!(completed, failed, cancelled, "the batch has finished");
     } else {
         drop(requests);
     }
@@ -174,11 +175,15 @@ impl Observer for Publisher<'_> {
     fn note(&mut self, notification: &Notification) {
         self.tally.note(notification);
         let encode = || codec::encode_long(notification).unwrap_or_default();
-        if let Notification::Joined { host, .. } | Notification::Lost { host, .. } | Notification::Down { host, .. } =
-            notification
-        {
-            tracing::info!(host = self.tally.name(*host), ?notification);
-            lock(&self.daemon.leading).iter_mut().for_each(|leading| drop(leading.host_states.insert(*host, encode())));
+        let host_state = match notification {
+            Notification::Joined { host, .. } => Some((*host, "connected to an agent", None)),
+            Notification::Lost { host, reason } => Some((*host, "lost an agent", Some(reason.as_str()))),
+            Notification::Down { host, error } => Some((*host, "gave up on a host", Some(error.reason.as_str()))),
+            _ => None,
+        };
+        if let Some((host, event, reason)) = host_state {
+            tracing::info!(host = self.tally.name(host), reason, "{event}");
+            lock(&self.daemon.leading).iter_mut().for_each(|leading| drop(leading.host_states.insert(host, encode())));
         }
         if self.daemon.notifications.receiver_count() > 0 {
             let _ = self.daemon.notifications.send(encode());

@@ -217,6 +217,7 @@ impl HostTask {
                 self.common.events.try_send(HostEvent::Notification(Notification::Queued { host: self.id, reason }));
         };
         self.launcher.reserve(&self.common.launching, &on_queued).await?;
+        self.wait_while_paused().await;
         let deadline = Instant::now() + self.common.start_timeout;
         loop {
             let mut agent = self.launch(deadline).await?;
@@ -228,6 +229,11 @@ impl HostTask {
             let _ = agent.link.writer.write_all(&hello.encode()).await;
             let _ = timeout_at(deadline, agent.link.way.closed()).await;
         }
+    }
+
+    /// A paused manager must not connect: it would displace the next manager's connection, and it cannot configure an agent.
+    async fn wait_while_paused(&self) {
+        self.common.gate.clone().opened(0).await;
     }
 
     /// Launches an agent, or connects to the running one, and reads its hello.
@@ -380,10 +386,10 @@ impl HostTask {
         let (mut network, mut is_fresh) = (self.common.network.clone(), false);
         loop {
             network.forget();
-            let deadline = Instant::now() + wait + self.common.start_timeout;
             let launched = async {
                 sleep(jittered(wait)).await;
-                self.launch(deadline).await
+                self.wait_while_paused().await;
+                self.launch(Instant::now() + self.common.start_timeout).await
             };
             let launched = tokio::select! {
                 launched = launched => launched,

@@ -106,6 +106,17 @@ fn silence_ends_with_a_heartbeat() {
 }
 
 #[test]
+fn a_side_that_only_acknowledges_still_sends_heartbeats() {
+    let mut pair = Pair::new();
+    for _ in 0..4 {
+        pair.now = pair.now + HEARTBEAT / 2;
+        pair.manager.session.send(b"message".to_vec());
+        pair.drive();
+    }
+    assert!(pair.agent.session.last_answered().is_some_and(|at| pair.now.since(at) <= HEARTBEAT));
+}
+
+#[test]
 fn an_answer_tells_when_the_other_side_was_there_however_late_it_comes() {
     let mut pair = Pair::new();
     let beat_at = pair.agent.session.next_deadline();

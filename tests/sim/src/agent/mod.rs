@@ -129,9 +129,14 @@ impl Agent {
         Timestamp::default() + self.started.elapsed()
     }
 
+    /// True if a manager that last heard from this agent at `heard` may consider it unhealthy.
+    fn is_overdue(&self, heard: Timestamp) -> bool {
+        self.now().since(heard) + TICK_INTERVAL >= UNHEALTHY_AFTER
+    }
+
     fn tick(&mut self) {
         self.handle(Event::Tick);
-        self.is_cut_off |= self.now().since(self.core.lease().0) + TICK_INTERVAL >= UNHEALTHY_AFTER;
+        self.is_cut_off |= self.is_overdue(self.core.lease().0);
         let is_overdue =
             |open: &Connection| matches!(open.stage, Stage::Handshake(_)) && open.opened.elapsed() > HANDSHAKE_TIMEOUT;
         if self.connection.as_ref().is_some_and(is_overdue) {
@@ -211,7 +216,7 @@ impl Agent {
             }
             Admission::Begins | Admission::TakesOver => {
                 (self.conversation, self.session_opened) = (Some(asked), opened);
-                self.oracle.manager_connected(hello.epoch);
+                self.oracle.manager_connected(self.id, hello.epoch);
                 if admission == Admission::TakesOver {
                     self.take_over();
                 }
@@ -273,7 +278,9 @@ impl Agent {
         if let ToAgent::Acknowledge { attempt } = message {
             self.oracle.acknowledged(attempt);
         }
-        self.is_cut_off &= !matches!(message, ToAgent::Configure(_) | ToAgent::Start { .. });
+        // A message that a partition has delayed says nothing about the manager's current view.
+        let is_recent = self.session.last_answered().is_some_and(|at| !self.is_overdue(at));
+        self.is_cut_off &= !(is_recent && matches!(message, ToAgent::Configure(_) | ToAgent::Start { .. }));
         self.handle(Event::Message(message));
     }
 

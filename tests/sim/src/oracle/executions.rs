@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use titan_proto::id::{AttemptId, JobId, TaskId};
+use titan_proto::id::{AttemptId, Epoch, JobId, TaskId};
 use tokio::time::Instant;
 use tracing::info;
 
@@ -52,6 +52,7 @@ pub(crate) struct Start {
 
 pub(super) struct AgentRecord {
     machine: MachineId,
+    has_session: bool,
     end: Option<AgentEnd>,
 }
 
@@ -65,8 +66,19 @@ pub(super) struct Execution {
 impl Oracle {
     pub(crate) fn agent_started(&self, machine: MachineId) -> AgentId {
         let agents = &mut lock(&self.history).agents;
-        agents.push(AgentRecord { machine, end: None });
+        agents.push(AgentRecord { machine, has_session: false, end: None });
         AgentId(agents.len() - 1)
+    }
+
+    pub(crate) fn manager_connected(&self, agent: AgentId, epoch: Epoch) {
+        let mut history = lock(&self.history);
+        history.agents[agent.0].has_session = true;
+        history.epoch = history.epoch.max(epoch);
+    }
+
+    /// Returns the machine of a running agent that has had a session.
+    pub(crate) fn agent_in_session(&self) -> Option<MachineId> {
+        lock(&self.history).agents.iter().find(|agent| agent.has_session && agent.end.is_none()).map(|agent| agent.machine)
     }
 
     pub(crate) fn agent_exited(&self, agent: AgentId, end: AgentEnd) {

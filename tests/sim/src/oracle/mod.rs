@@ -85,11 +85,6 @@ impl Oracle {
         lock(&self.outcome).clone()
     }
 
-    pub(crate) fn manager_connected(&self, epoch: Epoch) {
-        let mut history = lock(&self.history);
-        history.epoch = history.epoch.max(epoch);
-    }
-
     /// Records where faults that target the manager go. No rule depends on it.
     pub(crate) fn manager_started(&self, machine: MachineId) {
         self.count(match (lock(&self.history).manager.replace(machine), machine) {

@@ -139,8 +139,9 @@ async fn events(args: &LogsArgs, mut source: Source) -> Result<u8, Failure> {
         let (mut names, mut lines, mut new) = (Names::default(), String::new(), Vec::new());
         let mut has_end = false;
         view::read(&batch.path, |entry| {
+            let event = names.event(&entry);
             names.take(&entry);
-            if let Some(event) = names.event(&entry) {
+            if let Some(event) = event {
                 has_end = matches!(entry, Entry::Ended { is_final: true, .. });
                 let key = hasher.hash_one((event.at_ms, event.kind, &event.label, &event.host, &event.what));
                 if !printed.contains(&key) {
@@ -205,7 +206,7 @@ impl Names {
         let of_batch = |at_ms: u64, kind, what: String| Event { at_ms, kind, what, ..Event::default() };
         match entry {
             Entry::Began { hosts, at_ms, .. } => {
-                let what = if self.lives == 1 { "STARTED" } else { "STARTED (resumed)" };
+                let what = if self.lives == 0 { "STARTED" } else { "STARTED (resumed)" };
                 Some(of_batch(*at_ms, "BEGAN", format!("batch {what} on {}", printable(&hosts.join(", ")))))
             }
             Entry::Manager { record, at_ms } => self.of_record(record, *at_ms),
@@ -243,7 +244,10 @@ impl Names {
             what,
         };
         match record {
-            Record::Given { task, host, .. } => Some(event(*task, "GIVEN", Some(host.0), None, "ASSIGNED".to_owned())),
+            Record::Given { task, attempt, host } => {
+                let what = if self.given.contains_key(attempt) { "ADOPTED by the new manager" } else { "ASSIGNED" };
+                Some(event(*task, "GIVEN", Some(host.0), None, what.to_owned()))
+            }
             Record::Over { attempt } => {
                 let (task, host) = *self.given.get(attempt)?;
                 let what = "REVERTED to pending: the attempt was interrupted or never started; the task runs again \
