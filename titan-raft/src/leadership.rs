@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 use crate::queue::Inbox;
+use crate::shared::Shared;
 use crate::signal::Signal;
 use crate::wire::OVERHEAD_BYTES;
 use crate::{Environment, MAX_RECORD_BYTES, Record};
@@ -17,6 +18,8 @@ use crate::{Environment, MAX_RECORD_BYTES, Record};
 pub const LEASE: Duration = Duration::from_secs(1);
 
 const MAX_UNCOMMITTED_BYTES: usize = 256 << 20;
+/// A larger proposal does not wait for a group commit, because its sender waits for it before sending more.
+const MAX_DELAYED_BYTES: usize = 16 << 10;
 
 /// The right to append to the log during one term. Dropping it does not resign.
 #[derive(Clone)]
@@ -25,6 +28,7 @@ pub struct Leadership(Arc<Inner>);
 struct Inner {
     environment: Arc<dyn Environment>,
     inbox: Arc<Signal<Inbox>>,
+    proposed: Arc<Notify>,
     term: Signal<Term>,
     /// Only changed while `term` is locked, so that an error is final.
     committed: watch::Sender<Result<u64, Arc<io::Error>>>,
@@ -81,7 +85,10 @@ impl Leadership {
         if is_overloaded {
             self.resign(io::Error::other(format!("more than {} MiB are uncommitted", MAX_UNCOMMITTED_BYTES >> 20)));
         }
-        self.wake_storage_task();
+        match bytes {
+            ..=MAX_DELAYED_BYTES => self.0.proposed.notify_one(),
+            _ => self.wake_storage_task(),
+        }
         sequence
     }
 
@@ -108,9 +115,11 @@ impl Leadership {
     }
 
     /// Starts a leadership whose first record will follow `last_index`.
-    pub(crate) fn new(environment: Arc<dyn Environment>, inbox: Arc<Signal<Inbox>>, last_index: u64) -> Self {
+    pub(crate) fn new(shared: &Shared, last_index: u64) -> Self {
+        let (environment, inbox, proposed) =
+            (shared.environment.clone(), shared.inbox.clone(), shared.proposed.clone());
         let term = Signal::new(Term { last_index, ..Term::default() });
-        Self(Arc::new(Inner { environment, inbox, term, committed: watch::Sender::new(Ok(0)) }))
+        Self(Arc::new(Inner { environment, inbox, proposed, term, committed: watch::Sender::new(Ok(0)) }))
     }
 
     /// Takes about `max_bytes` of queued records. If some remain, the storage task runs again.

@@ -1,4 +1,4 @@
-//! Connections to peers, and the clock that ticks the storage task.
+//! Connections to peers, and the timers of the storage task.
 //!
 //! A connection carries messages in one direction. The sender writes a greeting, then length-prefixed messages, and a
 //! zero length when it is idle. The receiver writes one byte per interval. Either end gives up when the other is silent,
@@ -9,6 +9,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use titan_wal::GroupCommit;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, BufWriter};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -46,22 +47,35 @@ pub(crate) fn run(shared: Arc<Shared>) -> impl Future<Output = ()> {
     let guard = StopGuard(shared);
     async move {
         let shared = &guard.0;
-        let mut senders = JoinSet::new();
+        let mut tasks = JoinSet::new();
         for position in 0..shared.peers.len() {
             for lane in Lane::ALL {
                 let shared = shared.clone();
-                senders.spawn(async move { keep_connected(&shared, &shared.peers[position], lane).await });
+                tasks.spawn(async move { keep_connected(&shared, &shared.peers[position], lane).await });
             }
         }
+        tasks.spawn(group_proposals(shared.clone()));
         loop {
             sleep(TICK).await;
             shared.inbox.update(|inbox| inbox.has_tick = true);
-            if let Some(Err(error)) = senders.try_join_next()
+            if let Some(Err(error)) = tasks.try_join_next()
                 && let Ok(panic) = error.try_into_panic()
             {
                 std::panic::resume_unwind(panic);
             }
         }
+    }
+}
+
+/// Wakes the storage task for proposals. Each round costs every replica a sync, so a busy leader lets them accumulate.
+async fn group_proposals(shared: Arc<Shared>) {
+    let mut group_commit = GroupCommit::new(shared.environment.uptime());
+    loop {
+        shared.proposed.notified().await;
+        if let Some(delay) = group_commit.delay(shared.environment.uptime()) {
+            sleep(delay).await;
+        }
+        shared.inbox.update(|inbox| inbox.has_request = true);
     }
 }
 

@@ -97,7 +97,9 @@ impl Node {
             let _ = self.raw.campaign();
         }
         self.track_role()?;
-        self.append_proposals();
+        if inbox.has_request {
+            self.append_proposals();
+        }
         while self.raw.has_ready() {
             self.handle_ready()?;
         }
@@ -280,7 +282,7 @@ impl Node {
 
     fn publish(&mut self) {
         self.publish_commit();
-        let Shared { config, environment, inbox, unclaimed, .. } = &*self.shared;
+        let Shared { config, environment, unclaimed, .. } = &*self.shared;
         let raft = &self.raw.raft;
         let (term, leader) = (raft.term, (raft.leader_id != INVALID_ID).then_some(raft.leader_id as ReplicaId));
         let mut previous = (term, leader);
@@ -295,7 +297,7 @@ impl Node {
         }
         let Some(leader) = &mut self.leader else { return };
         if leader.leadership.is_none() && raft.commit_to_current_term() {
-            leader.leadership = Some(Leadership::new(environment.clone(), inbox.clone(), raft.raft_log.last_index()));
+            leader.leadership = Some(Leadership::new(&self.shared, raft.raft_log.last_index()));
             unclaimed.update(|unclaimed| unclaimed.clone_from(&leader.leadership));
         }
         if let Some(leadership) = &leader.leadership

@@ -31,6 +31,8 @@ pub(crate) struct Shared {
     pub(crate) log: Arc<Log>,
     pub(crate) state: watch::Sender<State>,
     pub(crate) inbox: Arc<Signal<Inbox>>,
+    /// Notified of small proposals, which the network task passes on to the storage task in groups.
+    pub(crate) proposed: Arc<Notify>,
     pub(crate) peers: Vec<Peer>,
     /// The leadership of the current term, until [`Raft::lead`](crate::Raft::lead) takes it.
     pub(crate) unclaimed: Signal<Option<Leadership>>,
@@ -75,6 +77,7 @@ impl Shared {
             log: Arc::default(),
             state: watch::Sender::new(State { unreachable: config.peers().collect(), ..State::default() }),
             inbox: Arc::default(),
+            proposed: Arc::default(),
             peers: config.peers().map(|id| Peer { id, links: Default::default() }).collect(),
             unclaimed: Signal::default(),
             config,

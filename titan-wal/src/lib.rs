@@ -6,12 +6,14 @@
 //! To open a log, [`scan`] it and pass the length of its intact part to [`Writer::open`].
 
 mod frame;
+mod group_commit;
 mod memory;
 mod reader;
 mod storage;
 mod writer;
 
 pub use frame::{Damage, Format, Frame, HEADER_BYTES};
+pub use group_commit::GroupCommit;
 pub use memory::MemoryStorage;
 pub use reader::{Extent, scan};
 pub use storage::{Storage, open_file};

@@ -78,7 +78,11 @@ impl Oracle {
 
     /// Returns the machine of a running agent that has had a session.
     pub(crate) fn agent_in_session(&self) -> Option<MachineId> {
-        lock(&self.history).agents.iter().find(|agent| agent.has_session && agent.end.is_none()).map(|agent| agent.machine)
+        lock(&self.history)
+            .agents
+            .iter()
+            .find(|agent| agent.has_session && agent.end.is_none())
+            .map(|agent| agent.machine)
     }
 
     pub(crate) fn agent_exited(&self, agent: AgentId, end: AgentEnd) {

@@ -6,11 +6,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, Weak};
 use std::thread;
-use std::time::Duration;
 
 use titan_config::paths::named;
 use titan_manager::journal::{self, Entry, JournalError};
-use titan_wal::Storage;
+use titan_wal::{GroupCommit, Storage};
 use tokio::sync::{mpsc, watch};
 
 use super::{Committed, FILE, Log, copy_of};
@@ -20,10 +19,6 @@ use crate::system::System;
 
 /// Marks a journal that has failed, so that any of its last entries may be missing.
 pub(in crate::state) const UNSURE: &str = "journal.unsure";
-/// With more than this many syncs per `RATE_WINDOW`, each sync is delayed to cover more entries, until the rate has halved.
-const MAX_IMMEDIATE_SYNCS: u32 = 8;
-const RATE_WINDOW: Duration = Duration::from_millis(100);
-const GROUP_COMMIT_DELAY: Duration = Duration::from_millis(10);
 /// Number of buffered entries that are encoded as one frame without waiting for a flush.
 const MAX_BUFFERED: usize = 256;
 
@@ -152,31 +147,6 @@ impl Log for Wal {
     }
 }
 
-/// Measures the rate of syncs, to decide whether the next one is delayed.
-struct GroupCommit {
-    window_start: Duration,
-    syncs: u32,
-    is_busy: bool,
-}
-
-impl GroupCommit {
-    fn new(now: Duration) -> Self {
-        Self { window_start: now, syncs: 0, is_busy: false }
-    }
-
-    /// Counts a sync, and returns true if it should be delayed.
-    fn should_delay(&mut self, now: Duration) -> bool {
-        let elapsed = now - self.window_start;
-        if elapsed > RATE_WINDOW {
-            self.is_busy &= self.syncs > MAX_IMMEDIATE_SYNCS / 2 && elapsed < 2 * RATE_WINDOW;
-            (self.window_start, self.syncs) = (now, 0);
-        }
-        self.syncs += 1;
-        self.is_busy |= self.syncs > MAX_IMMEDIATE_SYNCS;
-        self.is_busy
-    }
-}
-
 /// Fails the journal if the sync thread panics, so that nobody waits for a commit that never comes.
 struct FailOnPanic(Weak<Wal>);
 
@@ -196,8 +166,8 @@ async fn keep_synced(system: Arc<dyn System>, wal: Weak<Wal>, mut woken: mpsc::R
     let mut group_commit = GroupCommit::new(system.uptime());
     while woken.recv().await.is_some() {
         checkpoint();
-        if group_commit.should_delay(system.uptime()) {
-            system.sleep(GROUP_COMMIT_DELAY).await;
+        if let Some(delay) = group_commit.delay(system.uptime()) {
+            system.sleep(delay).await;
         }
         let _ = woken.try_recv();
         let Some(wal) = wal.0.upgrade() else { return };
@@ -216,26 +186,6 @@ mod tests {
 
     fn system() -> Arc<dyn System> {
         Arc::new(Os)
-    }
-
-    /// Makes that many syncs, one each `gap_ms`, and returns for how many of them entries are gathered.
-    fn gathered(group_commit: &mut GroupCommit, now: &mut Duration, syncs: u32, gap_ms: u64) -> usize {
-        let gathers = |_: &u32| {
-            *now += Duration::from_millis(gap_ms);
-            group_commit.should_delay(*now)
-        };
-        (0..syncs).filter(gathers).count()
-    }
-
-    #[test]
-    fn records_are_gathered_while_there_is_much_to_do() {
-        let mut now = Duration::ZERO;
-        let group_commit = &mut GroupCommit::new(now);
-        assert_eq!(gathered(group_commit, &mut now, 100, 20), 0, "five in each span");
-        *group_commit = GroupCommit::new(now);
-        assert_eq!(gathered(group_commit, &mut now, 40, 2), 40 - 8, "all but the first eight");
-        assert_eq!(gathered(group_commit, &mut now, 100, 12), 100, "as often as gathering lets it");
-        assert_eq!(gathered(group_commit, &mut now, 1, 1000), 0, "a pause");
     }
 
     fn told(index: u32) -> Entry {
