@@ -301,7 +301,7 @@ fn conclude(directory: &BatchDir, ended: &Ended) -> io::Result<&'static str> {
         _ => (BatchState::Failed, 1),
     };
     let is_final = ended.is_cancelled || !is_stopped;
-    directory.conclude(Conclusion { verdict, exit_code, is_final, state })?;
+    directory.conclude(Conclusion { verdict, exit_code, is_final, state, ended_at_ms: ended.at_ms })?;
     Ok(if is_final { "ok" } else { "stopped" })
 }
 

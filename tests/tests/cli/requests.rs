@@ -49,3 +49,14 @@ fn cancel_with_a_viewer_stops_the_hosts_and_keeps_their_results() {
     assert_eq!(viewer.wait().expect(1).text(), COMPLETED_OUTPUT);
     assert_cancelled(&desk);
 }
+
+#[test]
+fn downloading_a_batch_does_not_change_when_it_ended() {
+    let (_permit, desk) = (Permit::acquire(3), Desk::new());
+    start_batch(&desk);
+    cancel(&desk);
+    let ended = || desk.run("status --json").expect(0).one_object()["ended"].as_str().unwrap().to_owned();
+    let on_hosts = ended();
+    desk.run("attach").expect(1);
+    assert_eq!(ended(), on_hosts);
+}

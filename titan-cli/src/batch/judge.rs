@@ -64,7 +64,7 @@ impl Judged {
             _ if ended.is_cancelled => BatchState::Cancelled,
             _ => BatchState::Failed,
         };
-        let conclusion = Conclusion { verdict, exit_code: self.code, is_final, state };
+        let conclusion = Conclusion { verdict, exit_code: self.code, is_final, state, ended_at_ms: ended.at_ms };
         running.directory.conclude(conclusion).map_err(|error| write_failure(&error))
     }
 

@@ -111,8 +111,9 @@ fn release_if_empty(store: &Store, batch: &Stored, end: &EndMark) -> Result<bool
     }
     // If a download has the directory open, it does the same.
     let Ok(opened) = store.open_shared(batch, &legacy_format::convert_hosts) else { return Ok(false) };
-    let &EndMark { verdict, exit_code, state, .. } = end;
-    let concluded = opened.directory.conclude(Conclusion { verdict, exit_code, is_final: true, state });
+    let &EndMark { verdict, exit_code, state, at_ms } = end;
+    let concluded =
+        opened.directory.conclude(Conclusion { verdict, exit_code, is_final: true, state, ended_at_ms: Some(at_ms) });
     concluded.and_then(|()| background::leave_word(&batch.path, &over_line(batch, end))).map_err(Error::from)?;
     titan_engine::runtime::block_on(async {
         detached::release(batch, &detached).await;
@@ -133,8 +134,13 @@ fn cancel_interrupted(store: &Store, batch: &Stored) -> Result<EndMark, Failure>
         failed: counts.failed,
         cancelled: counts.total.saturating_sub(counts.completed + counts.failed),
     };
-    let conclusion =
-        Conclusion { verdict, exit_code: exit::TASKS_FAILED, is_final: true, state: BatchState::Cancelled };
+    let conclusion = Conclusion {
+        verdict,
+        exit_code: exit::TASKS_FAILED,
+        is_final: true,
+        state: BatchState::Cancelled,
+        ended_at_ms: None,
+    };
     let cannot = |error| Failure::plain(exit::CANNOT_WRITE, format!("cannot cancel batch {}: {error}", batch.id));
     directory.conclude(conclusion).map_err(cannot)?;
     Ok(EndMark { state: conclusion.state, verdict, exit_code: conclusion.exit_code, at_ms: now_ms() })

@@ -13,6 +13,8 @@ use crate::ending::Ending;
 pub struct Ended {
     /// The manager's verdict, or `None` if the batch did not finish.
     pub verdict: Option<Verdict>,
+    /// When a downloaded batch ended on its hosts, in Unix milliseconds.
+    pub at_ms: Option<u64>,
     /// The signal or internal error that ended the batch.
     pub ending: Option<Ending>,
     /// True if the batch was cancelled permanently.
@@ -39,6 +41,7 @@ impl Default for Ended {
     fn default() -> Self {
         Self {
             verdict: None,
+            at_ms: None,
             ending: None,
             is_cancelled: false,
             is_left: false,

@@ -101,7 +101,8 @@ impl<'a> Follower<'a> {
                     self.handle(Event::Noted(record));
                     self.record_at_ms = None;
                 }
-                Entry::Ended { verdict, .. } => {
+                Entry::Ended { verdict, at_ms, .. } => {
+                    self.recorder.ended.at_ms = Some(at_ms);
                     self.has_leader_finished = true;
                     self.recorder.ended.is_cancelled |= verdict.end == End::Cancelled;
                     self.handle(Event::Followed(verdict.end));

@@ -69,6 +69,8 @@ pub struct Conclusion {
     pub is_final: bool,
     /// State that the batch has come to.
     pub state: BatchState,
+    /// When the batch ended, in Unix milliseconds, if that was earlier and on its hosts.
+    pub ended_at_ms: Option<u64>,
 }
 
 impl BatchDir {
@@ -325,8 +327,9 @@ impl BatchDir {
 
     /// Notes that the manager's work has ended. If the batch is over for good, its outcome is kept, and what it would
     /// need to go on is deleted.
-    pub fn conclude(&self, Conclusion { verdict, exit_code, is_final, state }: Conclusion) -> io::Result<()> {
-        let at_ms = super::now_ms();
+    pub fn conclude(&self, conclusion: Conclusion) -> io::Result<()> {
+        let Conclusion { verdict, exit_code, is_final, state, ended_at_ms } = conclusion;
+        let at_ms = ended_at_ms.unwrap_or_else(super::now_ms);
         if !ending::signal_came() {
             self.intake().iter().for_each(|intake| intake.confirm());
         }
@@ -452,7 +455,15 @@ mod tests {
         let (store, batch) = (Store::at(folder.path()), any_batch(folder.path()));
         begin(&batch, 1);
         let verdict = Verdict { end: End::Done, completed: 1, failed: 0, cancelled: 0 };
-        batch.conclude(Conclusion { verdict, exit_code: 0, is_final: true, state: BatchState::Completed }).unwrap();
+        batch
+            .conclude(Conclusion {
+                verdict,
+                exit_code: 0,
+                is_final: true,
+                state: BatchState::Completed,
+                ended_at_ms: None,
+            })
+            .unwrap();
         let stored = store.named(batch.id().as_str()).unwrap();
         drop(batch);
         assert!(!stored.path.join(SPOOL).exists());

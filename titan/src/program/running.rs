@@ -116,5 +116,5 @@ fn conclude(directory: &BatchDir, ended: &driver::Ended) -> Result<(), Error> {
         _ => (BatchState::Completed, 0),
     };
     let is_final = verdict.end != End::NoWorkers;
-    Ok(directory.conclude(Conclusion { verdict, exit_code, is_final, state })?)
+    Ok(directory.conclude(Conclusion { verdict, exit_code, is_final, state, ended_at_ms: None })?)
 }
