@@ -7,6 +7,8 @@ for file in hosts nsswitch.conf resolv.conf; do
     if [ -e "/etc/$file" ]; then mount --bind "$RIG_DIR/laptop/etc/$file" "/etc/$file"; fi
 done
 echo laptop >/proc/sys/kernel/hostname
+# Link-local addresses would come and go with the hosts' ports, and Chromium aborts its requests when an address changes.
+if [ -d /proc/sys/net/ipv6 ]; then echo 1 >/proc/sys/net/ipv6/conf/default/disable_ipv6; fi
 ip -batch "$RIG_DIR/laptop/etc/network"
 echo ready
 
