@@ -13,6 +13,8 @@ use titan_proto::frame::Decoder;
 const READ_BYTES: usize = 64 << 10;
 /// Time after the agent's hello in which a manager has to say hello too.
 pub(super) const HANDSHAKE_SPAN: Duration = Duration::from_secs(60);
+/// Maximum time to keep reading after a write has failed.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Number that tells the connections of this agent apart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -104,10 +106,48 @@ fn read_all(mut input: impl Read, tell: impl Fn(LineNews) -> bool) {
 
 fn write_all(mut output: impl Write, writes: &Receiver<Vec<u8>>, tell: impl Fn(LineNews) -> bool) {
     while let Ok(bytes) = writes.recv() {
-        let written = output.write_all(&bytes).and_then(|()| output.flush());
-        let news = if written.is_ok() { LineNews::Written } else { LineNews::Ended };
-        if !tell(news) || written.is_err() {
+        if output.write_all(&bytes).and_then(|()| output.flush()).is_err() {
+            drop(output);
+            // The manager's goodbye may still be unread. This wait ends when the reader has ended the connection.
+            let _ = writes.recv_timeout(DRAIN_TIMEOUT);
+            tell(LineNews::Ended);
             return;
         }
+        if !tell(LineNews::Written) {
+            return;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A peer that does not read, and sends its goodbye only once the agent has stopped writing.
+    struct ClosedPeer(io::PipeWriter);
+
+    impl Write for ClosedPeer {
+        fn write(&mut self, _: &[u8]) -> io::Result<usize> {
+            Err(io::ErrorKind::BrokenPipe.into())
+        }
+
+        fn flush(&mut self) -> io::Result<()> {
+            Ok(())
+        }
+    }
+
+    impl Drop for ClosedPeer {
+        fn drop(&mut self) {
+            self.0.write_all(b"goodbye").unwrap();
+        }
+    }
+
+    #[test]
+    fn input_is_still_read_after_a_write_has_failed() {
+        let ((input, peer), (sender, news)) = (io::pipe().unwrap(), mpsc::channel());
+        let tell = move |news| sender.send(news).is_ok();
+        let _line = Line::open(LineId(1), (input, ClosedPeer(peer)), None, b"hello".to_vec(), tell).unwrap();
+        assert!(matches!(news.recv(), Ok(LineNews::Bytes(bytes)) if bytes == b"goodbye"));
+        assert!(matches!(news.recv(), Ok(LineNews::Ended)));
     }
 }

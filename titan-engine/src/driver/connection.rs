@@ -122,7 +122,7 @@ impl Connection {
         let mut written = 0;
         // The log position that `out` acknowledges, and the bytes that were read while it was held back.
         let (mut acknowledged, mut held_bytes) = (0, 0);
-        let mut stopping = false;
+        let (mut stopping, mut has_commands) = (false, true);
         let mut last_liveness = self.now();
         // Idle time is counted in ticks, not measured, so that time this machine spent suspended is not blamed on the
         // agent.
@@ -157,7 +157,7 @@ impl Connection {
                 read = reader.read_buf(self.decoder.room(READ_BYTES)), if held_bytes < MAX_HELD_BYTES => {
                     Step::Read(checked(read)?)
                 }
-                commands = self.commands.recv() => Step::Commands(commands),
+                commands = self.commands.recv(), if has_commands => Step::Commands(commands),
                 (stream, piece) = self.offers.next_piece(has_room) => Step::Piece { stream, piece },
                 _ = self.stop.wait_for(|stop| *stop), if !stopping => Step::Stop,
                 _ = idle_checks.tick() => Step::IdleCheck,
@@ -189,6 +189,8 @@ impl Connection {
                 }
                 // Commands that came together are sent together.
                 Step::Commands(Some(commands)) => self.waiting.extend(commands),
+                // A driver that has finished ignores an agent that joins, which must still get its goodbye.
+                Step::Commands(None) if *self.stop.borrow() => has_commands = false,
                 Step::Commands(None) => return Ok(End::GivenUp),
                 Step::Piece { stream, piece } => self.send_piece(stream, piece),
                 Step::Stop => {

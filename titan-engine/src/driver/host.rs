@@ -125,7 +125,7 @@ impl HostTask {
         loop {
             tokio::select! {
                 () = wait_for_demand(&mut wanted, true) => {}
-                () = stopped(&mut stop) => return,
+                () = stopped(&mut stop), if !may_be_running => return,
             }
             let started = match next.take() {
                 Some(agent) => Ok(agent),

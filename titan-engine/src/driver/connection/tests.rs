@@ -1,5 +1,8 @@
-//! A connection whose agent has stopped reading.
+//! How a connection ends.
 
+use std::path::Path;
+
+use titan_proto::handshake::GOODBYE;
 use titan_proto::id::Epoch;
 use titan_proto::session::Session;
 use tokio::io::duplex;
@@ -10,16 +13,14 @@ use crate::state::journal::Journal;
 const HEARTBEAT: Duration = Duration::from_secs(60);
 const STARTED: ToManager = ToManager::Started { attempt: AttemptId { epoch: Epoch(1), number: 1 } };
 
-/// Runs a connection whose first write fails before the agent's last message is read. Returns the reason why it ended, and
-/// the messages that reached the driver.
-async fn run_after_failed_write(agent_closes_output: bool) -> (String, Vec<ToManager>) {
-    let directory = tempfile::tempdir().unwrap();
-    let spool = Spool::new(directory.path().to_owned(), directory.path().join("packs"));
-    let clock = Clock::start();
-    let (events, mut received) = mpsc::channel(8);
-    let (_orders, commands) = mpsc::unbounded_channel();
-    let (_stop, stop) = watch::channel(false);
-    let mut connection = Connection {
+fn connection(
+    directory: &Path,
+    events: mpsc::Sender<HostEvent>,
+    commands: mpsc::UnboundedReceiver<Vec<WorkerCommand>>,
+    stop: watch::Receiver<bool>,
+) -> Connection {
+    let (spool, clock) = (Spool::new(directory.to_owned(), directory.join("packs")), Clock::start());
+    Connection {
         worker: WorkerId(0),
         state: SessionState::new(Session::new(clock.now(), HEARTBEAT)),
         decoder: Decoder::default(),
@@ -37,7 +38,18 @@ async fn run_after_failed_write(agent_closes_output: bool) -> (String, Vec<ToMan
         idle_timeout: HEARTBEAT,
         gate: AckGate { committed: Journal::none().committed(), is_paused: watch::channel(false).1 },
         stop,
-    };
+    }
+}
+
+/// Runs a connection whose first write fails before the agent's last message is read. Returns the reason why it ended, and
+/// the messages that reached the driver.
+async fn run_after_failed_write(agent_closes_output: bool) -> (String, Vec<ToManager>) {
+    let directory = tempfile::tempdir().unwrap();
+    let (events, mut received) = mpsc::channel(8);
+    let (_orders, commands) = mpsc::unbounded_channel();
+    let (_stop, stop) = watch::channel(false);
+    let mut connection = connection(directory.path(), events, commands, stop);
+    let clock = connection.clock;
     let (mut writer, _) = duplex(READ_BYTES);
     let (mut reader, mut agent_output) = duplex(READ_BYTES);
     let agent = async {
@@ -66,4 +78,19 @@ async fn the_last_messages_of_a_dead_agent_are_delivered_after_a_write_has_faile
 async fn a_connection_that_cannot_be_written_ends_even_if_its_output_stays_open() {
     let (reason, messages) = run_after_failed_write(false).await;
     assert_eq!((reason.as_str(), messages), ("connection lost: broken pipe", vec![STARTED]));
+}
+
+#[tokio::test]
+async fn an_agent_that_joins_after_the_batch_has_finished_gets_a_goodbye() {
+    let directory = tempfile::tempdir().unwrap();
+    let ((events, _), (_, commands), (_stop, stop)) =
+        (mpsc::channel(8), mpsc::unbounded_channel(), watch::channel(true));
+    let mut connection = connection(directory.path(), events, commands, stop);
+    // One byte per write, so that the closed channel is seen before the goodbye has left.
+    let ((mut writer, mut agent_input), (mut reader, _agent_output)) = (duplex(1), duplex(1));
+    let manager = async move { connection.run(&mut reader, &mut writer).await };
+    let mut received = Vec::new();
+    let (end, _) = tokio::join!(manager, agent_input.read_to_end(&mut received));
+    assert!(matches!(end, End::Stopped), "{end:?}");
+    assert!(received.ends_with(GOODBYE));
 }
