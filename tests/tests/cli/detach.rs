@@ -206,6 +206,29 @@ fn managers_local_means_the_local_machine_unless_a_host_has_that_name() {
 }
 
 #[test]
+fn a_rejected_choice_of_managers_leaves_no_batch() {
+    let (_permit, desk) = (Permit::acquire(3), Desk::new());
+    desk.write("c.toml", HOSTS);
+    for managers in ["5", "a,b,nobody"] {
+        desk.run(&format!("map --detach --managers {managers} --cluster c.toml echo ::: 1")).expect(2);
+    }
+    assert_eq!(desk.run("batches --json").expect(0).one_object()["batches"], serde_json::json!([]));
+    desk.wait_until_tidy();
+}
+
+#[test]
+fn missing_inputs_and_two_managers_cause_warnings() {
+    let (_permit, desk) = (Permit::acquire(3), Desk::new());
+    desk.write("c.toml", HOSTS);
+    desk.write("present", "text");
+    let detached = desk.run("map --detach --managers 2 --cluster c.toml -i {} cat {} ::: present absent").expect(0);
+    detached.says("tasks will fail because of 1 missing input, starting with");
+    detached.says("failover needs three");
+    assert_eq!(desk.run("attach").expect(1).text(), "text");
+    desk.wait_until_tidy();
+}
+
+#[test]
 fn hosts_tell_whom_they_reach() {
     let (_permit, desk) = (Permit::acquire(3), Desk::new());
     desk.write("c.toml", HOSTS);

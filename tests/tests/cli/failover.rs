@@ -3,7 +3,7 @@
 use std::fs;
 
 use rustix::process::Signal;
-use serde_json::json;
+use serde_json::{Value, json};
 use titan_tests::budget::Permit;
 use titan_tests::cli::Desk;
 use titan_tests::cli::batches::{begun, start};
@@ -65,4 +65,31 @@ fn status_without_a_quorum_names_the_missing_hosts_and_keeps_the_counts() {
     assert!(text.contains("3 of 9 done") && text.lines().any(names_missing_hosts), "{text}");
     desk.unblock();
     assert_each_ran_once(&desk, 9, &desk.run("attach").expect(0).text());
+}
+
+#[test]
+fn a_failover_keeps_the_counts_of_hosts_and_raises_no_alarm_in_attach() {
+    let (_permit, desk) = (Permit::acquire(3), Desk::new());
+    write_cluster(&desk, &THREE_HOSTS, 1);
+    desk.sh(&format!("$titan map --detach -k --cluster c.toml -s '{}' ::: $(seq 9)", task_script(&desk, 3))).expect(0);
+    wait_for_counts(&desk, 3, 3);
+    let mut viewer = start(&desk, "$titan attach >&2");
+    viewer.wait_for("\n3\n");
+
+    // The leader's daemon stays away, as if its host had lost power.
+    let old_leader = leader(&desk);
+    let frozen = daemon_pids(&desk, &old_leader, "supervise");
+    frozen.iter().for_each(|pid| send_signal(*pid, Signal::STOP));
+    daemon_pids(&desk, &old_leader, "serve").iter().for_each(|pid| send_signal(*pid, Signal::KILL));
+    let status = wait_for_status(&desk, "the new leader misses the old one's host", |status| {
+        let is_away = |worker: &Value| worker["host"] == old_leader && worker["state"] == "away";
+        status["workers"].as_array().is_some_and(|workers| workers.iter().any(is_away))
+    });
+    desk.unblock();
+    frozen.iter().for_each(|pid| send_signal(*pid, Signal::CONT));
+
+    let completed = status["workers"].as_array().unwrap().iter().map(|worker| worker["completed"].as_u64().unwrap());
+    assert_eq!(completed.sum::<u64>(), 3, "{status}");
+    viewer.wait().expect(0).never_says("cannot reach any host");
+    desk.wait_until_tidy();
 }

@@ -1,7 +1,7 @@
 //! The start and the end of a detached batch, as the user sees them: the handover, and the end of a download.
 
-use titan_config::Error;
 use titan_config::text::printable;
+use titan_config::{Error, ErrorKind};
 use titan_control::client::{Client, Handover, Placement, can_run_detached};
 use titan_engine::batch::Batch;
 use titan_engine::driver::Ended;
@@ -28,15 +28,19 @@ pub(super) async fn start(
     let stored = running.directory.stored();
     let mut report = |line: &str| progress.say(&format!("titan: {line}"));
     report_left_out(running.batch, &mut report);
-    let client = Client::new(&stored);
-    let handover = tokio::select! {
-        prepared = client.prepare_start(&refuse, (ready, running.directory), placement, &mut report) => prepared?,
+    let (client, is_new) = (Client::new(&stored), ready.is_new() && !running.is_resumed);
+    let prepared = tokio::select! {
+        prepared = client.prepare_start(&refuse, (ready, running.directory), placement, &mut report) => prepared,
         ending = endings.next() => {
             let resume = to_batch(running, "resume");
             progress.say(&format!("interrupted before any task started; start the batch with: {resume}"));
             return Ok(signals::exit_code(ending));
         }
     };
+    if is_new && prepared.as_ref().is_err_and(|error| error.kind == ErrorKind::Usage) {
+        running.directory.discard();
+    }
+    let handover = prepared?;
     progress.clear();
     commit(handover, &stored, running.batch.printing.is_quiet).await
 }

@@ -155,6 +155,9 @@ impl Daemons {
                 "{host} is the only manager replica: there is no failover, so the batch pauses whenever that host is down"
             ));
         }
+        if self.replicas.len() == 2 {
+            report("with two manager replicas, the batch pauses whenever either is down; failover needs three");
+        }
         Ok(())
     }
 

@@ -26,7 +26,7 @@ use titan_engine::state::ended::EndMark;
 use titan_engine::state::live::Live;
 use titan_engine::state::specification::{Convert, Specification};
 use titan_engine::state::{Store, journal, lock, mailbox, make_file, make_folders, now_ms, view};
-use titan_engine::tasks::inputs;
+use titan_engine::tasks::inputs::{self, Inputs};
 use titan_manager::HostId;
 use titan_manager::journal::{Aside, Entry, Journal, Past, Traffic};
 use tokio::time::{sleep, timeout};
@@ -53,6 +53,7 @@ pub struct Handover {
     specification: Specification,
     daemons: Daemons,
     uploaded: HashSet<Source>,
+    has_reported_missing: bool,
     /// The directory of an interrupted batch, held so that nothing else changes it.
     _directory: Option<BatchDir>,
     _lock: lock::Handover,
@@ -167,7 +168,15 @@ impl Client {
         // Neither a killed client nor a host that reboots removes what is uploaded from now on.
         daemons.record(&specification.batch.cluster).set_leftover(&self.batch.path, &daemons.hosts());
         let (batch, uploaded) = (self.batch.path.clone(), HashSet::new());
-        let mut handover = Handover { batch, specification, daemons, uploaded, _directory: None, _lock: lock };
+        let mut handover = Handover {
+            batch,
+            specification,
+            daemons,
+            uploaded,
+            has_reported_missing: false,
+            _directory: None,
+            _lock: lock,
+        };
         match handover.daemons.configure(self.batch.id.as_str(), placement, report).await {
             Ok(()) => Ok(handover),
             Err(error) => Err(handover.abandon(error).await),
@@ -263,8 +272,16 @@ impl Handover {
     async fn upload(&mut self, mut sources: Vec<Source>, mut past: Past, report: Report<'_>) -> Result<u64, Error> {
         let mut batch = self.specification.batch.clone();
         batch.apply_updates(&past);
-        let inputs = Source::inputs(&inputs::of_unfinished(&batch, &mut past))?;
+        let Inputs { files, missing } = inputs::of_unfinished(&batch, &mut past);
         drop(past);
+        // With several jobs, one may create the inputs of another.
+        if let (Some(first), 1) = (missing.first(), batch.jobs.len())
+            && !std::mem::replace(&mut self.has_reported_missing, true)
+        {
+            let (count, first) = (counted(missing.len() as u64, "missing input"), printable(&first.to_string_lossy()));
+            report(&format!("tasks will fail because of {count}, starting with '{first}'"));
+        }
+        let inputs = Source::inputs(&files)?;
         sources.extend(inputs.into_iter().filter(|source| self.uploaded.insert(source.clone())));
         let bytes = sources.iter().map(Source::bytes).sum();
         if bytes > REPORTED_BYTES {

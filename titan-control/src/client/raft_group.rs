@@ -1,6 +1,7 @@
 //! Talks to the Raft group of a detached batch: finds its leader, or explains why it has none.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -195,9 +196,16 @@ impl RaftGroup {
     async fn stream(&self, from: u64, items: &mpsc::Sender<Item>) -> Result<(), Unavailable> {
         let (Connection { mut link }, first, problems) = self.poll().await?;
         wire::send(&mut *link.writer, &Call::Follow { from }).await.map_err(unreachable)?;
-        let mut had_leader_at = Instant::now();
+        let (mut had_leader_at, mut has_received) = (Instant::now(), false);
         loop {
-            let item = match wire::receive(&mut *link.reader, FOLLOW_TIMEOUT).await.map_err(unreachable)? {
+            let followed = match wire::receive(&mut *link.reader, FOLLOW_TIMEOUT).await {
+                Ok(followed) => followed,
+                // One replica has failed. The next poll shows whether the others can be reached.
+                Err(error) if has_received && error.kind() != io::ErrorKind::InvalidData => return Ok(()),
+                Err(error) => return Err(unreachable(error)),
+            };
+            has_received = true;
+            let item = match followed {
                 Followed::Record { header, body } => Item::Record(Record::decode(&header).map_err(unreachable)?, body),
                 Followed::UpToDate => Item::UpToDate,
                 Followed::Notification(bytes) => match codec::decode_long(&bytes) {

@@ -20,9 +20,9 @@ use titan_engine::state::journal::Journal;
 use titan_engine::state::live::Live;
 use titan_engine::state::view::History;
 use titan_engine::state::{logs, now_ms};
-use titan_engine::tally::Tally;
 use titan_engine::tally::live::live;
 use titan_engine::tally::names::Names;
+use titan_engine::tally::{HostState, Tally};
 use titan_manager::journal::Entry;
 use titan_manager::{Counts, End, HostId, Manager, Verdict};
 use titan_proto::codec;
@@ -130,7 +130,7 @@ async fn lead(
 async fn manage(
     daemon: &Arc<Daemon>,
     leadership: &Leadership,
-    Recovered { batch, directory, past }: Recovered,
+    Recovered { batch, directory, past, completed_by }: Recovered,
     requests: mpsc::Receiver<Call>,
 ) -> io::Result<Verdict> {
     let transport = Arc::new(ThroughDaemons::new(daemon, leadership.clone())?);
@@ -149,6 +149,9 @@ async fn manage(
     };
     let mut tally = Tally::new(ready.hosts().iter().cloned());
     tally.leave_out(|name| batch.cluster.find_host(name).is_none());
+    for (host, id) in tally.hosts.iter_mut().zip((0..).map(HostId)) {
+        host.done = completed_by.get(&id).copied().unwrap_or(0);
+    }
     ready.past().failed().for_each(|end| tally.add_missed(end));
     let names = Names::of(&batch, ready.jobs());
     let mut publisher = Publisher { daemon, work: directory.path(), tally, names, next_report: Instant::now() };
@@ -174,6 +177,12 @@ struct Publisher<'a> {
 impl Observer for Publisher<'_> {
     fn note(&mut self, notification: &Notification) {
         self.tally.note(notification);
+        // Every host has been reached before, by the handover or by an earlier leader.
+        if let Notification::Trouble { host, .. } = notification
+            && let state @ HostState::Starting = &mut self.tally.hosts[host.0 as usize].state
+        {
+            *state = HostState::Away;
+        }
         let encode = || codec::encode_long(notification).unwrap_or_default();
         let host_state = match notification {
             Notification::Joined { host, .. } => Some((*host, "connected to an agent", None)),

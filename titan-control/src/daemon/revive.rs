@@ -66,7 +66,10 @@ async fn revive(daemon: &Arc<Daemon>, backoffs: &mut BTreeMap<NodeId, Backoff>) 
         });
     }
     for (id, outcome) in logins.join_all().await {
-        tracing::info!(host = membership.host(id), ?outcome, "tried to restart a daemon");
+        match &outcome {
+            Ok(_) => tracing::info!(host = membership.host(id), "restarted a daemon"),
+            Err((reason, _)) => tracing::info!(host = membership.host(id), reason, "cannot restart a daemon"),
+        }
         let Some(backoff) = backoffs.get_mut(&id) else { continue };
         backoff.delay = match outcome {
             Err((_, Lasting::Permanent | Lasting::Stranger)) => REFUSED_BACKOFF,

@@ -325,6 +325,11 @@ impl BatchDir {
         Ok(())
     }
 
+    /// Makes the directory go when this value is dropped. For a new batch that was rejected before any task started.
+    pub fn discard(&self) {
+        self.stays.store(false, Ordering::Relaxed);
+    }
+
     /// Notes that the manager's work has ended. If the batch is over for good, its outcome is kept, and what it would
     /// need to go on is deleted.
     pub fn conclude(&self, conclusion: Conclusion) -> io::Result<()> {

@@ -10,8 +10,16 @@ use crate::batch::{Batch, Job, Values};
 use crate::files::{Committed, listing};
 use crate::tasks::command;
 
+/// The input files of a set of tasks.
+#[derive(Debug, Default)]
+pub struct Inputs {
+    pub files: BTreeSet<PathBuf>,
+    /// Inputs that do not exist. Another job may still create them.
+    pub missing: BTreeSet<PathBuf>,
+}
+
 /// Returns the files that the unfinished tasks of a batch need. All of their values must be in the log.
-pub fn of_unfinished(batch: &Batch, past: &mut Past) -> BTreeSet<PathBuf> {
+pub fn of_unfinished(batch: &Batch, past: &mut Past) -> Inputs {
     let made = Committed::of_past(past);
     let mut needed = Needed::new(&batch.root, &made);
     for (job, id) in batch.jobs.iter().zip((0..).map(JobId)) {
@@ -22,7 +30,7 @@ pub fn of_unfinished(batch: &Batch, past: &mut Past) -> BTreeSet<PathBuf> {
         }
         needed.add_array(job);
     }
-    needed.files
+    needed.inputs
 }
 
 /// Returns the files that the services of a batch are given.
@@ -30,7 +38,7 @@ pub fn of_services(batch: &Batch) -> BTreeSet<PathBuf> {
     let made = Committed::default();
     let mut needed = Needed::new(&batch.root, &made);
     batch.jobs.iter().filter(|job| job.service.is_some()).for_each(|job| needed.add_array(job));
-    needed.files
+    needed.inputs.files
 }
 
 /// The files that tasks are given.
@@ -38,12 +46,12 @@ struct Needed<'a> {
     root: &'a Path,
     /// Files that jobs have left here.
     made: &'a Committed,
-    files: BTreeSet<PathBuf>,
+    inputs: Inputs,
 }
 
 impl<'a> Needed<'a> {
     fn new(root: &'a Path, made: &'a Committed) -> Self {
-        Self { root, made, files: BTreeSet::new() }
+        Self { root, made, inputs: Inputs::default() }
     }
 
     /// Adds the files that the tasks of an array are given.
@@ -53,7 +61,7 @@ impl<'a> Needed<'a> {
         }
     }
 
-    /// Adds the files that a task is given, as far as they are there: other tasks may still have to make some.
+    /// Adds the files that a task is given.
     fn add(&mut self, job: &Job, values: &[Vec<u8>], index: u32) {
         if !job.is_command() {
             return;
@@ -62,7 +70,10 @@ impl<'a> Needed<'a> {
         let of_jobs = self.made.of(&of_task.of_jobs);
         for input in of_task.inputs.iter().chain(&job.base).chain(&of_jobs) {
             let paths = listing::named_paths(self.root, std::slice::from_ref(input)).unwrap_or_default();
-            self.files.extend(paths.into_iter().filter(|path| path.exists()));
+            for path in paths {
+                let set = if path.exists() { &mut self.inputs.files } else { &mut self.inputs.missing };
+                set.insert(path);
+            }
         }
     }
 }

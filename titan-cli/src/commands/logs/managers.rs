@@ -13,8 +13,10 @@ use crate::tell::{print, to_stderr};
 /// Fails only if no replica's log can be fetched.
 pub(super) async fn show(batch: &Stored, as_json: bool) -> Result<u8, Failure> {
     let detached = Detached::of(&batch.path).ok_or_else(|| {
-        let problem = format!("batch {} has no manager replicas: it is not on its hosts", batch.id);
-        Failure::hinted(exit::USAGE, problem, "to see the diagnostics of a local manager, set TITAN_LOG=debug")
+        let problem = format!("batch {} has no manager replicas: it is local, or has been downloaded", batch.id);
+        let hint =
+            "replicas delete their logs after the download; for a local manager's diagnostics, set TITAN_LOG=debug";
+        Failure::hinted(exit::USAGE, problem, hint)
     })?;
     let mut code = exit::NO_WORKERS;
     for (host, log) in Client::new(batch).diagnostics(&detached).await? {
