@@ -26,6 +26,13 @@ fn a_paused_manager_neither_gives_up_its_hosts_nor_displaces_its_successor() {
 }
 
 #[test]
+fn a_host_that_reconnects_just_before_its_lease_expires_keeps_its_tasks() {
+    let trace = simulate(&["seed", "97761"]);
+    assert!(trace.contains("Unhealthy { host: HostId(2)") && trace.contains("admission=GoesOn"), "{trace}");
+    assert!(!trace.contains("heartbeat timed out"), "{trace}");
+}
+
+#[test]
 fn a_seed_always_gives_the_same_trace() {
     for seed in 0..8 {
         let [first, second] = [(); 2].map(|()| simulate(&["seed", &seed.to_string()]));

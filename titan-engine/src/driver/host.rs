@@ -369,6 +369,8 @@ impl HostTask {
             match self.reconnect(&mut connection, id, &reason).await {
                 Ok(agent) => {
                     (link, connection.decoder) = (agent.link, agent.decoder);
+                    // The hello is a sign of life. The next heartbeat may come after the manager has given up.
+                    self.emit(HostEvent::Heard { worker, traffic: Traffic::default() }).await;
                     self.emit(HostEvent::Notification(Notification::Back { host: self.id })).await;
                 }
                 Err(session_end) => return session_end,
