@@ -1,5 +1,6 @@
 //! Opens and closes a session with an agent: its rendezvous name, the exchange of hellos, and the goodbye.
 
+use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
 
 use sha2::{Digest, Sha256};
@@ -9,7 +10,7 @@ use titan_proto::handshake::{GOODBYE, HandshakeError, Hello, Opening, Role, Surr
 use titan_proto::id::{Epoch, SessionId};
 use titan_proto::message::{Configure, ToAgent};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::host::HostTask;
 use crate::launch::{Lasting, LaunchError, Link};
@@ -17,8 +18,23 @@ use crate::launch::{Lasting, LaunchError, Link};
 /// Time a rejected agent has to exit. It counts towards the start timeout.
 const REJECT_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// Time the peer has to close the connection after the goodbye.
+pub(super) const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// Number of hash bytes in a rendezvous name.
 const RENDEZVOUS_BYTES: usize = 12;
+
+/// An agent whose hello has been received.
+pub(super) struct Agent {
+    pub link: Link,
+    pub hello: Hello,
+    pub decoder: Decoder,
+    pub took: Duration,
+}
+
+pub(super) fn new_session_id() -> SessionId {
+    SessionId(RandomState::new().hash_one(0))
+}
 
 /// Returns the rendezvous name of a batch's agent on the given host.
 pub fn meeting(secret: u64, host: &str) -> String {
@@ -87,6 +103,12 @@ pub async fn shut_down_agent(mut link: Link, agent: Hello, epoch: Epoch) {
     link.way.closed().await;
 }
 
+/// Sends the goodbye and waits for the connection to close.
+pub(super) async fn send_goodbye(link: &mut Link) {
+    let _ = link.writer.write_all(GOODBYE).await;
+    let _ = timeout(CLOSE_TIMEOUT, link.way.closed()).await;
+}
+
 /// Returns the last line of the peer's stderr, formatted as a suffix for an error message.
 pub async fn stderr_suffix(link: &mut Link) -> String {
     match link.stderr.last_words().await.trim() {
@@ -96,6 +118,23 @@ pub async fn stderr_suffix(link: &mut Link) -> String {
 }
 
 impl HostTask {
+    /// A paused manager must not connect: it would displace the next manager's connection, and it cannot configure an agent.
+    pub(super) async fn wait_while_paused(&self) {
+        self.common.gate.clone().opened(0).await;
+    }
+
+    /// Launches an agent, or connects to the running one, and reads its hello.
+    pub(super) async fn launch(&self, deadline: Instant) -> Result<Agent, LaunchError> {
+        let common = &self.common;
+        let started_at = Instant::now();
+        let attempt = async {
+            let mut link = self.launcher.launch(&common.launching, &meeting(common.secret, &self.host.name)).await?;
+            let (hello, decoder) = read_hello(&mut link).await?;
+            Ok(Agent { link, hello, decoder, took: started_at.elapsed() })
+        };
+        timeout_at(deadline, attempt).await.unwrap_or_else(|_| Err(LaunchError::too_slow(common.start_timeout)))
+    }
+
     /// Returns the first message to a new worker.
     pub(super) fn configuration(&self, slots: u32) -> Vec<u8> {
         let millis = |span: Duration| span.as_millis() as u64;

@@ -1,52 +1,32 @@
-//! Supervises one host for the whole batch: launches its agent, serves the session, relaunches the agent when the
-//! session is lost, and gives up on the host when that keeps failing.
+//! Supervises one host for the whole batch: launches its agent, relaunches it when its session is lost, and gives up on
+//! the host when that keeps failing.
 
-use std::collections::{BTreeMap, VecDeque};
-use std::hash::{BuildHasher, RandomState};
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::AtomicU32;
 use std::time::Duration;
 
+use titan_config::cluster::Host;
+use titan_manager::HostId;
+use titan_proto::handshake::Hello;
+use titan_proto::id::{BatchId, Epoch, SessionId};
 use tokio::io::AsyncWriteExt;
 use tokio::sync::{mpsc, watch};
-use tokio::time::Instant;
-use tokio::time::{sleep, timeout, timeout_at};
-
-use titan_manager::journal::Traffic;
-use titan_manager::session_state::SessionState;
-use titan_manager::{Capacity, HostId, Loan, WorkerId};
-use titan_proto::frame::Decoder;
-use titan_proto::handshake::{GOODBYE, Hello};
-use titan_proto::id::{BatchId, Epoch, SessionId};
-use titan_proto::message::{Held, MAX_HELD};
-use titan_proto::session::Session;
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::ack_gate::AckGate;
 use super::allocations::Wanted;
 use super::backoff::{History, RetryPolicy};
 use super::clock::Clock;
-use super::connection::{Connection, End};
-use super::handshake::{meeting, read_hello, remarks, shut_down_agent, stderr_suffix};
-use super::messages::{HostEvent, Joined};
+use super::handshake::{Agent, CLOSE_TIMEOUT, new_session_id, shut_down_agent};
+use super::messages::HostEvent;
 use super::notification::Notification;
-use super::offers::Offers;
-use super::result_writer::ResultWriter;
+use super::session::{INITIAL_DELAY, SessionEnd};
 use crate::launch::gate::jittered;
-use crate::launch::{Lasting, LaunchError, Launcher, Launching, Link, Terms};
+use crate::launch::{LaunchError, Launcher, Launching};
 use crate::state::journal::Journal;
 use crate::state::spool::Spool;
 use crate::system::Network;
-use titan_config::cluster::Host;
-use titan_config::cluster::labels::labels;
-
-/// Time the peer has to close the connection after the goodbye.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Lower limit of the idle timeout of a connection.
-const MIN_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Initial and maximum delay between two attempts to reconnect to an agent.
-const INITIAL_DELAY: Duration = Duration::from_millis(200);
-const MAX_DELAY: Duration = Duration::from_secs(5);
 
 /// Settings and channels that the tasks of all hosts share.
 pub(crate) struct Common {
@@ -87,26 +67,6 @@ pub(crate) struct HostTask {
     /// Whether the host is needed. Set only for hosts that a scheduler allocates.
     pub wanted: Option<watch::Receiver<Wanted>>,
     pub common: Arc<Common>,
-}
-
-/// An agent whose hello has been received.
-struct Agent {
-    link: Link,
-    hello: Hello,
-    decoder: Decoder,
-    took: Duration,
-}
-
-/// How a session ended.
-enum SessionEnd {
-    Stopped,
-    /// The host is no longer needed, and its allocation was released.
-    Released,
-    /// The session is lost. A new agent is launched, unless one is already connected.
-    Lost(LaunchError, Option<Box<Agent>>),
-    /// The connection was lost before the agent reported the attempts it holds from an earlier epoch. It can still
-    /// report them if it is found in this session.
-    Unreported(LaunchError, SessionId),
 }
 
 impl HostTask {
@@ -225,263 +185,13 @@ impl HostTask {
             if session.is_none() || epoch < self.common.epoch || session == unreported {
                 return Ok(agent);
             }
-            let hello = self.hello(SessionId(random()), 0, false);
+            let hello = self.hello(new_session_id(), 0, false);
             let _ = agent.link.writer.write_all(&hello.encode()).await;
             let _ = timeout_at(deadline, agent.link.way.closed()).await;
         }
     }
 
-    /// A paused manager must not connect: it would displace the next manager's connection, and it cannot configure an agent.
-    async fn wait_while_paused(&self) {
-        self.common.gate.clone().opened(0).await;
-    }
-
-    /// Launches an agent, or connects to the running one, and reads its hello.
-    async fn launch(&self, deadline: Instant) -> Result<Agent, LaunchError> {
-        let common = &self.common;
-        let started_at = Instant::now();
-        let attempt = async {
-            let mut link = self.launcher.launch(&common.launching, &meeting(common.secret, &self.host.name)).await?;
-            let (hello, decoder) = read_hello(&mut link).await?;
-            Ok(Agent { link, hello, decoder, took: started_at.elapsed() })
-        };
-        timeout_at(deadline, attempt).await.unwrap_or_else(|_| Err(LaunchError::too_slow(common.start_timeout)))
-    }
-
-    /// Serves an agent until its session ends.
-    async fn serve(&self, agent: Agent, history: &mut History, wanted: Option<&watch::Receiver<Wanted>>) -> SessionEnd {
-        let common = &self.common;
-        let Agent { mut link, hello, decoder, took } = agent;
-        let worker = WorkerId(common.next_worker.fetch_add(1, Ordering::Relaxed));
-        let id = SessionId(random());
-        let capacity = self.capacity(&hello);
-        let slots = capacity.slots;
-        let (commands, to_connection) = mpsc::unbounded_channel();
-        let mut session = Session::new(common.clock.now(), common.heartbeat);
-        session.send(self.configuration(slots));
-        let adopts = hello.session.is_some();
-        if let Err(error) = link.writer.write_all(&self.hello(id, 0, adopts).encode()).await {
-            return SessionEnd::Unreported(LaunchError::ended(&error.to_string(), ""), id);
-        }
-        let mut connection = Connection {
-            worker,
-            state: SessionState::new(session),
-            decoder,
-            results: ResultWriter::new(
-                common.spool.writer(common.max_result_bytes, max_results_in_flight(slots)),
-                common.journal.clone(),
-            ),
-            setup: self.host.setup.clone(),
-            offers: Offers::default(),
-            clock: common.clock,
-            events: common.events.clone(),
-            commands: to_connection,
-            have: BTreeMap::new(),
-            waiting: VecDeque::new(),
-            traffic: Traffic::default(),
-            idle_timeout: (common.heartbeat * 2).max(MIN_IDLE_TIMEOUT),
-            gate: common.gate.clone(),
-            stop: common.stop.clone(),
-        };
-        let held = match adopts {
-            true => self.read_held(&mut connection, &mut link, id).await,
-            false => Ok(Vec::new()),
-        };
-        let held = match held {
-            Ok(held) => held,
-            Err(session_end) => {
-                history.on_session_ended(Duration::ZERO);
-                return session_end;
-            }
-        };
-        let remarks = remarks(&hello.surroundings, self.lease(), self.launcher.is_local());
-        let Hello { build, target, cores, .. } = hello;
-        let joined = Joined { build, target, cores, took, story: link.story, remarks };
-        let releases_at_start = release_count(wanted);
-        let (is_local, is_alone) = (self.launcher.is_local(), hello.is_alone && held.len() < MAX_HELD);
-        self.emit(HostEvent::Joined { host: self.id, worker, capacity, commands, joined, is_local, is_alone, held })
-            .await;
-        let started_at = Instant::now();
-        let is_released = || release_count(wanted) != releases_at_start;
-        let session_end = self.run_session(link, connection, id, started_at, is_released).await;
-        history.on_session_ended(started_at.elapsed());
-        session_end
-    }
-
-    /// Returns the attempts that the agent holds from an earlier epoch.
-    async fn read_held(
-        &self,
-        connection: &mut Connection,
-        link: &mut Link,
-        id: SessionId,
-    ) -> Result<Vec<Held>, SessionEnd> {
-        let common = &self.common;
-        let reading = connection.read_held(&common.spool, &mut *link.reader);
-        match timeout(common.start_timeout, reading).await {
-            Ok(Ok(held)) => Ok(held),
-            Ok(Err(end @ End::Lost(_))) => Err(SessionEnd::Unreported(LaunchError::lost(&end.reason()), id)),
-            Ok(Err(end)) => {
-                // The agent now belongs to this process, and would otherwise wait for it until its lease expires.
-                send_goodbye(link).await;
-                Err(SessionEnd::Lost(LaunchError::lost(&end.reason()), None))
-            }
-            Err(_) => Err(SessionEnd::Unreported(LaunchError::too_slow(common.start_timeout), id)),
-        }
-    }
-
-    /// Exchanges messages until the session ends, reconnecting as needed.
-    async fn run_session(
-        &self,
-        mut link: Link,
-        mut connection: Connection,
-        id: SessionId,
-        started_at: Instant,
-        is_released: impl Fn() -> bool,
-    ) -> SessionEnd {
-        let worker = connection.worker;
-        loop {
-            let end = connection.run(&mut *link.reader, &mut *link.writer).await;
-            let is_expired =
-                |terms: &Terms| terms.loan.left.is_some_and(|left| started_at.elapsed() + Loan::NEAR_END >= left);
-            let reason = match (&end, self.launcher.terms().filter(is_expired)) {
-                (End::Lost(_), Some(terms)) => format!("the allocation reached its time limit ({})", terms.loan.asked),
-                (End::Lost(_), None) => format!("{}{}", end.reason(), stderr_suffix(&mut link).await),
-                _ => end.reason(),
-            };
-            match end {
-                End::Stopped => {
-                    drop(link.writer);
-                    let _ = timeout(CLOSE_TIMEOUT, link.way.closed()).await;
-                    return SessionEnd::Stopped;
-                }
-                End::GivenUp if is_released() => {
-                    send_goodbye(&mut link).await;
-                    return SessionEnd::Released;
-                }
-                End::GivenUp | End::Broken(_) => return self.lost(worker, &reason, false).await,
-                End::Lost(_) if self.lease().is_zero() => {
-                    let is_dead = self.launcher.end_left(&self.common.launching).await;
-                    return self.lost(worker, &reason, is_dead).await;
-                }
-                End::Lost(_) => {}
-            }
-            drop(link);
-            match self.reconnect(&mut connection, id, &reason).await {
-                Ok(agent) => {
-                    (link, connection.decoder) = (agent.link, agent.decoder);
-                    // The hello is a sign of life. The next heartbeat may come after the manager has given up.
-                    self.emit(HostEvent::Heard { worker, traffic: Traffic::default() }).await;
-                    self.emit(HostEvent::Notification(Notification::Back { host: self.id })).await;
-                }
-                Err(session_end) => return session_end,
-            }
-        }
-    }
-
-    /// Reconnects to the same agent. There is no overall timeout: the manager decides when to give up.
-    async fn reconnect(&self, connection: &mut Connection, id: SessionId, reason: &str) -> Result<Agent, SessionEnd> {
-        let worker = connection.worker;
-        let mut wait = Duration::ZERO;
-        let mut is_reported = false;
-        // A launch that started before a network change may wait for a reply that cannot arrive, so it is restarted.
-        // One that started after the change (`is_fresh`) is left alone.
-        let (mut network, mut is_fresh) = (self.common.network.clone(), false);
-        loop {
-            network.forget();
-            let launched = async {
-                sleep(jittered(wait)).await;
-                self.wait_while_paused().await;
-                self.launch(Instant::now() + self.common.start_timeout).await
-            };
-            let launched = tokio::select! {
-                launched = launched => launched,
-                () = connection.given_up() => {
-                    return Err(self.lost(worker, "heartbeat timed out", false).await);
-                }
-                () = network.changed(), if !is_fresh => {
-                    (wait, is_fresh) = (INITIAL_DELAY, true);
-                    continue;
-                }
-            };
-            is_fresh = false;
-            match launched {
-                Ok(mut agent) if agent.hello.session == Some(id) && agent.hello.epoch == self.common.epoch => {
-                    // The hello acknowledges output too.
-                    connection.gate.opened(connection.results.log_position()).await;
-                    let hello = self.hello(id, connection.state.session.last_seen(), false);
-                    let is_written = agent.link.writer.write_all(&hello.encode()).await.is_ok();
-                    let now = self.common.clock.now();
-                    match connection.state.session.resume(now, agent.hello.last_seen) {
-                        Ok(()) if is_written => return Ok(agent),
-                        Ok(()) => {}
-                        Err(error) => return Err(self.lost(worker, &error.to_string(), false).await),
-                    }
-                }
-                // An agent without a session is new, so the previous one has exited. An agent in another session
-                // belongs to another titan process.
-                Ok(agent) if agent.hello.session.is_none() => {
-                    let error = self.emit_lost(worker, reason, agent.hello.is_alone).await;
-                    return Err(SessionEnd::Lost(error, Some(Box::new(agent))));
-                }
-                Ok(agent) => {
-                    let owner = agent.hello.epoch;
-                    let problem =
-                        format!("{reason}; another titan process has taken over the agent (epoch {})", owner.0);
-                    return Err(self.lost(worker, &problem, false).await);
-                }
-                Err(error) if error.lasting == Lasting::Permanent => {
-                    return Err(self.lost(worker, &error.reason, false).await);
-                }
-                Err(error) => {
-                    if !std::mem::replace(&mut is_reported, true) {
-                        self.emit(HostEvent::Notification(Notification::Away {
-                            host: self.id,
-                            reason: reason.to_owned(),
-                        }))
-                        .await;
-                        self.emit(HostEvent::Trouble { host: self.id, error }).await;
-                    }
-                }
-            }
-            wait = (wait * 2).clamp(INITIAL_DELAY, MAX_DELAY);
-        }
-    }
-
-    /// Reports that the session is lost. `is_dead` means that all of the agent's processes have exited.
-    async fn lost(&self, worker: WorkerId, reason: &str, is_dead: bool) -> SessionEnd {
-        SessionEnd::Lost(self.emit_lost(worker, reason, is_dead).await, None)
-    }
-
-    /// Returns how long the agent keeps running without a connection. An allocation ends with its connection.
-    fn lease(&self) -> Duration {
-        if self.launcher.is_lent() { Duration::ZERO } else { self.common.lease }
-    }
-
-    async fn emit_lost(&self, worker: WorkerId, reason: &str, is_dead: bool) -> LaunchError {
-        self.emit(HostEvent::Lost { host: self.id, worker, reason: reason.to_owned(), is_dead }).await;
-        LaunchError::lost(reason)
-    }
-
-    fn capacity(&self, hello: &Hello) -> Capacity {
-        let Host { name, slots, resources, labels: own, .. } = &self.host;
-        let terms = self.launcher.terms();
-        let allocated = terms.as_ref().map(|terms| terms.resources.clone()).unwrap_or_default();
-        let limits = [self.memory_bytes, terms.as_ref().and_then(|terms| terms.memory_bytes)];
-        Capacity {
-            slots: slots.resolve(hello.cores),
-            cores: hello.cores,
-            memory_bytes: limits.into_iter().flatten().fold(hello.memory_bytes, u64::min),
-            resources: allocated
-                .into_iter()
-                .chain(resources.clone())
-                .chain(self.common.ports.iter().map(|port| (port.clone(), 1)))
-                .collect(),
-            labels: labels(name, &hello.target, own),
-            loan: terms.map(|terms| terms.loan),
-        }
-    }
-
-    async fn emit(&self, event: HostEvent) {
+    pub(super) async fn emit(&self, event: HostEvent) {
         // Sending fails only after the driver has exited.
         let _ = self.common.events.send(event).await;
     }
@@ -498,28 +208,7 @@ async fn wait_for_demand(wanted: &mut Option<watch::Receiver<Wanted>>, is_wanted
     }
 }
 
-/// Returns how many times the host's allocation has been released.
-fn release_count(wanted: Option<&watch::Receiver<Wanted>>) -> Option<u32> {
-    wanted.map(|wanted| wanted.borrow().releases)
-}
-
-/// Sends the goodbye and waits for the connection to close.
-async fn send_goodbye(link: &mut Link) {
-    let _ = link.writer.write_all(GOODBYE).await;
-    let _ = timeout(CLOSE_TIMEOUT, link.way.closed()).await;
-}
-
 /// Waits until titan stops.
 async fn stopped(stop: &mut watch::Receiver<bool>) {
     let _ = stop.wait_for(|stop| *stop).await;
-}
-
-fn random() -> u64 {
-    RandomState::new().hash_one(0)
-}
-
-/// Returns the maximum number of results that an agent may have in flight: one for each running or queued attempt, and
-/// two that cross with the message that ends them.
-fn max_results_in_flight(slots: u32) -> usize {
-    (slots as usize).saturating_mul(1 + titan_manager::MAX_DEPTH as usize) + 2
 }

@@ -5,8 +5,8 @@
 //! - [`recorder`]: the manager and its log. [`follower`]: replays another manager's log instead of driving agents.
 //! - [`events`]: turns inputs into manager events. [`effects`]: carries out the effects that involve agents.
 //! - [`requests`], [`updates`], [`handover`]: clients' requests.
-//! - [`host`], [`handshake`], [`backoff`], [`connection`], [`ack_gate`], [`offers`], [`result_writer`], [`disconnect`]: the
-//!   task that serves one host. [`messages`]: what it exchanges with the loop.
+//! - [`host`], [`session`], [`handshake`], [`backoff`], [`connection`], [`ack_gate`], [`offers`], [`result_writer`],
+//!   [`disconnect`]: the task that serves one host. [`messages`]: what it exchanges with the loop.
 //! - [`allocations`]: Slurm nodes. [`staging`]: a task's input files.
 //! - [`notification`], [`notify`], [`timeline`], [`ended`]: what observers, reports and the caller learn.
 
@@ -30,6 +30,7 @@ mod offers;
 pub(crate) mod recorder;
 mod requests;
 mod result_writer;
+mod session;
 pub(crate) mod staging;
 mod timeline;
 pub(crate) mod updates;
