@@ -9,9 +9,9 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 use titan_config::Error;
 use titan_config::cluster::{Cluster, Host, SshOptions};
-use titan_engine::driver::handshake::meeting;
+use titan_engine::driver::handshake::rendezvous_name;
 use titan_engine::faults::lock;
-use titan_engine::launch::{Lasting, LaunchError, Launching, Link, Transport};
+use titan_engine::launch::{LaunchError, LaunchErrorKind, Launching, Link, Transport};
 use tokio::time::{Instant, timeout};
 
 use crate::protocol::{Call, Reply, Upload};
@@ -30,7 +30,7 @@ const REFUSED_RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// Returns the name of a host's daemon. Nobody who lacks the secret can guess it.
 pub(crate) fn daemon_name(secret: u64, host: &str) -> String {
-    format!("{DAEMON_PREFIX}{}", meeting(secret, host))
+    format!("{DAEMON_PREFIX}{}", rendezvous_name(secret, host))
 }
 
 /// Connects to the daemons on a set of hosts.
@@ -66,7 +66,7 @@ impl Connector {
         let launched = timeout(limit, launcher.launch(&self.launching, name)).await;
         let launched = launched.unwrap_or_else(|_| Err(LaunchError::too_slow(limit)));
         if let Err(error) = &launched {
-            let is_refused = matches!(error.lasting, Lasting::Permanent | Lasting::Stranger);
+            let is_refused = matches!(error.kind, LaunchErrorKind::Permanent | LaunchErrorKind::Rejected);
             let until = Instant::now() + if is_refused { REFUSED_RETRY_DELAY } else { RETRY_DELAY };
             lock(&self.failures).insert(host.name.clone(), (error.clone(), until));
         }
@@ -104,7 +104,7 @@ impl Connection {
             io::ErrorKind::InvalidData => {
                 "cannot run the host daemon: set the host's 'agent' key to a titan binary built for the host's architecture".to_owned()
             }
-            _ => self.link.stderr.last_words().await.lines().next_back().map_or_else(|| error.to_string(), str::to_owned),
+            _ => self.link.stderr.wait_for_text().await.lines().next_back().map_or_else(|| error.to_string(), str::to_owned),
         }
     }
 }

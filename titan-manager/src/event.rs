@@ -32,19 +32,19 @@ pub struct Capacity {
     pub labels: BTreeMap<String, String>,
     /// Terms on which the worker was lent. None: it is its user's own.
     #[serde(default)]
-    pub loan: Option<Loan>,
+    pub loan: Option<Allocation>,
 }
 
 /// Terms on which an engine such as Slurm lends a worker. All that runs there ends when titan loses the worker.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Loan {
+pub struct Allocation {
     /// Time that was left when the worker joined. None: it has no end.
     pub left: Option<Duration>,
     /// All of that time in the words of whoever asked for it, such as `-t 1h`.
     pub asked: String,
 }
 
-impl Loan {
+impl Allocation {
     /// A worker that is lost so shortly before its end was ended by its engine.
     pub const NEAR_END: Duration = Duration::from_secs(30);
 }

@@ -39,7 +39,9 @@ mod worker;
 
 pub use config::{Config, Halt, HaltWhy, LoadLimit};
 pub use effect::{Effect, End, Kept, Record, Report, TaskEnd, Verdict};
-pub use event::{Capacity, Condition, Dependency, Event, HostId, JobSpec, Loan, Request, Rerun, Serves, WorkerId};
+pub use event::{
+    Allocation, Capacity, Condition, Dependency, Event, HostId, JobSpec, Request, Rerun, Serves, WorkerId,
+};
 pub use manager::{Counts, LeaseWait, Manager, ReplicaView, WorkerView};
 pub use pace::MAX_DEPTH;
 pub use task::Lifecycle;

@@ -9,7 +9,9 @@ use titan_config::Error;
 use titan_config::cluster::{Cluster, Host, Ports, SshOptions};
 use titan_control::daemon::{AgentStart, Daemon, Listening, Platform};
 use titan_control::membership::{Membership, NodeId};
-use titan_engine::launch::{LaunchError, Launcher, Launching, Link, StderrTail, Story, Temporaries, Transport, Way};
+use titan_engine::launch::{
+    LaunchError, LaunchStats, Launcher, Launching, Link, LinkGuard, StderrTail, Temporaries, Transport,
+};
 use titan_engine::state::now_ms;
 use titan_engine::system::BoxFuture;
 use titan_raft::Stream;
@@ -63,13 +65,13 @@ impl Launcher for Login {
             } else {
                 world.connect_agent(*to, name, far);
             }
-            let (way, stderr) = (Box::new(near.close_watch()), StderrTail::read(tokio::io::empty()));
+            let (guard, stderr) = (Box::new(near.close_watch()), StderrTail::read(tokio::io::empty()));
             Ok(Link {
                 reader: Box::new(near.reader),
                 writer: Box::new(near.writer),
                 stderr,
-                way,
-                story: Story::default(),
+                guard,
+                stats: LaunchStats::default(),
             })
         })
     }
@@ -79,7 +81,7 @@ impl Launcher for Login {
     }
 }
 
-impl Way for CloseWatch {
+impl LinkGuard for CloseWatch {
     fn closed(&mut self) -> BoxFuture<'_, bool> {
         Box::pin(async {
             self.wait().await;

@@ -21,7 +21,7 @@ use titan_config::Error;
 use titan_config::cluster::Host;
 use titan_config::text::printable;
 use titan_control::client::{Client, Delivery};
-use titan_engine::driver::handshake::{meeting, read_hello, shut_down_agent};
+use titan_engine::driver::handshake::{read_hello, rendezvous_name, shut_down_agent};
 use titan_engine::launch::{Launching, launcher_for};
 use titan_engine::request::Request;
 use titan_engine::state::detached::Detached;
@@ -154,7 +154,7 @@ fn stop_agents(batch: &Stored, Opened { directory, specification, past }: &Opene
     let act = move |host: Host, launching: Arc<Launching>| async move {
         // The folder of the tasks may be gone, and isn't needed to meet the agent.
         let launcher = launcher_for(&Host { workdir: None, ..host.clone() }, &launching.ssh);
-        let mut link = launcher.launch(&launching, &meeting(secret, &host.name)).await?;
+        let mut link = launcher.launch(&launching, &rendezvous_name(secret, &host.name)).await?;
         let (agent, _) = read_hello(&mut link).await?;
         shut_down_agent(link, agent, epoch).await;
         Ok(())

@@ -21,7 +21,7 @@ use titan_config::units::{human_duration, human_size};
 use titan_control::client::{Survey, survey};
 use titan_engine::launch::bootstrap::{self, Requirements};
 use titan_engine::launch::gate::jittered;
-use titan_engine::launch::{Lasting, LaunchError, Launching, Shell, launcher_for};
+use titan_engine::launch::{LaunchError, LaunchErrorKind, Launching, Shell, launcher_for};
 
 /// Check each host's connectivity, latency and resources, without uploading anything
 #[derive(Debug, Args)]
@@ -176,7 +176,7 @@ where
     let mut last = LaunchError::too_slow(span);
     while let Ok(result) = tokio::time::timeout_at(deadline, act()).await {
         match result {
-            Err(error) if error.lasting == Lasting::Busy => last = error,
+            Err(error) if error.kind == LaunchErrorKind::Busy => last = error,
             result => return result,
         }
         tokio::time::sleep(jittered(BUSY_WAIT)).await;

@@ -209,7 +209,7 @@ impl Progress {
                 Some(format!("{}: {}; retrying", name(host), error.reason))
             }
             Notification::Joined { host, joined } if self.verbose > 0 => {
-                let sent = match joined.story.sent_bytes {
+                let sent = match joined.stats.sent_bytes {
                     None => String::new(),
                     Some(0) => "; agent cached".to_owned(),
                     Some(bytes) => format!("; agent uploaded, {}", human_size(bytes)),
@@ -218,7 +218,7 @@ impl Progress {
                     "{}: connected in {}, login {} ({} cores, {}, agent {}{sent})",
                     name(host),
                     human_duration(joined.took),
-                    human_duration(joined.story.login),
+                    human_duration(joined.stats.login),
                     joined.cores,
                     joined.target,
                     joined.build

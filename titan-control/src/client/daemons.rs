@@ -258,7 +258,7 @@ impl Member {
         let advertised = host.advertise().and_then(|it| it.port).map(|port| Ports { first: port, last: port });
         let listening: Listening = connection.call(&Call::Listen { ports: ports.or(advertised) }).await?;
         let skew_ms = i128::from(listening.now_ms) - i128::from(now_ms());
-        let sent_bytes = connection.link.story.sent_bytes.unwrap_or(0);
+        let sent_bytes = connection.link.stats.sent_bytes.unwrap_or(0);
         let (connection, mut keepalive) = (Arc::new(Mutex::new(connection)), JoinSet::new());
         keepalive.spawn(keep_alive(Arc::clone(&connection)));
         Ok(Self { host, connection, _keepalive: keepalive, sent_bytes, listening, skew_ms })

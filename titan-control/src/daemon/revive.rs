@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use titan_config::cluster::{Host, Reach, SshOptions};
-use titan_engine::launch::Lasting;
+use titan_engine::launch::LaunchErrorKind;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
@@ -58,10 +58,11 @@ async fn revive(daemon: &Arc<Daemon>, backoffs: &mut BTreeMap<NodeId, Backoff>) 
         let (connector, host, name) = (connector.clone(), host.clone(), node.daemon.clone());
         logins.spawn(async move {
             match connector.connect(&host, &name).await {
-                Ok(mut connection) => {
-                    (id, connection.call::<bool>(&Call::Start).await.map_err(|error| (error, Lasting::Away)))
-                }
-                Err(error) => (id, Err((error.reason, error.lasting))),
+                Ok(mut connection) => (
+                    id,
+                    connection.call::<bool>(&Call::Start).await.map_err(|error| (error, LaunchErrorKind::Unreachable)),
+                ),
+                Err(error) => (id, Err((error.reason, error.kind))),
             }
         });
     }
@@ -72,7 +73,7 @@ async fn revive(daemon: &Arc<Daemon>, backoffs: &mut BTreeMap<NodeId, Backoff>) 
         }
         let Some(backoff) = backoffs.get_mut(&id) else { continue };
         backoff.delay = match outcome {
-            Err((_, Lasting::Permanent | Lasting::Stranger)) => REFUSED_BACKOFF,
+            Err((_, LaunchErrorKind::Permanent | LaunchErrorKind::Rejected)) => REFUSED_BACKOFF,
             _ => (backoff.delay * 2).min(MAX_BACKOFF),
         };
         backoff.until = Instant::now() + backoff.delay;

@@ -10,7 +10,8 @@ use titan_agent::serve::surroundings;
 use titan_config::Error;
 use titan_config::cluster::{Cluster, Host, SshOptions};
 use titan_engine::launch::{
-    BoxFuture, LaunchError, Launcher, Launching, Link, Locale, StderrTail, Story, Temporaries, Transport, Way,
+    BoxFuture, LaunchError, LaunchStats, Launcher, Launching, Link, LinkGuard, Locale, StderrTail, Temporaries,
+    Transport,
 };
 use titan_raft::{Leadership, Stream};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, duplex, empty, split};
@@ -89,8 +90,8 @@ impl Launcher for AgentLauncher {
                     () = sending => {}
                 }
             });
-            let (reader, writer, way) = (Box::new(reader), Box::new(writer), Box::new(Relay(relay)));
-            Ok(Link { reader, writer, stderr: StderrTail::read(empty()), way, story: Story::default() })
+            let (reader, writer, guard) = (Box::new(reader), Box::new(writer), Box::new(Relay(relay)));
+            Ok(Link { reader, writer, stderr: StderrTail::read(empty()), guard, stats: LaunchStats::default() })
         })
     }
 }
@@ -115,7 +116,7 @@ async fn send_while_leading(
 /// The task that copies between the driver and the agent. Dropping it closes the connection.
 struct Relay(JoinSet<()>);
 
-impl Way for Relay {
+impl LinkGuard for Relay {
     fn closed(&mut self) -> BoxFuture<'_, bool> {
         Box::pin(async { self.0.join_next().await.is_none_or(|joined| joined.is_ok()) })
     }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::launch::Lasting;
+use crate::launch::LaunchErrorKind;
 use tokio::time::Instant;
 
 /// Initial retry delay. It doubles each time, up to `MAX_DELAY`.
@@ -66,19 +66,19 @@ impl History {
     pub(crate) fn next_wait(
         &mut self,
         now: Instant,
-        lasting: Lasting,
+        kind: LaunchErrorKind,
         RetryPolicy { lease, waits_at_start, start_timeout }: RetryPolicy,
     ) -> Option<Duration> {
         let is_waited_for = self.has_joined || waits_at_start;
         let streak = self.streak.get_or_insert(Streak { since: now, wait: INITIAL_DELAY });
         let lasted = now.duration_since(streak.since);
         let is_useless = self.short_sessions >= SHORT_SESSIONS && lasted >= lease.max(STABLE_SESSION);
-        let is_given_up = match lasting {
+        let is_given_up = match kind {
             _ if is_useless => true,
-            Lasting::Permanent => true,
-            Lasting::Stranger => !self.has_joined,
-            Lasting::Away => !is_waited_for,
-            Lasting::Passing | Lasting::Busy => !is_waited_for && lasted >= start_timeout,
+            LaunchErrorKind::Permanent => true,
+            LaunchErrorKind::Rejected => !self.has_joined,
+            LaunchErrorKind::Unreachable => !is_waited_for,
+            LaunchErrorKind::Transient | LaunchErrorKind::Busy => !is_waited_for && lasted >= start_timeout,
         };
         if is_given_up {
             return None;
@@ -100,14 +100,18 @@ mod tests {
     #[test]
     fn a_host_that_was_never_there_is_given_up_at_once_unless_sshd_was_busy_or_it_is_waited_for() {
         let now = Instant::now();
-        assert_eq!(History::default().next_wait(now, Lasting::Away, USUAL), None);
+        assert_eq!(History::default().next_wait(now, LaunchErrorKind::Unreachable, USUAL), None);
         assert_eq!(
-            History::default().next_wait(now, Lasting::Away, RetryPolicy { waits_at_start: true, ..USUAL }),
+            History::default().next_wait(
+                now,
+                LaunchErrorKind::Unreachable,
+                RetryPolicy { waits_at_start: true, ..USUAL }
+            ),
             Some(INITIAL_DELAY)
         );
         let mut busy = History::default();
-        assert_eq!(busy.next_wait(now, Lasting::Busy, USUAL), Some(INITIAL_DELAY));
-        assert_eq!(busy.next_wait(now + START, Lasting::Busy, USUAL), None);
+        assert_eq!(busy.next_wait(now, LaunchErrorKind::Busy, USUAL), Some(INITIAL_DELAY));
+        assert_eq!(busy.next_wait(now + START, LaunchErrorKind::Busy, USUAL), None);
     }
 
     #[test]
@@ -118,7 +122,7 @@ mod tests {
         let begun = now;
         let mut waits = Vec::new();
         while now - begun < LONG_STREAK * 2 {
-            let wait = history.next_wait(now, Lasting::Away, USUAL).unwrap();
+            let wait = history.next_wait(now, LaunchErrorKind::Unreachable, USUAL).unwrap();
             waits.push(wait.as_millis());
             now += wait;
         }
@@ -131,10 +135,10 @@ mod tests {
         let mut history = History::default();
         let now = Instant::now();
         history.on_session_ended(Duration::from_secs(1));
-        assert_eq!(history.next_wait(now, Lasting::Away, USUAL), Some(INITIAL_DELAY));
-        assert_eq!(history.next_wait(now, Lasting::Away, USUAL), Some(INITIAL_DELAY * 2));
+        assert_eq!(history.next_wait(now, LaunchErrorKind::Unreachable, USUAL), Some(INITIAL_DELAY));
+        assert_eq!(history.next_wait(now, LaunchErrorKind::Unreachable, USUAL), Some(INITIAL_DELAY * 2));
         history.on_session_ended(STABLE_SESSION * 2);
-        assert_eq!(history.next_wait(now + START, Lasting::Away, USUAL), Some(INITIAL_DELAY));
+        assert_eq!(history.next_wait(now + START, LaunchErrorKind::Unreachable, USUAL), Some(INITIAL_DELAY));
     }
 
     #[test]
@@ -142,7 +146,11 @@ mod tests {
         let mut history = History::default();
         history.on_session_ended(Duration::from_secs(1));
         assert_eq!(
-            history.next_wait(Instant::now(), Lasting::Permanent, RetryPolicy { waits_at_start: true, ..USUAL }),
+            history.next_wait(
+                Instant::now(),
+                LaunchErrorKind::Permanent,
+                RetryPolicy { waits_at_start: true, ..USUAL }
+            ),
             None
         );
     }
@@ -150,12 +158,16 @@ mod tests {
     #[test]
     fn a_host_that_was_there_is_no_stranger() {
         let (now, waits) = (Instant::now(), RetryPolicy { waits_at_start: true, ..USUAL });
-        assert_eq!(History::default().next_wait(now, Lasting::Stranger, waits), None, "a name that was mistyped");
-        assert_eq!(History::default().next_wait(now, Lasting::Passing, USUAL), Some(INITIAL_DELAY));
+        assert_eq!(
+            History::default().next_wait(now, LaunchErrorKind::Rejected, waits),
+            None,
+            "a name that was mistyped"
+        );
+        assert_eq!(History::default().next_wait(now, LaunchErrorKind::Transient, USUAL), Some(INITIAL_DELAY));
         let mut history = History::default();
         history.on_session_ended(STABLE_SESSION * 2);
-        assert_eq!(history.next_wait(now, Lasting::Stranger, USUAL), Some(INITIAL_DELAY));
-        assert!(history.next_wait(now + LEASE * 9, Lasting::Stranger, USUAL).is_some());
+        assert_eq!(history.next_wait(now, LaunchErrorKind::Rejected, USUAL), Some(INITIAL_DELAY));
+        assert!(history.next_wait(now + LEASE * 9, LaunchErrorKind::Rejected, USUAL).is_some());
     }
 
     #[test]
@@ -164,7 +176,7 @@ mod tests {
         let (mut now, begun) = (Instant::now(), Instant::now());
         loop {
             history.on_session_ended(Duration::from_millis(100));
-            match history.next_wait(now, Lasting::Away, USUAL) {
+            match history.next_wait(now, LaunchErrorKind::Unreachable, USUAL) {
                 Some(wait) => now += wait,
                 None => break,
             }

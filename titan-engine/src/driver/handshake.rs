@@ -13,7 +13,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::host::HostTask;
-use crate::launch::{Lasting, LaunchError, Link};
+use crate::launch::{LaunchError, LaunchErrorKind, Link};
 
 /// Time a rejected agent has to exit. It counts towards the start timeout.
 const REJECT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -37,7 +37,7 @@ pub(super) fn new_session_id() -> SessionId {
 }
 
 /// Returns the rendezvous name of a batch's agent on the given host.
-pub fn meeting(secret: u64, host: &str) -> String {
+pub fn rendezvous_name(secret: u64, host: &str) -> String {
     let hash = Sha256::new().chain_update(secret.to_le_bytes()).chain_update(host).finalize();
     hash.iter().take(RENDEZVOUS_BYTES).map(|byte| format!("{byte:02x}")).collect()
 }
@@ -52,12 +52,12 @@ pub async fn read_hello(link: &mut Link) -> Result<(Hello, Decoder), LaunchError
                 // Agents of other versions understand this goodbye too.
                 let _ = link.writer.write_all(GOODBYE).await;
                 // Closing the connection immediately could lose the goodbye.
-                let _ = timeout(REJECT_TIMEOUT, link.way.closed()).await;
+                let _ = timeout(REJECT_TIMEOUT, link.guard.closed()).await;
                 let refusal = LaunchError::handshake(&error);
                 // An agent with a session was left by another build of titan. It exits now, and the next one is of this
                 // build.
-                let lasting = if hello.session.is_some() { Lasting::Busy } else { refusal.lasting };
-                return Err(LaunchError { lasting, ..refusal });
+                let kind = if hello.session.is_some() { LaunchErrorKind::Busy } else { refusal.kind };
+                return Err(LaunchError { kind, ..refusal });
             }
             let mut decoder = Decoder::default();
             decoder.push(&bytes[length..]);
@@ -69,7 +69,7 @@ pub async fn read_hello(link: &mut Link) -> Result<(Hello, Decoder), LaunchError
         let mut buffer = [0; 4 << 10];
         match link.reader.read(&mut buffer).await {
             Ok(length @ 1..) => bytes.extend_from_slice(&buffer[..length]),
-            _ => return Err(LaunchError::agent_ended(&link.stderr.last_words().await)),
+            _ => return Err(LaunchError::agent_ended(&link.stderr.wait_for_text().await)),
         }
     }
 }
@@ -100,18 +100,18 @@ pub async fn shut_down_agent(mut link: Link, agent: Hello, epoch: Epoch) {
         None => GOODBYE.to_vec(),
     };
     let _ = link.writer.write_all(&bytes).await;
-    link.way.closed().await;
+    link.guard.closed().await;
 }
 
 /// Sends the goodbye and waits for the connection to close.
 pub(super) async fn send_goodbye(link: &mut Link) {
     let _ = link.writer.write_all(GOODBYE).await;
-    let _ = timeout(CLOSE_TIMEOUT, link.way.closed()).await;
+    let _ = timeout(CLOSE_TIMEOUT, link.guard.closed()).await;
 }
 
 /// Returns the last line of the peer's stderr, formatted as a suffix for an error message.
 pub async fn stderr_suffix(link: &mut Link) -> String {
-    match link.stderr.last_words().await.trim() {
+    match link.stderr.wait_for_text().await.trim() {
         "" => String::new(),
         words => format!("; stderr: {}", words.lines().next_back().unwrap_or_default()),
     }
@@ -128,7 +128,8 @@ impl HostTask {
         let common = &self.common;
         let started_at = Instant::now();
         let attempt = async {
-            let mut link = self.launcher.launch(&common.launching, &meeting(common.secret, &self.host.name)).await?;
+            let mut link =
+                self.launcher.launch(&common.launching, &rendezvous_name(common.secret, &self.host.name)).await?;
             let (hello, decoder) = read_hello(&mut link).await?;
             Ok(Agent { link, hello, decoder, took: started_at.elapsed() })
         };
@@ -144,7 +145,7 @@ impl HostTask {
             slots,
             heartbeat_ms: millis(self.common.heartbeat),
             lease_ms: millis(self.common.lease),
-            ends_with_channel: self.launcher.is_lent() || self.common.lease.is_zero(),
+            ends_with_channel: self.launcher.is_allocated() || self.common.lease.is_zero(),
             cache_bytes: self.common.cache_bytes,
             reports_load: self.common.reports_load,
         };

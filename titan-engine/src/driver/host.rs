@@ -79,7 +79,10 @@ impl HostTask {
         let mut unreported = None;
         // True if a disconnected agent may be running: one from an earlier epoch, or one whose connection broke.
         let mut may_be_running = self.common.epoch > Epoch(1) && wanted.is_none();
-        if wanted.is_some() && self.common.epoch > Epoch(1) && self.launcher.end_left(&self.common.launching).await {
+        if wanted.is_some()
+            && self.common.epoch > Epoch(1)
+            && self.launcher.kill_leftovers(&self.common.launching).await
+        {
             self.emit(HostEvent::Emptied { host: self.id }).await;
         }
         loop {
@@ -130,7 +133,7 @@ impl HostTask {
             may_be_running |= !is_start && wanted.is_none();
             let Common { lease, waits_at_start, start_timeout, .. } = *self.common;
             let policy = RetryPolicy { lease, waits_at_start, start_timeout };
-            let Some(wait) = history.next_wait(Instant::now(), error.lasting, policy) else {
+            let Some(wait) = history.next_wait(Instant::now(), error.kind, policy) else {
                 self.emit(HostEvent::Down { host: self.id, error }).await;
                 return;
             };
@@ -187,7 +190,7 @@ impl HostTask {
             }
             let hello = self.hello(new_session_id(), 0, false);
             let _ = agent.link.writer.write_all(&hello.encode()).await;
-            let _ = timeout_at(deadline, agent.link.way.closed()).await;
+            let _ = timeout_at(deadline, agent.link.guard.closed()).await;
         }
     }
 

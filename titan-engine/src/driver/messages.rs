@@ -14,7 +14,7 @@ use titan_proto::message::{Held, ToAgent, ToManager};
 use super::notification::Notification;
 use super::staging::FullStart;
 use crate::files::check::OutputCheck;
-use crate::launch::{LaunchError, Story};
+use crate::launch::{LaunchError, LaunchStats};
 
 /// Event from a host task to the driver.
 #[derive(Debug)]
@@ -55,7 +55,7 @@ pub struct Joined {
     pub target: String,
     pub cores: u32,
     pub took: Duration,
-    pub story: Story,
+    pub stats: LaunchStats,
     /// Warnings about the agent's environment.
     pub remarks: Vec<String>,
 }

@@ -9,7 +9,7 @@ use titan_config::cluster::Host;
 use titan_config::cluster::labels::labels;
 use titan_manager::journal::Traffic;
 use titan_manager::session_state::SessionState;
-use titan_manager::{Capacity, Loan, WorkerId};
+use titan_manager::{Allocation, Capacity, WorkerId};
 use titan_proto::handshake::Hello;
 use titan_proto::id::SessionId;
 use titan_proto::message::{Held, MAX_HELD};
@@ -28,7 +28,7 @@ use super::notification::Notification;
 use super::offers::Offers;
 use super::result_writer::ResultWriter;
 use crate::launch::gate::jittered;
-use crate::launch::{Lasting, LaunchError, Link, Terms};
+use crate::launch::{AllocationTerms, LaunchError, LaunchErrorKind, Link};
 
 /// Lower limit of the idle timeout of a connection.
 const MIN_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -102,7 +102,7 @@ impl HostTask {
         };
         let remarks = remarks(&hello.surroundings, self.lease(), self.launcher.is_local());
         let Hello { build, target, cores, .. } = hello;
-        let joined = Joined { build, target, cores, took, story: link.story, remarks };
+        let joined = Joined { build, target, cores, took, stats: link.stats, remarks };
         let releases_at_start = release_count(wanted);
         let (is_local, is_alone) = (self.launcher.is_local(), hello.is_alone && held.len() < MAX_HELD);
         self.emit(HostEvent::Joined { host: self.id, worker, capacity, commands, joined, is_local, is_alone, held })
@@ -147,17 +147,20 @@ impl HostTask {
         let worker = connection.worker;
         loop {
             let end = connection.run(&mut *link.reader, &mut *link.writer).await;
-            let is_expired =
-                |terms: &Terms| terms.loan.left.is_some_and(|left| started_at.elapsed() + Loan::NEAR_END >= left);
+            let is_expired = |terms: &AllocationTerms| {
+                terms.allocation.left.is_some_and(|left| started_at.elapsed() + Allocation::NEAR_END >= left)
+            };
             let reason = match (&end, self.launcher.terms().filter(is_expired)) {
-                (End::Lost(_), Some(terms)) => format!("the allocation reached its time limit ({})", terms.loan.asked),
+                (End::Lost(_), Some(terms)) => {
+                    format!("the allocation reached its time limit ({})", terms.allocation.asked)
+                }
                 (End::Lost(_), None) => format!("{}{}", end.reason(), stderr_suffix(&mut link).await),
                 _ => end.reason(),
             };
             match end {
                 End::Stopped => {
                     drop(link.writer);
-                    let _ = timeout(CLOSE_TIMEOUT, link.way.closed()).await;
+                    let _ = timeout(CLOSE_TIMEOUT, link.guard.closed()).await;
                     return SessionEnd::Stopped;
                 }
                 End::GivenUp if is_released() => {
@@ -166,7 +169,7 @@ impl HostTask {
                 }
                 End::GivenUp | End::Broken(_) => return self.lost(worker, &reason, false).await,
                 End::Lost(_) if self.lease().is_zero() => {
-                    let is_dead = self.launcher.end_left(&self.common.launching).await;
+                    let is_dead = self.launcher.kill_leftovers(&self.common.launching).await;
                     return self.lost(worker, &reason, is_dead).await;
                 }
                 End::Lost(_) => {}
@@ -235,7 +238,7 @@ impl HostTask {
                         format!("{reason}; another titan process has taken over the agent (epoch {})", owner.0);
                     return Err(self.lost(worker, &problem, false).await);
                 }
-                Err(error) if error.lasting == Lasting::Permanent => {
+                Err(error) if error.kind == LaunchErrorKind::Permanent => {
                     return Err(self.lost(worker, &error.reason, false).await);
                 }
                 Err(error) => {
@@ -260,7 +263,7 @@ impl HostTask {
 
     /// Returns how long the agent keeps running without a connection. An allocation ends with its connection.
     fn lease(&self) -> Duration {
-        if self.launcher.is_lent() { Duration::ZERO } else { self.common.lease }
+        if self.launcher.is_allocated() { Duration::ZERO } else { self.common.lease }
     }
 
     async fn emit_lost(&self, worker: WorkerId, reason: &str, is_dead: bool) -> LaunchError {
@@ -283,7 +286,7 @@ impl HostTask {
                 .chain(self.common.ports.iter().map(|port| (port.clone(), 1)))
                 .collect(),
             labels: labels(name, &hello.target, own),
-            loan: terms.map(|terms| terms.loan),
+            loan: terms.map(|terms| terms.allocation),
         }
     }
 }

@@ -73,7 +73,7 @@ impl Timeline {
             | Notification::Manager(Report::Unhealthy { host, .. }) => self.leave(*host, Aside::Away(*host)),
             Notification::Manager(Report::Quarantined { host, .. }) => self.leave(*host, Aside::Quarantined(*host)),
             Notification::Joined { host, joined } => {
-                let sent_bytes = joined.story.sent_bytes.unwrap_or(0);
+                let sent_bytes = joined.stats.sent_bytes.unwrap_or(0);
                 self.count(*host, Traffic { sent_bytes, received_bytes: 0 });
                 self.rejoin(*host)
             }

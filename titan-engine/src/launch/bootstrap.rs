@@ -11,7 +11,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::binaries::{Binaries, Binary};
 use super::parcel::{Packing, Upload};
-use super::{LaunchError, Launching, Link, Shell, Story, script};
+use super::{LaunchError, LaunchStats, Launching, Link, Shell, script};
 use titan_config::cluster::Host;
 
 /// Most bytes that rc files may print before they must come to an end.
@@ -47,7 +47,7 @@ pub async fn start_agent(
     shell: impl Future<Output = Result<Shell, LaunchError>>,
     requirements: &Requirements,
     launching: &Launching,
-    meeting: &str,
+    rendezvous: &str,
 ) -> Result<Link, LaunchError> {
     let (shell, binaries) = tokio::join!(shell, launching.binaries.for_host(requirements.agent.as_deref()));
     let (mut shell, binaries) = (shell?, binaries?);
@@ -56,7 +56,7 @@ pub async fn start_agent(
     let locale = launching.locale.as_ref().map(|locale| (surroundings::LOCALE.to_owned(), locale.lines_for(env)));
     let own = env.iter().map(|(name, value)| (name.clone(), value.clone()));
     let env = std::mem::take(&mut shell.sent).into_iter().chain(own).chain(locale).collect();
-    let text = script::start(&marker, meeting, &binaries, &env, workdir.as_deref(), launching.ssh.start_timeout);
+    let text = script::start(&marker, rendezvous, &binaries, &env, workdir.as_deref(), launching.ssh.start_timeout);
     let mut lines = Lines::new(&marker);
     let sent = match converse(&mut shell, &mut lines, &text, &binaries, requirements).await {
         Ok(sent) => sent,
@@ -66,8 +66,8 @@ pub async fn start_agent(
         reader: Box::new(io::Cursor::new(lines.bytes).chain(shell.reader)),
         writer: shell.writer,
         stderr: shell.stderr,
-        way: shell.way,
-        story: Story { login: shell.login, sent_bytes: Some(sent) },
+        guard: shell.guard,
+        stats: LaunchStats { login: shell.login, sent_bytes: Some(sent) },
     })
 }
 
@@ -117,7 +117,7 @@ async fn converse(
 impl Shell {
     /// Notes that the shell has said something: the login is over.
     fn is_there(&mut self) {
-        self.place = None;
+        self.permit = None;
         if self.login.is_zero() {
             self.login = self.begun.elapsed();
         }
@@ -246,7 +246,7 @@ impl Lines {
         if let Stop::Because(error) = stop {
             return error;
         }
-        let stderr = shell.stderr.last_words().await;
+        let stderr = shell.stderr.wait_for_text().await;
         match &shell.login_by_ssh {
             Some(login) if !self.heard && login.has_failed() => login.why(&stderr).await,
             _ => LaunchError::ended(&stderr, &String::from_utf8_lossy(&self.chatter)),

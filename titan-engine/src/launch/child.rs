@@ -12,7 +12,7 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::process::{Child, Command};
 
 use super::control::{GENTLE, Noted};
-use super::{BoxFuture, ControlDirectory, LaunchError, Shell, Way};
+use super::{BoxFuture, ControlDirectory, LaunchError, LinkGuard, Shell};
 use crate::faults::lock;
 
 /// Bytes of stderr that are kept. These are the last ones, where reasons stand.
@@ -26,7 +26,7 @@ const MAX_WIDE: usize = 8;
 const GENTLE_SPAN: Duration = Duration::from_secs(5);
 const GENTLE_LOOK: Duration = Duration::from_millis(20);
 /// Time that a reason may take to arrive after the stream has ended.
-const LAST_WORDS_SPAN: Duration = Duration::from_millis(500);
+const EOF_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The end of what a process writes to its stderr.
 #[derive(Clone)]
@@ -55,8 +55,8 @@ impl StderrTail {
     }
 
     /// Waits until the stream has ended, but only for a moment, and returns what was kept.
-    pub async fn last_words(&mut self) -> String {
-        let _ = tokio::time::timeout(LAST_WORDS_SPAN, self.ended.wait_for(|ended| *ended)).await;
+    pub async fn wait_for_text(&mut self) -> String {
+        let _ = tokio::time::timeout(EOF_TIMEOUT, self.ended.wait_for(|ended| *ended)).await;
         String::from_utf8_lossy(&lock(&self.bytes)).into_owned()
     }
 }
@@ -71,14 +71,14 @@ pub(super) enum Ending {
 }
 
 /// A child process. When this is dropped, the child is ended with all that it started in its own group.
-struct ChildWay {
-    /// None: it was left to [`ChildWay::end_gently`].
+struct ChildGuard {
+    /// None: it was left to [`ChildGuard::end_gently`].
     child: Option<Child>,
     ending: Ending,
     _noted: Option<Noted>,
 }
 
-impl ChildWay {
+impl ChildGuard {
     /// Waits in a thread of its own until the child has ended, and kills it if that takes too long.
     fn end_gently(&mut self, group: Pid) {
         let (Some(mut child), noted) = (self.child.take(), self._noted.take()) else { return };
@@ -98,7 +98,7 @@ impl ChildWay {
     }
 }
 
-impl Way for ChildWay {
+impl LinkGuard for ChildGuard {
     fn closed(&mut self) -> BoxFuture<'_, bool> {
         Box::pin(async {
             let Some(child) = &mut self.child else { return false };
@@ -107,7 +107,7 @@ impl Way for ChildWay {
     }
 }
 
-impl Drop for ChildWay {
+impl Drop for ChildGuard {
     fn drop(&mut self) {
         // There is no pid once the child was waited for: from then on the number may belong to another process.
         let pid = self.child.as_ref().and_then(Child::id).and_then(|pid| Pid::from_raw(i32::try_from(pid).ok()?));
@@ -180,11 +180,11 @@ pub(super) fn spawn_with(
         reader: Box::new(stdout),
         writer: Box::new(stdin),
         stderr: StderrTail::read(stderr),
-        way: Box::new(ChildWay { child: Some(child), ending, _noted: noted }),
+        guard: Box::new(ChildGuard { child: Some(child), ending, _noted: noted }),
         sent: BTreeMap::new(),
         login: Duration::ZERO,
         begun,
-        place: None,
+        permit: None,
         login_by_ssh: None,
     })
 }

@@ -30,8 +30,8 @@ impl Command {
 }
 
 impl Launcher for Command {
-    fn launch<'a>(&'a self, launching: &'a Launching, meeting: &'a str) -> BoxFuture<'a, Result<Link, LaunchError>> {
-        Box::pin(bootstrap::start_agent(async { self.start(launching) }, &self.requirements, launching, meeting))
+    fn launch<'a>(&'a self, launching: &'a Launching, rendezvous: &'a str) -> BoxFuture<'a, Result<Link, LaunchError>> {
+        Box::pin(bootstrap::start_agent(async { self.start(launching) }, &self.requirements, launching, rendezvous))
     }
 
     fn shell<'a>(&'a self, launching: &'a Launching) -> BoxFuture<'a, Result<Shell, LaunchError>> {

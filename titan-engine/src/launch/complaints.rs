@@ -1,7 +1,7 @@
 //! Interprets what ssh says when it can't log in: what it means, what to do, and whether trying again can help.
 
 use super::script::quote;
-use super::{Lasting, LaunchError};
+use super::{LaunchError, LaunchErrorKind};
 
 /// Most characters that a reason holds of what ssh or a host says.
 pub(super) const MAX_WORDS_CHARS: usize = 200;
@@ -14,11 +14,11 @@ struct Complaint {
     means: &'static str,
     /// Remedy. `{}` is replaced by what a person types after `ssh`.
     hint: &'static str,
-    lasting: Lasting,
+    kind: LaunchErrorKind,
 }
 
-const fn complaint(says: &'static str, means: &'static str, hint: &'static str, lasting: Lasting) -> Complaint {
-    Complaint { says, means, hint, lasting }
+const fn complaint(says: &'static str, means: &'static str, hint: &'static str, kind: LaunchErrorKind) -> Complaint {
+    Complaint { says, means, hint, kind }
 }
 
 /// Known messages. The first that is found counts.
@@ -27,85 +27,85 @@ const COMPLAINTS: &[Complaint] = &[
         "IDENTIFICATION HAS CHANGED",
         "the host key has changed",
         "if the change is expected, remove the old key: {forget}, then run: ssh {} true",
-        Lasting::Stranger,
+        LaunchErrorKind::Rejected,
     ),
     complaint(
         "host key is known for",
         "unknown host key",
         "verify and accept the host key: ssh {} true",
-        Lasting::Stranger,
+        LaunchErrorKind::Rejected,
     ),
     complaint(
         "Host key verification failed",
         "unknown host key",
         "verify and accept the host key: ssh {} true",
-        Lasting::Stranger,
+        LaunchErrorKind::Rejected,
     ),
     complaint(
         "Too many authentication failures",
         "ssh offered too many keys",
         "specify the correct key in ~/.ssh/config (IdentityFile, IdentitiesOnly yes)",
-        Lasting::Stranger,
+        LaunchErrorKind::Rejected,
     ),
     complaint(
         "Permission denied",
         "authentication failed (no key was accepted, or a password is required)",
         "install your key with ssh-copy-id {}, or open an ssh ControlMaster connection and set \
          control = \"user\" in [ssh]",
-        Lasting::Stranger,
+        LaunchErrorKind::Rejected,
     ),
-    complaint("Temporary failure in name resolution", NAMELESS, NAMELESS_HINT, Lasting::Passing),
+    complaint("Temporary failure in name resolution", NAMELESS, NAMELESS_HINT, LaunchErrorKind::Transient),
     // As the C library musl says it.
-    complaint("Could not resolve hostname %: Try again", NAMELESS, NAMELESS_HINT, Lasting::Passing),
+    complaint("Could not resolve hostname %: Try again", NAMELESS, NAMELESS_HINT, LaunchErrorKind::Transient),
     complaint(
         "Could not resolve hostname",
         "unknown hostname",
         "check the hostname and any required VPN, then run: ssh {} true",
-        Lasting::Stranger,
+        LaunchErrorKind::Rejected,
     ),
     complaint(
         "Bad configuration option",
         "invalid ssh configuration",
         "to find the invalid option, run: ssh {} true",
-        Lasting::Permanent,
+        LaunchErrorKind::Permanent,
     ),
     complaint(
         "Connection refused",
         "connection refused",
         "check that sshd is running and the port is correct: ssh {} true",
-        Lasting::Away,
+        LaunchErrorKind::Unreachable,
     ),
     complaint(
         "timed out",
         "connection timed out",
         "check that the host is up and reachable: ssh {} true",
-        Lasting::Away,
+        LaunchErrorKind::Unreachable,
     ),
     complaint(
         "No route to host",
         "the host is unreachable",
         "check that the host is up and reachable: ssh {} true",
-        Lasting::Away,
+        LaunchErrorKind::Unreachable,
     ),
     complaint(
         "Network is unreachable",
         "the host is unreachable",
         "check the local network connection and any required VPN, then run: ssh {} true",
-        Lasting::Passing,
+        LaunchErrorKind::Transient,
     ),
     // Messages of pam_nologin, before the host is up and when it goes down.
-    complaint("System is booting up", "the host is still booting", "", Lasting::Passing),
-    complaint("System is going down", "the host is shutting down", "", Lasting::Passing),
+    complaint("System is booting up", "the host is still booting", "", LaunchErrorKind::Transient),
+    complaint("System is going down", "the host is shutting down", "", LaunchErrorKind::Transient),
     // Messages about a connection that ended early, as when sshd has too many logins. They come last, since all others
     // say more about the reason.
     complaint(
         "kex_exchange_identification",
         "sshd rejected the connection",
         "if sshd limits concurrent logins, lower max_logins in [ssh]",
-        Lasting::Busy,
+        LaunchErrorKind::Busy,
     ),
-    complaint("Connection closed by", ENDED, ENDED_HINT, Lasting::Busy),
-    complaint("Connection reset by", ENDED, ENDED_HINT, Lasting::Busy),
+    complaint("Connection closed by", ENDED, ENDED_HINT, LaunchErrorKind::Busy),
+    complaint("Connection reset by", ENDED, ENDED_HINT, LaunchErrorKind::Busy),
 ];
 
 const NAMELESS: &str = "temporary DNS failure";
@@ -129,7 +129,7 @@ pub(super) fn line_with<'a>(parts: &str, text: &'a str) -> Option<&'a str> {
 pub(super) fn of_nologin(said: &str) -> Option<LaunchError> {
     let mut nologin = COMPLAINTS.iter().filter(|complaint| complaint.hint.is_empty());
     let (complaint, line) = nologin.find_map(|complaint| Some((complaint, line_with(complaint.says, said)?)))?;
-    Some(LaunchError::new(format!("{}: {}", complaint.means, words(line)), None, complaint.lasting))
+    Some(LaunchError::new(format!("{}: {}", complaint.means, words(line)), None, complaint.kind))
 }
 
 /// True if ssh complains of anything that titan knows.
@@ -151,12 +151,16 @@ pub(super) fn explain(typed: &str, log: &str, beside: &str) -> LaunchError {
     let (own, theirs) = (Complaint::of(log), Complaint::of(beside));
     let found = match own {
         // Such a message says only that something else has ended the connection.
-        Some((Complaint { lasting: Lasting::Busy, .. }, _)) => theirs.or(own),
+        Some((Complaint { kind: LaunchErrorKind::Busy, .. }, _)) => theirs.or(own),
         _ => own.or(theirs),
     };
     let Some((complaint, line)) = found else {
         let last = last_line(log).or(last_line(beside)).unwrap_or("ssh exited without an error message");
-        return LaunchError::new(words(last), Some(format!("for details, run: ssh {typed} true")), Lasting::Away);
+        return LaunchError::new(
+            words(last),
+            Some(format!("for details, run: ssh {typed} true")),
+            LaunchErrorKind::Unreachable,
+        );
     };
     let line = match complaint.says {
         // This is only a headline. The line that is looked for here names the host.
@@ -169,11 +173,7 @@ pub(super) fn explain(typed: &str, log: &str, beside: &str) -> LaunchError {
     };
     let said = line.map(|line| format!(": {}", words(line))).unwrap_or_default();
     let hint = complaint.hint.replace("{forget}", &forget_key(&format!("{log}\n{beside}"))).replace("{}", typed);
-    LaunchError::new(
-        format!("{}{said}", complaint.means),
-        Some(hint).filter(|hint| !hint.is_empty()),
-        complaint.lasting,
-    )
+    LaunchError::new(format!("{}{said}", complaint.means), Some(hint).filter(|hint| !hint.is_empty()), complaint.kind)
 }
 
 /// Returns the command that removes a changed key from its file. Some versions of ssh print it themselves. Others name
@@ -224,19 +224,19 @@ mod tests {
         let error = said(unknown);
         assert!(error.reason.ends_with("No ED25519 host key is known for b and you have requested strict checking."));
         assert_eq!(error.hint.as_deref(), Some("verify and accept the host key: ssh -p 2222 me@a true"));
-        assert_eq!(said("kex_exchange_identification: read: Connection reset by peer").lasting, Lasting::Busy);
+        assert_eq!(said("kex_exchange_identification: read: Connection reset by peer").kind, LaunchErrorKind::Busy);
         let error = said("ssh: connect to host 10.1.2.3 port 22: No route to host\r\n");
         assert_eq!(error.reason, "the host is unreachable: connect to host 10.1.2.3 port 22: No route to host");
     }
 
     #[test]
     fn a_name_that_does_not_exist_is_told_from_one_that_nobody_resolves_now() {
-        let lasting = |why: &str| said(&format!("ssh: Could not resolve hostname render2: {why}\r\n")).lasting;
-        assert_eq!(lasting("Name or service not known"), Lasting::Stranger);
-        assert_eq!(lasting("No address associated with hostname"), Lasting::Stranger);
-        assert_eq!(lasting("Temporary failure in name resolution"), Lasting::Passing);
-        assert_eq!(lasting("Try again"), Lasting::Passing);
-        assert_eq!(lasting("Name does not resolve"), Lasting::Stranger);
+        let kind = |why: &str| said(&format!("ssh: Could not resolve hostname render2: {why}\r\n")).kind;
+        assert_eq!(kind("Name or service not known"), LaunchErrorKind::Rejected);
+        assert_eq!(kind("No address associated with hostname"), LaunchErrorKind::Rejected);
+        assert_eq!(kind("Temporary failure in name resolution"), LaunchErrorKind::Transient);
+        assert_eq!(kind("Try again"), LaunchErrorKind::Transient);
+        assert_eq!(kind("Name does not resolve"), LaunchErrorKind::Rejected);
     }
 
     #[test]
@@ -267,13 +267,13 @@ mod tests {
             "\"System is booting up. Unprivileged users are not permitted to log in yet. See pam_nologin(8).\"\r\n";
         let error = explain("a", cut, booting);
         assert!(error.reason.starts_with("the host is still booting: "), "{}", error.reason);
-        assert_eq!(error.lasting, Lasting::Passing);
+        assert_eq!(error.kind, LaunchErrorKind::Transient);
         let error = explain("a", cut, "Closed for maintenance until noon.\n");
         assert_eq!(error.reason, "sshd closed the connection: Closed for maintenance until noon.");
         let error = explain("a", "me@a: Permission denied (publickey).", "Connection refused for strangers!\n");
         assert!(error.reason.starts_with("authentication failed"), "a banner isn't ssh: {}", error.reason);
         let behind = "channel 0: open failed: connect failed: Connection refused\nstdio forwarding failed\n";
         let error = explain("a", "kex_exchange_identification: Connection closed by remote host", behind);
-        assert_eq!(error.lasting, Lasting::Away, "the jump host says why");
+        assert_eq!(error.kind, LaunchErrorKind::Unreachable, "the jump host says why");
     }
 }

@@ -7,7 +7,7 @@ use titan_agent::serve::surroundings;
 use tokio::process::Command;
 
 use super::bootstrap::Requirements;
-use super::{BoxFuture, LaunchError, Launcher, Launching, Link, Shell, Story, child};
+use super::{BoxFuture, LaunchError, LaunchStats, Launcher, Launching, Link, Shell, child};
 use titan_config::cluster::Host;
 
 /// Argument that makes titan an agent.
@@ -25,13 +25,13 @@ impl Local {
         Self { requirements: Requirements::of(host), open_files: descriptors::limit() }
     }
 
-    fn start(&self, launching: &Launching, meeting: &str) -> Result<Link, LaunchError> {
+    fn start(&self, launching: &Launching, rendezvous: &str) -> Result<Link, LaunchError> {
         let Requirements { agent, env, workdir, .. } = &self.requirements;
         // Not current_exe(): the file may have been replaced since titan started.
         let program = agent.as_deref().unwrap_or(Path::new("/proc/self/exe"));
         // Not detached: the agent makes a session of its own.
         let mut command = Command::new(program);
-        command.arg(AGENT_WORD).arg(meeting).envs(env);
+        command.arg(AGENT_WORD).arg(rendezvous).envs(env);
         if let Some(locale) = &launching.locale {
             command.env(surroundings::LOCALE, locale.lines_for(env));
         }
@@ -50,14 +50,14 @@ impl Local {
             let unentered = workdir.as_deref().and_then(|folder| Some((folder, folder.join(".").metadata().err()?)));
             unentered.map_or(error, |(folder, why)| LaunchError::no_workdir(folder, &why))
         })?;
-        let Shell { reader, writer, stderr, way, .. } = shell;
-        Ok(Link { reader, writer, stderr, way, story: Story::default() })
+        let Shell { reader, writer, stderr, guard, .. } = shell;
+        Ok(Link { reader, writer, stderr, guard, stats: LaunchStats::default() })
     }
 }
 
 impl Launcher for Local {
-    fn launch<'a>(&'a self, launching: &'a Launching, meeting: &'a str) -> BoxFuture<'a, Result<Link, LaunchError>> {
-        Box::pin(async { self.start(launching, meeting) })
+    fn launch<'a>(&'a self, launching: &'a Launching, rendezvous: &'a str) -> BoxFuture<'a, Result<Link, LaunchError>> {
+        Box::pin(async { self.start(launching, rendezvous) })
     }
 
     fn is_local(&self) -> bool {

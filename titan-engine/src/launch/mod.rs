@@ -3,12 +3,12 @@
 //!
 //! # Layout
 //! - [`local`], [`ssh`], [`user_ssh`], [`command`]: the kinds of launchers.
-//! - [`slurm`]: nodes that Slurm lends.
+//! - [`slurm`]: nodes that Slurm allocates.
 //! - [`bootstrap`] and `script`: turn a shell into an agent, for all kinds that give a shell.
 //! - [`binaries`]: finds the agent for each target. [`parcel`]: sends it.
-//! - [`reasons`]: explains in one line what went wrong, with the remedy. [`complaints`]: interprets ssh's messages;
+//! - [`reasons`]: one-line errors with hints. [`complaints`]: interprets ssh's messages;
 //!   [`login`]: collects them.
-//! - [`control`]: the folder for ssh's control sockets, and the guard that ends ssh processes when titan can't.
+//! - [`control`]: the directory for ssh control sockets, and the process that kills ssh if titan dies.
 //! - [`locale`]: the part of this user's environment that tasks have everywhere.
 //! - [`gate`]: limits the logins to one sshd at once.
 
@@ -38,7 +38,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
-use titan_manager::Loan;
+use titan_manager::Allocation;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 pub use crate::state::temporaries::Temporaries;
@@ -51,7 +51,7 @@ pub use control::ControlDirectory;
 pub use gate::{Gates, LoginPermit};
 pub use locale::Locale;
 use login::Login;
-pub use reasons::{Lasting, LaunchError};
+pub use reasons::{LaunchError, LaunchErrorKind};
 
 /// Resources that all launchers share.
 pub struct Launching {
@@ -59,19 +59,20 @@ pub struct Launching {
     pub binaries: Binaries,
     /// Limits on logins at once.
     pub gates: Gates,
-    /// Folder for ssh's control sockets, if any host is reached by ssh.
+    /// Directory for ssh's control sockets, if any host is reached by ssh.
     pub control: Option<ControlDirectory>,
     pub ssh: SshOptions,
     /// Locale that tasks have on every host. None: they have what they find there.
     pub locale: Option<Locale>,
     /// Id of the batch, for names.
     pub batch: String,
-    /// Folder in which processes of this machine start. None: where titan is.
+    /// Working directory of local processes. None: titan's own.
     pub folder: Option<PathBuf>,
 }
 
 impl Launching {
-    /// Prepares to reach the hosts of a cluster. `name` is that of the folder for ssh's sockets, which `temporaries` remember.
+    /// Prepares to reach the hosts of a cluster. `name` names the control socket directory, which is
+    /// registered in `temporaries`.
     pub fn new(cluster: &Cluster, name: &str, temporaries: Option<&Temporaries>) -> Result<Self, Error> {
         Ok(Self {
             binaries: Binaries::default(),
@@ -84,7 +85,7 @@ impl Launching {
         })
     }
 
-    /// Returns the folder for ssh's control sockets.
+    /// Returns the directory for ssh's control sockets.
     fn control(&self) -> Result<&ControlDirectory, LaunchError> {
         self.control.as_ref().ok_or_else(|| LaunchError::lost("no directory for ssh control sockets"))
     }
@@ -96,22 +97,20 @@ pub struct Link {
     pub writer: Box<dyn AsyncWrite + Send + Unpin>,
     /// Output of the other end on its stderr.
     pub stderr: StderrTail,
-    /// Keeps the connection open. When this is dropped, the connection closes, and the processes that titan started for
-    /// it here end.
-    pub way: Box<dyn Way>,
-    /// Account of the start, for people.
-    pub story: Story,
+    /// Keeps the connection open. Dropping it closes the connection and kills its local processes.
+    pub guard: Box<dyn LinkGuard>,
+    pub stats: LaunchStats,
 }
 
-/// Keeps a link's processes on this machine; dropping it ends them at once.
-pub trait Way: Send {
-    /// Waits until the other end has closed. Returns true if the process here ended by itself, not by a signal.
+/// Owns a link's local processes. Dropping it kills them.
+pub trait LinkGuard: Send {
+    /// Waits until the other end has closed. Returns true if the local process exited without a signal.
     fn closed(&mut self) -> BoxFuture<'_, bool>;
 }
 
-/// Facts about a start, for people.
+/// Measurements of a launch, for progress and reports.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
-pub struct Story {
+pub struct LaunchStats {
     /// Time that it took to get a shell, where there is one.
     pub login: Duration,
     /// Bytes of the agent that had to be sent. None: agents are never sent there.
@@ -122,31 +121,31 @@ pub use crate::system::BoxFuture;
 
 /// Starts agents on a host.
 pub trait Launcher: Send + Sync {
-    /// Starts an agent that is met under the name `meeting`, or connects to the one that is there already. If the
+    /// Starts an agent with the given rendezvous name, or connects to the one that is already running. If the
     /// future is dropped, nothing of the connection is left behind.
-    fn launch<'a>(&'a self, launching: &'a Launching, meeting: &'a str) -> BoxFuture<'a, Result<Link, LaunchError>>;
+    fn launch<'a>(&'a self, launching: &'a Launching, rendezvous: &'a str) -> BoxFuture<'a, Result<Link, LaunchError>>;
 
-    /// Waits until there is a host, if an engine has to lend one. `tell` hears why that takes time.
+    /// Waits for an allocation, if the host needs one. `on_pending` receives the reason for the wait.
     fn reserve<'a>(
         &'a self,
         _launching: &'a Launching,
-        _tell: &'a (dyn Fn(String) + Sync),
+        _on_pending: &'a (dyn Fn(String) + Sync),
     ) -> BoxFuture<'a, Result<(), LaunchError>> {
         Box::pin(async { Ok(()) })
     }
 
-    /// True if an engine lends the host. Its agent ends with the connection.
-    fn is_lent(&self) -> bool {
+    /// True if a scheduler allocates the host. Its agent exits with the connection.
+    fn is_allocated(&self) -> bool {
         false
     }
 
-    /// Ends what runs on for a connection that has broken. Returns true if nothing of it is left.
-    fn end_left<'a>(&'a self, _launching: &'a Launching) -> BoxFuture<'a, bool> {
+    /// Kills what a broken connection left running. Returns true if nothing is left.
+    fn kill_leftovers<'a>(&'a self, _launching: &'a Launching) -> BoxFuture<'a, bool> {
         Box::pin(async { false })
     }
 
-    /// Returns the terms on which a host was lent.
-    fn terms(&self) -> Option<Terms> {
+    /// Returns the terms of the current allocation.
+    fn terms(&self) -> Option<AllocationTerms> {
         None
     }
 
@@ -155,16 +154,16 @@ pub trait Launcher: Send + Sync {
         false
     }
 
-    /// Opens a shell on the host, to look around.
+    /// Opens a shell on the host, for diagnostics.
     fn shell<'a>(&'a self, _launching: &'a Launching) -> BoxFuture<'a, Result<Shell, LaunchError>> {
         Box::pin(async { Err(LaunchError::lost("cannot open a shell on this host")) })
     }
 }
 
-/// Terms on which an engine has lent a host.
+/// What a scheduler has allocated on a host.
 #[derive(Debug, Clone)]
-pub struct Terms {
-    pub loan: Loan,
+pub struct AllocationTerms {
+    pub allocation: Allocation,
     /// Memory that all of its tasks may have together.
     pub memory_bytes: Option<u64>,
     /// Counted resources that it has.
@@ -176,14 +175,14 @@ pub struct Shell {
     pub reader: Box<dyn AsyncRead + Send + Unpin>,
     pub writer: Box<dyn AsyncWrite + Send + Unpin>,
     pub stderr: StderrTail,
-    pub way: Box<dyn Way>,
+    pub guard: Box<dyn LinkGuard>,
     /// Variables that the user's own ssh configuration sends along.
     pub sent: BTreeMap<String, String>,
     /// Time that the login took. Zero as long as it isn't known.
     pub login: Duration,
     pub begun: Instant,
-    /// Place at the gate while the login is under way, which is until the shell says something.
-    pub place: Option<LoginPermit>,
+    /// Held until the login completes, which the shell's first output shows.
+    pub permit: Option<LoginPermit>,
     /// The login by ssh, as long as ssh itself may be what fails.
     pub login_by_ssh: Option<Login>,
 }
@@ -212,7 +211,11 @@ impl Transport for Direct {
 struct Unreachable;
 
 impl Launcher for Unreachable {
-    fn launch<'a>(&'a self, _launching: &'a Launching, _meeting: &'a str) -> BoxFuture<'a, Result<Link, LaunchError>> {
+    fn launch<'a>(
+        &'a self,
+        _launching: &'a Launching,
+        _rendezvous: &'a str,
+    ) -> BoxFuture<'a, Result<Link, LaunchError>> {
         Box::pin(async { Err(LaunchError::lost("this batch has no host daemons")) })
     }
 }

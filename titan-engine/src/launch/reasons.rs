@@ -17,22 +17,22 @@ pub struct LaunchError {
     pub reason: String,
     /// Remedy, if one is known.
     pub hint: Option<String>,
-    pub lasting: Lasting,
+    pub kind: LaunchErrorKind,
 }
 
-/// Tells whether trying again can help.
+/// Whether a retry can succeed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Lasting {
-    /// Only a person can mend it.
+pub enum LaunchErrorKind {
+    /// The user must fix it.
     Permanent,
-    /// Only a person can mend it for a host that was never there. A host that was there may only have lost what led to
-    /// it: a name server, a VPN, the place where keys and accounts are kept.
-    Stranger,
+    /// The host's name, key or login was rejected. This is permanent for a host that has never joined. For one that has,
+    /// DNS, a VPN or the account directory may be down temporarily.
+    Rejected,
     /// The host may come back.
-    Away,
-    /// The problem goes away by itself: the host is booting, or this machine's network isn't up yet.
-    Passing,
-    /// The problem is over after a moment: sshd has too many logins under way, or an earlier agent is just ending.
+    Unreachable,
+    /// It resolves by itself: the host is booting, or the local network is not up yet.
+    Transient,
+    /// It resolves almost at once: sshd has too many logins in progress, or a previous agent is exiting.
     Busy,
 }
 
@@ -66,32 +66,36 @@ const STATIC: &str = "build a static agent: RUSTFLAGS='-C target-feature=+crt-st
     --target x86_64-unknown-linux-gnu, then set the host's 'agent' key to its path";
 
 impl LaunchError {
-    pub(super) fn new(reason: impl AsRef<str>, hint: Option<String>, lasting: Lasting) -> Self {
-        Self { reason: printable(reason.as_ref()), hint, lasting }
+    pub(super) fn new(reason: impl AsRef<str>, hint: Option<String>, kind: LaunchErrorKind) -> Self {
+        Self { reason: printable(reason.as_ref()), hint, kind }
     }
 
     /// A host daemon cannot be reached.
     pub fn no_daemon(error: &io::Error) -> Self {
-        Self::new(format!("cannot connect to the host daemon: {error}"), None, Lasting::Away)
+        Self::new(format!("cannot connect to the host daemon: {error}"), None, LaunchErrorKind::Unreachable)
     }
 
     /// A program on this machine can't be started.
     pub fn no_program(program: &str, error: &io::Error) -> Self {
         let hint = (error.kind() == io::ErrorKind::NotFound)
             .then(|| format!("install {program}, or check that the name is spelled correctly"));
-        Self::new(format!("cannot run {program}: {error}"), hint, Lasting::Permanent)
+        Self::new(format!("cannot run {program}: {error}"), hint, LaunchErrorKind::Permanent)
     }
 
     /// The host's workdir on this machine isn't there, or isn't for this user.
     pub fn no_workdir(folder: &Path, error: &io::Error) -> Self {
         let hint = "create the directory, or change the host's workdir".to_owned();
-        Self::new(format!("cannot enter workdir {}: {error}", folder.display()), Some(hint), Lasting::Permanent)
+        Self::new(format!("cannot enter workdir {}: {error}", folder.display()), Some(hint), LaunchErrorKind::Permanent)
     }
 
     /// An agent's file on this machine can't be sent.
     pub fn agent_file(path: &Path, reason: &str) -> Self {
         let hint = "check the host's 'agent' key, or build the agent: cargo build --release -p titan-agent".to_owned();
-        Self::new(format!("cannot upload the agent {}: {reason}", path.display()), Some(hint), Lasting::Permanent)
+        Self::new(
+            format!("cannot upload the agent {}: {reason}", path.display()),
+            Some(hint),
+            LaunchErrorKind::Permanent,
+        )
     }
 
     /// The streams ended before a shell had taken the script.
@@ -107,14 +111,15 @@ impl LaunchError {
         let hint = "check that the login shell can run commands; one possible cause is an 'exec' in a shell startup \
              file"
             .to_owned();
-        Self::new(reason, Some(hint), Lasting::Away)
+        Self::new(reason, Some(hint), LaunchErrorKind::Unreachable)
     }
 
     /// The shell became an agent, which ended before it had said hello.
     pub fn agent_ended(stderr: &str) -> Self {
         let said = last_line(stderr).unwrap_or_else(|| "no error output".to_owned());
-        Self::unfit(stderr)
-            .unwrap_or_else(|| Self::new(format!("the agent exited during startup: {said}"), None, Lasting::Away))
+        Self::unfit(stderr).unwrap_or_else(|| {
+            Self::new(format!("the agent exited during startup: {said}"), None, LaunchErrorKind::Unreachable)
+        })
     }
 
     /// Returns an error if the host's words say that this agent can't run there.
@@ -123,17 +128,17 @@ impl LaunchError {
             let loader = loader.lines().next().unwrap_or_default().trim();
             let hint = if loader.contains("aarch64") { STATIC.replace("x86_64", "aarch64") } else { STATIC.to_owned() };
             let reason = format!("the agent's dynamic loader {loader} is missing on the host");
-            return Some(Self::new(reason, Some(hint), Lasting::Permanent));
+            return Some(Self::new(reason, Some(hint), LaunchErrorKind::Permanent));
         }
         let (_, reason, hint) = AGENT_SAYS.iter().find(|(says, ..)| complaints::line_with(says, said).is_some())?;
-        Some(Self::new(*reason, Some((*hint).to_owned()), Lasting::Permanent))
+        Some(Self::new(*reason, Some((*hint).to_owned()), LaunchErrorKind::Permanent))
     }
 
     /// There is no agent for the host's system.
     pub fn no_agent_for(uname: &str) -> Self {
         let Some(target) = target_name(uname) else {
             let reason = format!("unsupported platform '{uname}': agents require Linux on x86_64 or aarch64");
-            return Self::new(reason, None, Lasting::Permanent);
+            return Self::new(reason, None, LaunchErrorKind::Permanent);
         };
         let place = places(target).first().map(|path| path.display().to_string()).unwrap_or_default();
         let triple = target.replace("-linux", "-unknown-linux-gnu");
@@ -142,7 +147,7 @@ impl LaunchError {
         Self::new(
             format!("no agent binary for {target} was found on the local machine"),
             Some(hint),
-            Lasting::Permanent,
+            LaunchErrorKind::Permanent,
         )
     }
 
@@ -151,7 +156,7 @@ impl LaunchError {
         let reason = format!("cannot install the agent in any directory: {}", why.trim().trim_end_matches(';'));
         let hint = "in the host's shell startup file, set XDG_CACHE_HOME to a directory that you own; the directory \
              must have free space and must not be mounted noexec";
-        Self::new(reason, Some(hint.to_owned()), Lasting::Permanent)
+        Self::new(reason, Some(hint.to_owned()), LaunchErrorKind::Permanent)
     }
 
     /// The agent didn't arrive whole.
@@ -159,36 +164,44 @@ impl LaunchError {
         // A reason about the workdir needs no hint.
         let hint =
             (!why.contains("workdir")).then(|| "check the host's disk space and the network connection".to_owned());
-        Self::new(why, hint, Lasting::Away)
+        Self::new(why, hint, LaunchErrorKind::Unreachable)
     }
 
     /// The host prints more than any rc file has to say.
     pub fn endless(bytes: usize) -> Self {
         let reason = format!("the login shell printed more than {} KiB before the agent started", bytes >> 10);
         let hint = "check the host's shell startup files for commands that print output";
-        Self::new(reason, Some(hint.to_owned()), Lasting::Permanent)
+        Self::new(reason, Some(hint.to_owned()), LaunchErrorKind::Permanent)
     }
 
     /// The host said something else where a line of the script was expected.
     pub fn strange(host: &str, line: &str) -> Self {
         let line: String = line.chars().take(100).collect();
-        Self::new(format!("unexpected output from {host} while starting the agent: '{line}'"), None, Lasting::Permanent)
+        Self::new(
+            format!("unexpected output from {host} while starting the agent: '{line}'"),
+            None,
+            LaunchErrorKind::Permanent,
+        )
     }
 
     /// The whole start took too long.
     pub fn too_slow(span: std::time::Duration) -> Self {
         let hint = "if the host is slow, increase start_timeout in [ssh]".to_owned();
-        Self::new(format!("the agent did not start within {} s", span.as_secs_f32()), Some(hint), Lasting::Away)
+        Self::new(
+            format!("the agent did not start within {} s", span.as_secs_f32()),
+            Some(hint),
+            LaunchErrorKind::Unreachable,
+        )
     }
 
     /// The session is over, and the host may come back.
     pub fn lost(reason: &str) -> Self {
-        Self::new(reason, None, Lasting::Away)
+        Self::new(reason, None, LaunchErrorKind::Unreachable)
     }
 
     /// This titan can't talk to the agent.
     pub fn handshake(error: &titan_proto::handshake::HandshakeError) -> Self {
-        Self::new(error.to_string(), None, Lasting::Permanent)
+        Self::new(error.to_string(), None, LaunchErrorKind::Permanent)
     }
 }
 
@@ -213,13 +226,13 @@ mod tests {
         assert!(LaunchError::ended(old, "").reason.contains("C library"));
         assert!(LaunchError::ended("", "This account is currently not available.\n").reason.contains("no login shell"));
         let booting = "System is booting up. For technical details, see pam_nologin(8).";
-        assert_eq!(LaunchError::ended(booting, "").lasting, Lasting::Passing);
+        assert_eq!(LaunchError::ended(booting, "").kind, LaunchErrorKind::Transient);
     }
 
     #[test]
     fn what_an_rc_file_may_not_read_is_no_fault_of_the_agent() {
         let rc = "bash: /etc/profile.d/site.sh: Permission denied\n";
-        assert_eq!(LaunchError::agent_ended(rc).lasting, Lasting::Away, "the connection was lost");
+        assert_eq!(LaunchError::agent_ended(rc).kind, LaunchErrorKind::Unreachable, "the connection was lost");
         let noexec = format!("{rc}sh: 66: exec: /home/me/.cache/titan/agent-1f: Permission denied\n");
         assert!(LaunchError::agent_ended(&noexec).reason.contains("cannot execute the agent"));
     }

@@ -34,7 +34,7 @@ const CANDIDATES: &str = r#""${XDG_CACHE_HOME:-$HOME/.cache}/titan" "/var/tmp/ti
 /// only what it has started, a piece that is being taken may need another such span.
 pub fn start(
     marker: &str,
-    meeting: &str,
+    rendezvous: &str,
     binaries: &[Binary],
     env: &BTreeMap<String, String>,
     workdir: Option<&Path>,
@@ -96,7 +96,7 @@ titan_file=$1
 trap 'miss_loader "$titan_file" >&2' 0
 # This one forgets the trap when it can't become the agent, but may be told to go on.
 [ -z "$BASH_VERSION" ] || shopt -s execfail 2>/dev/null
-{exports}exec "$1" agent {meeting}
+{exports}exec "$1" agent {rendezvous}
 trap - 0
 miss_loader "$titan_file" >&2
 exit 126

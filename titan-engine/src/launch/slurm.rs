@@ -6,14 +6,14 @@ use std::process::Stdio;
 use std::sync::Mutex;
 use std::time::Duration;
 
-use titan_manager::Loan;
+use titan_manager::Allocation;
 use tokio::process::Command;
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
 use super::bootstrap::{self, Requirements};
 use super::child::{Ending, detached, spawn_with};
-use super::{BoxFuture, Lasting, LaunchError, Launcher, Launching, Link, Shell, Terms};
+use super::{AllocationTerms, BoxFuture, LaunchError, LaunchErrorKind, Launcher, Launching, Link, Shell};
 use crate::faults::lock;
 use titan_config::cluster::Host;
 use titan_config::cluster::slurm::{SlurmNode, time};
@@ -39,7 +39,7 @@ pub(crate) struct Slurm {
 /// A node that is there.
 struct Granted {
     shell: Option<Shell>,
-    terms: Terms,
+    terms: AllocationTerms,
 }
 
 /// Columns that `squeue` prints, each with its width.
@@ -182,15 +182,19 @@ impl Slurm {
     }
 
     /// Ends what runs under this host's name, and was left by a killed titan or a broken connection.
-    async fn end_left(&self, launching: &Launching) -> bool {
+    async fn kill_leftovers(&self, launching: &Launching) -> bool {
         let kind = if self.node.node.is_some() { Kind::Step } else { Kind::Job };
         end(&self.job_name(launching), kind).await
     }
 
-    async fn stand_in_line(&self, launching: &Launching, tell: &(dyn Fn(String) + Sync)) -> Result<(), LaunchError> {
+    async fn wait_for_allocation(
+        &self,
+        launching: &Launching,
+        on_pending: &(dyn Fn(String) + Sync),
+    ) -> Result<(), LaunchError> {
         let asked = self.node.time.as_ref().map_or("the time limit of its partition", |(_, asked)| asked).to_owned();
-        let terms = |said: &Said| Terms {
-            loan: Loan { left: said.left, asked: asked.clone() },
+        let terms = |said: &Said| AllocationTerms {
+            allocation: Allocation { left: said.left, asked: asked.clone() },
             memory_bytes: said.memory_bytes,
             resources: said.resources.clone(),
         };
@@ -200,14 +204,14 @@ impl Slurm {
             *lock(&self.granted) = Some(Granted { shell: Some(self.start(launching)?), terms: terms(&said) });
             return Ok(());
         }
-        self.end_left(launching).await;
+        self.kill_leftovers(launching).await;
         let mut shell = self.start(launching)?;
         let (user, name) = (user(), self.job_name(launching));
         let (mut span, mut told) = (FIRST_LOOK, String::new());
         loop {
             tokio::select! {
-                _ = shell.way.closed() => {
-                    let said = shell.stderr.last_words().await;
+                _ = shell.guard.closed() => {
+                    let said = shell.stderr.wait_for_text().await;
                     return Err(refused(&said));
                 }
                 () = sleep(span) => {}
@@ -221,7 +225,7 @@ impl Slurm {
                 return Ok(());
             }
             if said.state == "PENDING" && said.reason != told && said.reason != "None" {
-                tell(format!("pending in the Slurm queue ({}){}", said.reason, advice(&said.reason)));
+                on_pending(format!("pending in the Slurm queue ({}){}", said.reason, advice(&said.reason)));
                 told = said.reason;
             }
             span = (span * 2).min(LONGEST_LOOK);
@@ -235,10 +239,10 @@ impl Slurm {
         }
         // Nobody has waited for a node: somebody only wants to look around.
         let told = Mutex::new("Slurm has not allocated a node yet".to_owned());
-        let standing = async { self.stand_in_line(launching, &|reason| *lock(&told) = reason).await };
+        let standing = async { self.wait_for_allocation(launching, &|reason| *lock(&told) = reason).await };
         match timeout(LOOK_AROUND_SPAN, standing).await {
             Ok(stood) => stood?,
-            Err(_) => return Err(LaunchError::new(lock(&told).clone(), None, Lasting::Passing)),
+            Err(_) => return Err(LaunchError::new(lock(&told).clone(), None, LaunchErrorKind::Transient)),
         }
         granted().ok_or_else(|| LaunchError::lost("the Slurm job no longer exists"))
     }
@@ -261,13 +265,13 @@ fn refused(said: &str) -> LaunchError {
     let why = lines
         .rfind(|line| !line.is_empty() && !["job ", "Try \"srun"].iter().any(|noise| line.starts_with(noise)))
         .unwrap_or("srun exited");
-    let is_passing =
+    let is_transient =
         ["Socket timed out", "Unable to contact", "Connection refused"].iter().any(|text| said.contains(text));
-    let lasting = if is_passing { Lasting::Passing } else { Lasting::Permanent };
+    let kind = if is_transient { LaunchErrorKind::Transient } else { LaunchErrorKind::Permanent };
     LaunchError::new(
         format!("Slurm allocation failed: {why}"),
         Some("check that srun accepts the same options".to_owned()),
-        lasting,
+        kind,
     )
 }
 
@@ -275,25 +279,25 @@ impl Launcher for Slurm {
     fn reserve<'a>(
         &'a self,
         launching: &'a Launching,
-        tell: &'a (dyn Fn(String) + Sync),
+        on_pending: &'a (dyn Fn(String) + Sync),
     ) -> BoxFuture<'a, Result<(), LaunchError>> {
-        Box::pin(self.stand_in_line(launching, tell))
+        Box::pin(self.wait_for_allocation(launching, on_pending))
     }
 
-    fn is_lent(&self) -> bool {
+    fn is_allocated(&self) -> bool {
         true
     }
 
-    fn end_left<'a>(&'a self, launching: &'a Launching) -> BoxFuture<'a, bool> {
-        Box::pin(self.end_left(launching))
+    fn kill_leftovers<'a>(&'a self, launching: &'a Launching) -> BoxFuture<'a, bool> {
+        Box::pin(self.kill_leftovers(launching))
     }
 
-    fn terms(&self) -> Option<Terms> {
+    fn terms(&self) -> Option<AllocationTerms> {
         lock(&self.granted).as_ref().map(|granted| granted.terms.clone())
     }
 
-    fn launch<'a>(&'a self, launching: &'a Launching, meeting: &'a str) -> BoxFuture<'a, Result<Link, LaunchError>> {
-        Box::pin(bootstrap::start_agent(self.open(launching), &self.requirements, launching, meeting))
+    fn launch<'a>(&'a self, launching: &'a Launching, rendezvous: &'a str) -> BoxFuture<'a, Result<Link, LaunchError>> {
+        Box::pin(bootstrap::start_agent(self.open(launching), &self.requirements, launching, rendezvous))
     }
 
     fn shell<'a>(&'a self, launching: &'a Launching) -> BoxFuture<'a, Result<Shell, LaunchError>> {

@@ -16,7 +16,7 @@ use super::bootstrap::{self, Requirements};
 use super::control::Noted;
 use super::login::Login;
 use super::ssh_options::{Destination, SSH, UserConfig};
-use super::{BoxFuture, LaunchError, Launcher, Launching, Link, Shell, StderrTail, Way, child, complaints};
+use super::{BoxFuture, LaunchError, Launcher, Launching, Link, LinkGuard, Shell, StderrTail, child, complaints};
 use titan_config::cluster::Host;
 
 /// Seconds that a master outlives its last channel if titan can't end it, as after SIGKILL of titan.
@@ -37,10 +37,10 @@ impl Ssh {
 
     async fn open(&self, launching: &Launching) -> Result<Shell, LaunchError> {
         let config = self.destination.user_config(&launching.ssh).await?;
-        let place = launching.gates.enter(&config.gate(), launching.ssh.max_logins).await;
+        let permit = launching.gates.enter(&config.gate(), launching.ssh.max_logins).await;
         let (begun, sent) = (Instant::now(), config.sent());
         let master = Master::start(&self.destination, config, launching).await?;
-        drop(place);
+        drop(permit);
         let session = Arc::new(openssh::Session::resume_mux(master.socket.clone().into_boxed_path(), None));
         let mut command = session.arc_raw_command(SHELL_COMMAND);
         command.stdin(openssh::Stdio::piped()).stdout(openssh::Stdio::piped()).stderr(openssh::Stdio::piped());
@@ -55,19 +55,19 @@ impl Ssh {
             reader: Box::new(stdout),
             writer: Box::new(stdin),
             stderr: StderrTail::read(stderr),
-            way: Box::new(SshWay { child: Some(child), _master: master }),
+            guard: Box::new(SshGuard { child: Some(child), _master: master }),
             sent,
             login: begun.elapsed(),
             begun,
-            place: None,
+            permit: None,
             login_by_ssh: None,
         })
     }
 }
 
 impl Launcher for Ssh {
-    fn launch<'a>(&'a self, launching: &'a Launching, meeting: &'a str) -> BoxFuture<'a, Result<Link, LaunchError>> {
-        Box::pin(bootstrap::start_agent(self.open(launching), &self.requirements, launching, meeting))
+    fn launch<'a>(&'a self, launching: &'a Launching, rendezvous: &'a str) -> BoxFuture<'a, Result<Link, LaunchError>> {
+        Box::pin(bootstrap::start_agent(self.open(launching), &self.requirements, launching, rendezvous))
     }
 
     fn shell<'a>(&'a self, launching: &'a Launching) -> BoxFuture<'a, Result<Shell, LaunchError>> {
@@ -75,12 +75,12 @@ impl Launcher for Ssh {
     }
 }
 
-struct SshWay {
+struct SshGuard {
     child: Option<openssh::Child<Arc<openssh::Session>>>,
     _master: Master,
 }
 
-impl Way for SshWay {
+impl LinkGuard for SshGuard {
     fn closed(&mut self) -> BoxFuture<'_, bool> {
         Box::pin(async {
             let Some(child) = self.child.take() else { return true };

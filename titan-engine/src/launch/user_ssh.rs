@@ -23,7 +23,7 @@ impl UserSsh {
 
     async fn open(&self, launching: &Launching) -> Result<Shell, LaunchError> {
         let config = self.destination.user_config(&launching.ssh).await?;
-        let place = launching.gates.enter(&config.gate(), launching.ssh.max_logins).await;
+        let permit = launching.gates.enter(&config.gate(), launching.ssh.max_logins).await;
         static NUMBER: AtomicU64 = AtomicU64::new(0);
         let folder = launching.control()?;
         let log = folder.file(&format!("login-{}.log", NUMBER.fetch_add(1, Ordering::Relaxed)));
@@ -32,13 +32,13 @@ impl UserSsh {
         let mut command = child::detached(SSH);
         command.arg("-T").args(login.arguments()).arg(SHELL_COMMAND);
         let shell = child::spawn(command, SSH, Some(folder))?;
-        Ok(Shell { place: Some(place), sent, login_by_ssh: Some(login), ..shell })
+        Ok(Shell { permit: Some(permit), sent, login_by_ssh: Some(login), ..shell })
     }
 }
 
 impl Launcher for UserSsh {
-    fn launch<'a>(&'a self, launching: &'a Launching, meeting: &'a str) -> BoxFuture<'a, Result<Link, LaunchError>> {
-        Box::pin(bootstrap::start_agent(self.open(launching), &self.requirements, launching, meeting))
+    fn launch<'a>(&'a self, launching: &'a Launching, rendezvous: &'a str) -> BoxFuture<'a, Result<Link, LaunchError>> {
+        Box::pin(bootstrap::start_agent(self.open(launching), &self.requirements, launching, rendezvous))
     }
 
     fn shell<'a>(&'a self, launching: &'a Launching) -> BoxFuture<'a, Result<Shell, LaunchError>> {

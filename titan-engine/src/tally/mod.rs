@@ -14,7 +14,7 @@ use titan_manager::{HostId, Lifecycle, Report, TaskEnd};
 use titan_proto::id::{AttemptId, TaskId};
 
 use crate::driver::notification::Notification;
-use crate::launch::Lasting;
+use crate::launch::LaunchErrorKind;
 
 /// Most kinds of failures that are told apart.
 const MAX_FAILURE_KINDS: usize = 1_000;
@@ -218,7 +218,7 @@ impl Tally {
                 let tally = self.host(*host);
                 tally.state = HostState::Healthy;
                 (tally.has_joined, tally.is_hopeless) = (true, false);
-                tally.sent_bytes += joined.story.sent_bytes.unwrap_or(0);
+                tally.sent_bytes += joined.stats.sent_bytes.unwrap_or(0);
             }
             Notification::Trouble { host, error } => {
                 self.host(*host).trouble = Some((error.reason.clone(), error.hint.clone()));
@@ -235,7 +235,8 @@ impl Tally {
             Notification::Down { host, error } => {
                 let host = self.host(*host);
                 host.state = HostState::Down;
-                host.is_hopeless = !host.has_joined && matches!(error.lasting, Lasting::Permanent | Lasting::Stranger);
+                host.is_hopeless =
+                    !host.has_joined && matches!(error.kind, LaunchErrorKind::Permanent | LaunchErrorKind::Rejected);
                 host.trouble = Some((error.reason.clone(), error.hint.clone()));
             }
             Notification::Away { host, reason } => {

@@ -7,7 +7,7 @@ use titan_proto::message::Work;
 
 use super::Manager;
 use crate::effect::Effect;
-use crate::event::{Capacity, HostId, Loan, WorkerId};
+use crate::event::{Allocation, Capacity, HostId, WorkerId};
 use crate::task::TaskState;
 use crate::worker::{Attempt, HostState, Phase, Worker};
 
@@ -92,7 +92,7 @@ impl Manager {
     /// Returns the time that a worker was lent for, and its user's words for that, if it is over now.
     pub(super) fn cut_off(&self, worker: &Worker) -> Option<(Duration, String)> {
         let loan = worker.capacity.loan.as_ref()?;
-        worker.until.filter(|until| self.now + Loan::NEAR_END >= *until)?;
+        worker.until.filter(|until| self.now + Allocation::NEAR_END >= *until)?;
         Some((loan.left?, loan.asked.clone()))
     }
 

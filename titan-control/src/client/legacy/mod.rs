@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use titan_config::Error;
 use titan_config::cluster::Host;
-use titan_engine::driver::handshake::meeting;
+use titan_engine::driver::handshake::rendezvous_name;
 use titan_engine::launch::Transport;
 use titan_engine::request::{Refusal, Request, Response};
 use titan_engine::state::detached::Detached;
@@ -68,7 +68,7 @@ impl LegacyGroup {
     fn name(&self, host: &Host) -> String {
         match &self.detached.adopted {
             Some(id) => format!("{BY_BATCH_PREFIX}{id}"),
-            None => format!("{NAME_PREFIX}{}", &meeting(self.detached.secret, &host.name)[..NAME_DIGITS]),
+            None => format!("{NAME_PREFIX}{}", &rendezvous_name(self.detached.secret, &host.name)[..NAME_DIGITS]),
         }
     }
 

@@ -1,11 +1,11 @@
 //! Workers that are lent: they get what they have the time for, and go when they are idle.
 
 use super::*;
-use crate::event::Loan;
+use crate::event::Allocation;
 
 /// A worker with one slot that is lent for so many seconds.
 fn lent(seconds: u64) -> Capacity {
-    let loan = Loan { left: Some(Duration::from_secs(seconds)), asked: "-t 1h".to_owned() };
+    let loan = Allocation { left: Some(Duration::from_secs(seconds)), asked: "-t 1h".to_owned() };
     Capacity { loan: Some(loan), ..capacity(1) }
 }
 
