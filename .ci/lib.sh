@@ -7,6 +7,7 @@ export CARGO_TERM_COLOR=never CARGO_INCREMENTAL="${CARGO_INCREMENTAL:-0}" TITAN_
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 tools=$target/ci-tools
 PATH=$tools/bin:$PATH
+export TITAN_TEST_WHEELS=$tools/wheels
 
 # Runs the function stage_NAME for each name, also after a failure, and ends with a summary. Fails if any stage has failed.
 run_stages() {
@@ -56,8 +57,16 @@ apt_install() (
 )
 
 install_test_programs() {
-    apt_install busybox chromium dash fish gcc git iproute2 libc6-dev man-db nginx-light openssh-client openssh-server \
-        parallel postgresql procps redis-server slurm-wlm tcsh util-linux zsh
+    apt_install busybox chromium dash environment-modules fish gcc git iproute2 libc6-dev man-db nginx-light \
+        openssh-client openssh-server parallel postgresql procps python3 python3-pip redis-server rsync slurm-wlm tcsh \
+        util-linux zsh
+    if [ ! -x "$tools/bin/uv" ]; then
+        /usr/bin/python3 -m pip install --quiet --upgrade --target "$tools/uv" 'uv==0.13.*'
+        mkdir -p "$tools/bin"
+        ln -sf ../uv/bin/uv "$tools/bin/uv"
+    fi
+    compgen -G "$TITAN_TEST_WHEELS/numpy-*" >/dev/null ||
+        /usr/bin/python3 -m pip download --quiet --only-binary :all: --dest "$TITAN_TEST_WHEELS" 'numpy==2.2.*'
 }
 
 # Builds everything that tests run, so that nothing is compiled beside them.

@@ -7,6 +7,7 @@ mod diagnostics;
 pub mod map_page;
 pub mod matrix;
 pub mod program;
+pub mod project;
 pub mod random;
 pub mod rig;
 pub mod scene;

@@ -8,7 +8,9 @@
 //! - `crew`: threads for tasks, one for each slot.
 //! - `own_file`: the agent's executable, and those of other builds beside it.
 //! - `own_folder`: folders that are this user's alone.
-//! - `files`: inputs and outputs of commands.
+//! - [`cache`]: the directory in which a host keeps things between batches.
+//! - [`files`]: inputs and outputs of commands.
+//! - [`gpu`]: detects and assigns GPUs. `venv`: Python environments.
 //! - `process`: commands: their processes, their output, and their limits.
 //! - [`addresses`]: where other hosts may reach this one.
 //! - `panics`: handles panics of the agent's threads.
@@ -22,12 +24,14 @@
 pub mod addresses;
 pub mod admission;
 mod bounds;
+pub mod cache;
 mod compute;
 pub mod core;
 mod crew;
 pub mod descriptors;
 pub mod faults;
-mod files;
+pub mod files;
+pub mod gpu;
 pub mod machine;
 pub mod own_file;
 pub mod own_folder;
@@ -35,6 +39,7 @@ mod panics;
 mod process;
 mod room;
 pub mod serve;
+mod venv;
 
 /// Returns the name of this build: its version and the hash of its kernels.
 pub fn build() -> String {

@@ -5,6 +5,7 @@ use std::fs::{self, Metadata};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use crate::cache::{self, xdg_home};
 use crate::own_folder;
 
 /// Prefixes of an agent's file, which its hash follows, and of one that is still being copied.
@@ -32,11 +33,7 @@ pub(crate) fn prune_cache() {
 
 /// Returns the agents in all of this user's caches. The directories are those that the start script tries.
 pub fn cached_agents() -> Vec<PathBuf> {
-    let user = rustix::process::geteuid().as_raw();
-    let shared = ["/var/tmp", "/tmp", "/dev/shm"].map(|parent| format!("{parent}/titan-{user}"));
-    let others = shared.into_iter().chain([format!("/run/user/{user}/titan")]).map(PathBuf::from);
-    let caches = xdg_home("XDG_CACHE_HOME", ".cache").map(|home| home.join("titan")).into_iter().chain(others);
-    let entries = caches.filter(|cache| own_folder::is_ours(cache)).flat_map(fs::read_dir).flatten().flatten();
+    let entries = cache::existing().flat_map(fs::read_dir).flatten().flatten();
     entries.filter(|entry| is_agent(&entry.file_name())).map(|entry| entry.path()).collect()
 }
 
@@ -46,11 +43,6 @@ pub fn legacy_daemon_roots() -> impl Iterator<Item = PathBuf> {
     let preferred = xdg_home("XDG_STATE_HOME", ".local/state").map(|home| home.join("titan/deputies"));
     let fallback = Some(PathBuf::from(fallback)).filter(|root| own_folder::is_ours(root));
     preferred.filter(|root| root.is_dir()).into_iter().chain(fallback)
-}
-
-fn xdg_home(variable: &str, below_home: &str) -> Option<PathBuf> {
-    let chosen = std::env::var_os(variable).map(PathBuf::from).filter(|path| path.is_absolute());
-    chosen.or_else(|| Some(std::env::home_dir()?.join(below_home)))
 }
 
 fn prune(folder: &Path, own: &OsStr, now: SystemTime) {

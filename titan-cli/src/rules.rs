@@ -1,5 +1,10 @@
 //! Parsers of short rules: when to halt, how busy a host may be, which resources a task needs, and where it may run.
 
+use std::time::Duration;
+
+use titan_config::units::parse_duration;
+use titan_engine::batch::Checkpoint;
+use titan_engine::batch::job::gpu_thousandths;
 use titan_manager::{Condition, Halt, HaltWhy, LoadLimit};
 
 use titan_config::text::shorten;
@@ -87,6 +92,15 @@ fn condition(text: &str) -> Result<Condition, String> {
         return Err(format!("invalid label '{}': expected labels such as audio,!slow,os=linux", shorten(text)));
     }
     Ok(Condition { label: label.to_owned(), value, negated })
+}
+
+/// Parses a number of GPUs, and returns it in thousandths.
+pub(crate) fn parse_gpus(text: &str) -> Result<u32, String> {
+    gpu_thousandths(text.trim().parse().unwrap_or(f64::NAN))
+}
+
+pub(crate) fn parse_checkpoint_interval(text: &str) -> Result<Duration, String> {
+    parse_duration(text).and_then(Checkpoint::check_interval)
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -96,6 +97,12 @@ impl Connection {
         upload(&mut tokio::io::join(&mut *self.link.reader, &mut *self.link.writer), sources)
             .await
             .map_err(|error| error.to_string())
+    }
+
+    /// Makes a call that is answered with files, and stores them in a directory.
+    pub(crate) async fn download(&mut self, call: &Call, directory: &Path) -> io::Result<()> {
+        wire::send(&mut *self.link.writer, call).await?;
+        transfer::receive(&mut *self.link.reader, directory).await?
     }
 
     async fn explain(&mut self, error: &io::Error) -> String {

@@ -59,6 +59,8 @@ pub(crate) enum Call {
     Ping,
     /// Shows that the client is still there. It has no reply.
     KeepAlive,
+    /// Replies with the checkpoints of the tasks that have not completed, as in an upload.
+    Checkpoints,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]

@@ -120,7 +120,7 @@ fn is_in_place(root: &Path, PlacedFile { path, content, .. }: &PlacedFile) -> bo
     use std::os::unix::ffi::OsStrExt;
     let path = root.join(std::ffi::OsStr::from_bytes(path));
     match content {
-        PlacedContent::File(blob) => hash_of(&path).is_ok_and(|now| now == *blob),
+        PlacedContent::File(blob) | PlacedContent::UnchangedInput(blob) => hash_of(&path).is_ok_and(|now| now == *blob),
         PlacedContent::Link => path.is_symlink(),
         PlacedContent::Folder => path.is_dir() || folder_of(&path) == path,
     }

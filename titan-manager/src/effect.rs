@@ -172,6 +172,8 @@ pub enum Report {
     Ready { task: TaskId, attempt: AttemptId, host: HostId, endpoint: Endpoint },
     /// A replica that was ready isn't any more.
     Unready { task: TaskId, attempt: AttemptId },
+    /// An attempt was preempted or found its GPU occupied. Its task waits again, and no retry is used up.
+    Requeued { task: TaskId, host: HostId, is_preempted: bool },
 }
 
 /// Reason why a batch has ended.

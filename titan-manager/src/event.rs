@@ -30,6 +30,9 @@ pub struct Capacity {
     pub resources: BTreeMap<String, u32>,
     /// Labels that `where` can name: `name`, `os`, `arch` and the host's own labels. A label without a value has an empty one.
     pub labels: BTreeMap<String, String>,
+    /// Number of GPUs that tasks may use; `None` until the worker has reported it.
+    #[serde(default)]
+    pub gpus: Option<u32>,
     /// Terms on which the worker was lent. None: it is its user's own.
     #[serde(default)]
     pub loan: Option<Allocation>,
@@ -59,10 +62,17 @@ pub struct Request {
     pub memory_bytes: u64,
     /// Counted resources, by name.
     pub resources: BTreeMap<String, u32>,
+    /// GPUs, in thousandths of a device: a fraction of one, or a multiple.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub gpu_thousandths: u32,
     /// Conditions on a worker's labels; all must hold.
     pub wanted: Vec<Condition>,
     /// True if the task takes no slot, because it runs beside others.
     pub is_beside: bool,
+}
+
+fn is_zero(number: &u32) -> bool {
+    *number == 0
 }
 
 /// One condition of a `where`.

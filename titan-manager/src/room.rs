@@ -2,8 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use titan_proto::command::{GPU_RESOURCE, WHOLE_GPU};
+
 use crate::event::{Capacity, Condition, Request};
 use crate::worker::Worker;
+
+/// One GPU in [`Used::gpu_units`]. It is large, so that rounding never admits an extra task.
+const GPU_UNITS: u64 = 1 << 30;
 
 /// Resources that the attempts of a worker take.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -13,6 +18,7 @@ pub(crate) struct Used {
     pub(crate) memory_bytes: u64,
     /// Counted resources, by name. Those with the number 0 aren't in the map.
     pub(crate) resources: BTreeMap<String, u32>,
+    pub(crate) gpu_units: u64,
     /// Number of attempts that need more than a slot and one core.
     pub(crate) large: u32,
     /// Number of attempts that take no slot.
@@ -23,6 +29,7 @@ impl Used {
     pub(crate) fn add(&mut self, request: &Request) {
         self.cores += request.cores();
         self.memory_bytes += request.memory_bytes;
+        self.gpu_units += request.gpu_units();
         self.large += u32::from(request.is_large());
         self.beside += u32::from(request.is_beside);
         for (name, number) in request.resources.iter().filter(|(_, number)| **number > 0) {
@@ -33,6 +40,7 @@ impl Used {
     pub(crate) fn remove(&mut self, request: &Request) {
         self.cores -= request.cores();
         self.memory_bytes -= request.memory_bytes;
+        self.gpu_units -= request.gpu_units();
         self.large -= u32::from(request.is_large());
         self.beside -= u32::from(request.is_beside);
         for (name, number) in request.resources.iter().filter(|(_, number)| **number > 0) {
@@ -55,9 +63,21 @@ impl Request {
         self.cpus.max(u32::from(!self.is_beside))
     }
 
+    /// Returns the share of GPUs that an attempt takes. A fraction cannot span devices, so 0.4 counts as a half.
+    fn gpu_units(&self) -> u64 {
+        match self.gpu_thousandths {
+            0 => GPU_UNITS * u64::from(self.resources.get(GPU_RESOURCE).copied().unwrap_or(0)),
+            fraction @ ..WHOLE_GPU => GPU_UNITS / u64::from(WHOLE_GPU / fraction),
+            multiple => GPU_UNITS * u64::from(multiple.div_ceil(WHOLE_GPU)),
+        }
+    }
+
     /// Returns true if it needs more than a slot and one core. Such a task is never queued on a worker.
     pub(crate) fn is_large(&self) -> bool {
-        self.cpus > 1 || self.memory_bytes > 0 || self.resources.values().any(|&number| number > 0)
+        self.cpus > 1
+            || self.memory_bytes > 0
+            || self.gpu_thousandths > 0
+            || self.resources.values().any(|&number| number > 0)
     }
 }
 
@@ -84,6 +104,7 @@ impl Capacity {
     pub fn meets(&self, request: &Request) -> bool {
         request.cpus <= self.most_cores()
             && request.memory_bytes <= self.memory_bytes
+            && self.gpus.is_none_or(|gpus| request.gpu_thousandths.div_ceil(WHOLE_GPU) <= gpus)
             && request.resources.iter().all(|(name, &number)| number <= self.of(name))
             && request.wanted.iter().all(|condition| self.holds(condition))
     }
@@ -102,8 +123,14 @@ impl Worker {
         let has_cores = request.cpus == 0 || used.cores.saturating_add(request.cpus) <= capacity.most_cores();
         let has = |name: &str, number: u32| number == 0 || used.of(name).saturating_add(number) <= capacity.of(name);
         has_cores
+            && self.has_free_gpus(request)
             && used.memory_bytes.saturating_add(request.memory_bytes) <= capacity.memory_bytes
             && request.resources.iter().all(|(name, &number)| has(name, number))
+    }
+
+    pub(crate) fn has_free_gpus(&self, request: &Request) -> bool {
+        let available = self.capacity.gpus.unwrap_or(0).saturating_sub(self.occupied_gpus.0);
+        request.gpu_thousandths == 0 || self.used.gpu_units + request.gpu_units() <= GPU_UNITS * u64::from(available)
     }
 
     /// Returns true if a task with that request may be queued beyond the slots. A queued task starts by itself when a

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 
 use titan_proto::codec::{self, CodecError};
 use titan_proto::frame::Frame;
-use titan_proto::id::AttemptId;
-use titan_proto::message::{Outcome, ResultSummary, ToAgent, ToManager};
+use titan_proto::id::{AttemptId, TaskId};
+use titan_proto::message::{KeptFiles, Outcome, ResultSummary, ToAgent, ToManager};
 use titan_proto::session::{Incoming, Session, SessionError};
 use titan_proto::time::Timestamp;
 
@@ -24,6 +24,20 @@ pub trait Results {
 
     /// Discards the result of an attempt. No more bytes follow.
     fn abandon(&mut self, attempt: AttemptId);
+
+    /// Stores the next bytes of an attempt's checkpoint.
+    fn append_checkpoint(&mut self, attempt: AttemptId, data: &[u8]);
+
+    /// Makes those bytes the task's checkpoint, if they have this length and CRC-32. Returns whether they did.
+    ///
+    /// # Errors
+    /// Local storage has failed. The text is a warning for the user.
+    fn finish_checkpoint(
+        &mut self,
+        attempt: AttemptId,
+        task: TaskId,
+        checksum: Option<(u64, u32)>,
+    ) -> Result<bool, String>;
 }
 
 /// Reason why bytes cannot be stored.
@@ -62,8 +76,8 @@ pub enum Heard {
 /// State of an attempt assigned to the worker.
 #[derive(Debug)]
 enum AttemptState {
-    /// The attempt may send its result.
-    Open,
+    /// The attempt may send its result, and checkpoints of this task.
+    Open(TaskId),
     /// The attempt gets this outcome when it ends, and its result is discarded.
     Discarded(Outcome),
     /// The attempt has reported its outcome; nothing more follows.
@@ -93,8 +107,8 @@ impl SessionState {
     pub fn say(&mut self, message: &ToAgent, results: &mut impl Results) -> Result<(), CodecError> {
         let bytes = codec::encode(message)?;
         match message {
-            ToAgent::Start { attempt, .. } | ToAgent::Adopt { attempt, .. } => {
-                self.given.insert(*attempt, AttemptState::Open);
+            ToAgent::Start { attempt, task, .. } | ToAgent::Adopt { attempt, task, .. } => {
+                self.given.insert(*attempt, AttemptState::Open(*task));
             }
             ToAgent::Acknowledge { attempt } => self.forget(*attempt, results),
             _ => {}
@@ -115,15 +129,37 @@ impl SessionState {
     pub fn on_frame(&mut self, now: Timestamp, frame: Frame, results: &mut impl Results) -> Result<Heard, Broken> {
         match self.session.on_frame(now, frame)? {
             Incoming::Control(bytes) => {
-                let message = codec::decode(&bytes)?;
-                self.on_message(message, results).map(Heard::Message)
+                match codec::decode(&bytes)? {
+                    // An attempt that was not adopted may still send these.
+                    ToManager::Kept(KeptFiles { attempt, task, .. }) | ToManager::Checkpoint { attempt, task, .. }
+                        if self.task_of(attempt) != Some(task) =>
+                    {
+                        Ok(Heard::Nothing)
+                    }
+                    message @ ToManager::Checkpoint { attempt, task, checksum } => {
+                        Ok(match results.finish_checkpoint(attempt, task, checksum) {
+                            Ok(true) => Heard::Message(message),
+                            Ok(false) => Heard::Nothing,
+                            Err(text) => Heard::Message(ToManager::Warning { text }),
+                        })
+                    }
+                    message => self.on_message(message, results).map(Heard::Message),
+                }
             }
             Incoming::Bulk { stream, data } => {
-                self.on_bytes(AttemptId::from_stream(stream), &data, results)?;
+                match AttemptId::from_checkpoint_stream(stream) {
+                    Some(attempt) if self.task_of(attempt).is_some() => results.append_checkpoint(attempt, &data),
+                    Some(_) => {}
+                    None => self.on_bytes(AttemptId::from_stream(stream), &data, results)?,
+                }
                 Ok(Heard::Nothing)
             }
             Incoming::Heartbeat => Ok(Heard::Nothing),
         }
+    }
+
+    fn task_of(&self, attempt: AttemptId) -> Option<TaskId> {
+        if let AttemptState::Open(task) = self.given.get(&attempt)? { Some(*task) } else { None }
     }
 
     fn on_message(&mut self, message: ToManager, results: &mut impl Results) -> Result<ToManager, Broken> {
@@ -144,8 +180,8 @@ impl SessionState {
             }
             (Some(AttemptState::Discarded(_)), _) if outcome == Outcome::Cancelled => outcome,
             (Some(AttemptState::Discarded(instead)), _) => instead,
-            (Some(AttemptState::Open), Some(summary)) => results.finish(attempt, outcome, summary),
-            (Some(AttemptState::Open), None) => {
+            (Some(AttemptState::Open(_)), Some(summary)) => results.finish(attempt, outcome, summary),
+            (Some(AttemptState::Open(_)), None) => {
                 results.abandon(attempt);
                 outcome
             }
@@ -155,7 +191,7 @@ impl SessionState {
 
     fn on_bytes(&mut self, attempt: AttemptId, data: &[u8], results: &mut impl Results) -> Result<(), Broken> {
         match self.given.get(&attempt) {
-            Some(AttemptState::Open) => {}
+            Some(AttemptState::Open(_)) => {}
             Some(AttemptState::Discarded(_)) => return Ok(()),
             Some(AttemptState::Ended) | None => {
                 return Err(Broken::Unasked(format!(
@@ -211,6 +247,12 @@ mod tests {
         fn finish(&mut self, attempt: AttemptId, outcome: Outcome, summary: ResultSummary) -> Outcome {
             let part = self.parts.get(&attempt).map_or(0, Vec::len);
             if part as u64 == summary.bytes { outcome } else { Outcome::failed("damaged") }
+        }
+
+        fn append_checkpoint(&mut self, _attempt: AttemptId, _data: &[u8]) {}
+
+        fn finish_checkpoint(&mut self, _: AttemptId, _: TaskId, _: Option<(u64, u32)>) -> Result<bool, String> {
+            Ok(true)
         }
 
         fn abandon(&mut self, attempt: AttemptId) {

@@ -91,6 +91,8 @@ pub(crate) struct Worker {
     pub(crate) used: Used,
     /// Load that it reported last.
     pub(crate) load: Option<Load>,
+    /// The number of GPUs that other processes occupy, and which processes those are.
+    pub(crate) occupied_gpus: (u32, String),
     /// Jobs that have been described to it.
     pub(crate) jobs: BTreeSet<JobId>,
     /// End of a lent worker.
@@ -118,6 +120,7 @@ impl Worker {
             recalled: 0,
             used: Used::default(),
             load: None,
+            occupied_gpus: (0, String::new()),
             jobs: BTreeSet::new(),
         }
     }

@@ -6,11 +6,39 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::files::{FileSet, OutputPattern};
+use crate::files::{BlobId, FileSet, OutputPattern};
 use crate::service::Service;
 
 /// Line of sh between a setup script and the lines after it. It exits if the last command of the setup has failed.
 pub const SETUP_CHECK: &[u8] = b"\ncase $? in 0) ;; *) exit ;; esac\n";
+
+/// Variable that tells a setup where its copy of the shared inputs is.
+pub const SETUP_DIRECTORY: &str = "TITAN_SETUP_DIR";
+/// Variable that tells a setup where the job's Python environment is.
+pub const VENV_DIRECTORY: &str = "TITAN_VENV";
+/// Variable that tells a Python environment where the task's copy of the project is.
+pub const PROJECT_DIRECTORY: &str = "TITAN_PROJECT_DIR";
+/// Variable that lists the GPUs that tasks may use on a host.
+pub const GPU_LIST: &str = "TITAN_GPUS";
+/// Name of the resource that stands for a whole GPU.
+pub const GPU_RESOURCE: &str = "gpu";
+/// One GPU, in the unit of [`CommandJob::gpu_thousandths`].
+pub const WHOLE_GPU: u32 = 1_000;
+/// Path in the task directory at which the previous attempt's checkpoint arrives, as an archive.
+pub const CHECKPOINT_ARCHIVE: &[u8] = b".titan-checkpoint";
+
+/// Identifies a project directory across batches, so that a host can update its last copy instead of making a new one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ProjectId(pub u64);
+
+/// A file or directory that is passed from one attempt of a task to the next.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Checkpoint {
+    /// Its path in the task directory.
+    pub path: Vec<u8>,
+    /// Time between two saves while the task runs, in ms.
+    pub interval_ms: u64,
+}
 
 /// Value of an environment variable, or a script that sets some. It may hold a password, so only tasks see it and no log shows it.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,6 +59,12 @@ pub struct CommandJob {
     pub env: Vec<(Vec<u8>, Secret<Word>)>,
     /// Script that each agent runs once under `sh` before its first task of the job. Tasks get the environment that it leaves.
     pub setup: Option<Secret>,
+    /// True if the setup gets a copy of the job's shared inputs, in the directory that [`SETUP_DIRECTORY`] names.
+    pub setup_has_inputs: bool,
+    /// The synced project, if the job has one. Of its outputs, only the files that a task has created or changed are sent.
+    pub project: Option<ProjectId>,
+    /// The hash of the dependency files, if the job has a Python environment. It is already installed on the host.
+    pub venv: Option<BlobId>,
     /// Folder in which tasks run.
     pub workdir: Workdir,
     /// Longest time that a task may run, in ms; 0: no limit.
@@ -45,6 +79,8 @@ pub struct CommandJob {
     pub memory_bytes: u64,
     /// Counted resources that a task asks for, by name.
     pub resources: Vec<(String, u32)>,
+    /// GPUs that a task asks for, in thousandths of a device.
+    pub gpu_thousandths: u32,
     /// True if the output of tasks is wanted; otherwise it goes to /dev/null.
     pub captures: bool,
     /// Rules for a command that runs as long as others need it. None: it runs to its end.
@@ -82,6 +118,8 @@ pub struct CommandTask {
     pub inputs: Vec<FileSet>,
     /// Output files that the task has to leave in its folder.
     pub outputs: Vec<OutputPattern>,
+    /// The task's checkpoint, if it has one.
+    pub checkpoint: Option<Checkpoint>,
 }
 
 /// One argument of a command, or the value of a variable. What only the agent knows is inserted on the host.

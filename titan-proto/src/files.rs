@@ -67,6 +67,50 @@ pub enum Content {
     Here(Vec<u8>),
     /// In the stream after the entry: a task's output.
     Follows,
+    /// Like [`Content::Follows`], for an output that is one of the task's inputs and has not changed.
+    FollowsUnchanged,
+    /// In a file on the agent's own machine, from this offset on. The file may have changed since it was hashed.
+    LocalBlob {
+        /// The expected hash.
+        blob: BlobId,
+        /// The file's absolute path.
+        path: Vec<u8>,
+        /// Position of the first byte.
+        offset: u64,
+    },
+}
+
+/// Returns true if a file or directory of this name is neither synced nor downloaded: tools recreate it, or it is a repository.
+pub fn is_cache_name(name: &[u8]) -> bool {
+    const NAMES: [&[u8]; 7] = [
+        b".git",
+        b"__pycache__",
+        b".pytest_cache",
+        b".mypy_cache",
+        b".ruff_cache",
+        b".ipynb_checkpoints",
+        b"node_modules",
+    ];
+    NAMES.contains(&name)
+}
+
+/// Files that mark their directory as a cache or a virtual environment.
+pub const CACHE_MARKERS: [&str; 2] = ["CACHEDIR.TAG", "pyvenv.cfg"];
+
+/// Returns the directories above a relative path, the outermost first.
+pub fn parents(place: &[u8]) -> impl DoubleEndedIterator<Item = &[u8]> {
+    place.iter().enumerate().filter(|(_, byte)| **byte == b'/').map(|(at, _)| &place[..at])
+}
+
+/// Returns the relative target for a symlink at `place` that points to `target`. Both are relative to the same directory.
+pub fn relative_target(place: &[u8], target: &[u8]) -> Vec<u8> {
+    let from: Vec<&[u8]> = place.split(|byte| *byte == b'/').collect();
+    let from = &from[..from.len() - 1];
+    let to: Vec<&[u8]> = target.split(|byte| *byte == b'/').filter(|name| !name.is_empty()).collect();
+    let common = from.iter().zip(&to).take_while(|(one, other)| one == other).count();
+    let names: Vec<&[u8]> =
+        std::iter::repeat_n(&b".."[..], from.len() - common).chain(to[common..].iter().copied()).collect();
+    if names.is_empty() { b".".to_vec() } else { names.join(&b'/') }
 }
 
 impl Entry {
@@ -167,10 +211,14 @@ pub struct OutputPattern {
 }
 
 impl OutputPattern {
+    /// Returns the pattern that matches everything in the task directory.
+    pub fn everything() -> Self {
+        Self { text: b"**".to_vec(), is_glob: true }
+    }
+
     /// Returns true if that path is declared, or is in a folder that is declared.
     pub fn covers(&self, place: &[u8]) -> bool {
-        let ends = place.iter().enumerate().filter(|(_, byte)| **byte == b'/').map(|(at, _)| at);
-        ends.chain([place.len()]).any(|end| self.matches(&place[..end]))
+        parents(place).chain([place]).any(|path| self.matches(path))
     }
 
     /// Returns true if that very path is declared.

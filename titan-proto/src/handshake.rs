@@ -299,14 +299,14 @@ mod tests {
 
     #[test]
     fn a_hello_of_another_version_is_read_and_refused_with_the_side_to_update() {
-        let newer = Hello { version: 9, ..hello() };
+        let newer = Hello { version: 99, ..hello() };
         let Ok(Some((Opening::Hello(read), _))) = Opening::decode(&newer.encode()) else { panic!() };
         let error = read.check("0.1.0").unwrap_err().to_string();
         let ours = PROTOCOL_VERSION;
         assert_eq!(
             error,
             format!(
-                "protocol version mismatch (titan uses {ours}, the agent uses 9): update titan on the local machine"
+                "protocol version mismatch (titan uses {ours}, the agent uses 99): update titan on the local machine"
             )
         );
         let newer_titan = Hello { role: Role::Manager, ..newer };

@@ -56,6 +56,14 @@ pub struct TaskId {
     pub index: u32,
 }
 
+impl TaskId {
+    /// Parses the form in which a task is displayed.
+    pub fn parse(text: &str) -> Option<Self> {
+        let (job, index) = text.split_once('.')?;
+        Some(Self { job: JobId(job.parse().ok()?), index: index.parse().ok()? })
+    }
+}
+
 impl fmt::Display for TaskId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}.{}", self.job.0, self.index)
@@ -71,7 +79,20 @@ pub struct AttemptId {
     pub number: u32,
 }
 
+/// The bit that distinguishes the stream of an attempt's checkpoints from that of its result.
+const CHECKPOINT_STREAM: u64 = 1 << 63;
+
 impl AttemptId {
+    /// Returns the number of the bulk stream on which this attempt's checkpoints are sent.
+    pub fn checkpoint_stream(self) -> u64 {
+        self.stream() | CHECKPOINT_STREAM
+    }
+
+    /// Returns the attempt whose checkpoints a bulk stream carries, or `None` if it carries a result.
+    pub fn from_checkpoint_stream(stream: u64) -> Option<Self> {
+        (stream & CHECKPOINT_STREAM != 0).then(|| Self::from_stream(stream & !CHECKPOINT_STREAM))
+    }
+
     /// Returns the number that names this attempt's bulk stream on a session.
     pub fn stream(self) -> u64 {
         u64::from(self.epoch.0) << 32 | u64::from(self.number)

@@ -8,6 +8,7 @@
 //! - [`service`]: commands that run as long as others need them.
 //! - [`files`]: input and output files of tasks.
 //! - [`capture`]: the output of a command task and the files that it left, as one stream.
+//! - [`helper`]: requests to a host outside a session.
 //! - [`codec`]: message ↔ bytes; the only module that knows bincode and postcard.
 //! - [`frame`]: bytes on a connection ↔ checked frames.
 //! - [`handshake`]: Hello and Goodbye, whose bytes are the same in all versions.
@@ -24,6 +25,7 @@ pub mod frame;
 #[cfg(test)]
 mod fuzz;
 pub mod handshake;
+pub mod helper;
 pub mod id;
 pub mod message;
 pub mod pacer;
@@ -32,4 +34,4 @@ pub mod session;
 pub mod time;
 
 /// Version of everything after the handshake. A peer with any other version is refused.
-pub const PROTOCOL_VERSION: u16 = 8;
+pub const PROTOCOL_VERSION: u16 = 9;

@@ -100,6 +100,35 @@ pub struct Configure {
     pub cache_bytes: u64,
     /// True if the agent is to send [`ToManager::Load`] about once a second.
     pub reports_load: bool,
+    /// Name under which the host keeps files of this batch. Unlike the batch ID, it is unique across machines.
+    pub kept_key: u64,
+    /// Remaining time of the host's allocation, in ms.
+    pub time_left_ms: Option<u64>,
+    /// Number of GPUs that the cluster file or the allocation gives the host.
+    pub declared_gpus: Option<u32>,
+    /// True if the agent is to send [`ToManager::Gpus`].
+    pub reports_gpus: bool,
+}
+
+/// The GPUs of a host that tasks may use.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GpuStatus {
+    pub total: u32,
+    /// Number of devices that other processes occupy.
+    pub occupied: u32,
+    /// Names those devices and processes.
+    pub reason: String,
+}
+
+/// Files of an attempt that its host keeps, because they were not downloaded.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeptFiles {
+    pub task: TaskId,
+    pub attempt: AttemptId,
+    pub files: u64,
+    pub bytes: u64,
+    /// The path of the largest file.
+    pub example: String,
 }
 
 /// The work that the tasks of a job have in common.
@@ -191,6 +220,19 @@ pub enum ToManager {
         /// Number of bytes before this that were left out, because they were too many.
         missing: u64,
     },
+    /// The host keeps files of an attempt. Comes before the attempt's outcome.
+    Kept(KeptFiles),
+    /// Ends a checkpoint, whose archive came on the attempt's checkpoint stream.
+    Checkpoint {
+        attempt: AttemptId,
+        task: TaskId,
+        /// Length and CRC-32 of the archive; `None` if the save was abandoned.
+        checksum: Option<(u64, u32)>,
+    },
+    /// A message for the user that changes no outcome.
+    Warning { text: String },
+    /// Reports the host's GPUs, at the start of a session and whenever their status changes.
+    Gpus(GpuStatus),
 }
 
 /// End of an attempt.
@@ -226,6 +268,10 @@ pub enum Fault {
     /// The inputs changed after they were listed, which is nobody's fault. They are listed again, a bounded number of
     /// times, and those tries don't count.
     Inputs,
+    /// The attempt did not start, because another process took the GPU. The task is queued again.
+    Busy,
+    /// The attempt was stopped and its checkpoint saved, because the allocation is about to end. The task is queued again.
+    Preempted,
 }
 
 /// Length and CRC-32 of a result, by which its receiver knows that it is whole.

@@ -278,8 +278,9 @@ impl Session {
                 let payload = Payload::Bulk { stream: bulk.stream, data: bulk.data.split_to(length) };
                 self.transmit(payload, now, out);
             }
-            if let Some(sent) = self.bulk.pop_front_if(|bulk| bulk.data.is_empty()) {
-                self.control.extend(sent.then);
+            // The message precedes all later data, which may belong to the same stream.
+            if let Some(Bulk { then: Some(then), .. }) = self.bulk.pop_front_if(|bulk| bulk.data.is_empty()) {
+                self.transmit(Payload::Control(then), now, out);
             }
         }
     }

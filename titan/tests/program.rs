@@ -17,10 +17,11 @@ fn main() {
         Command::new("true").map(&Cluster::local(), ["1"]).expect_err("hosts would run this test again and again");
     assert!(unready.to_string().contains("titan::init()"), "{unready}");
     titan::init();
-    let tests: [(&str, Test); 11] = [
+    let tests: [(&str, Test); 12] = [
         ("results", results),
         ("failures", failures),
         ("files", files),
+        ("projects", projects),
         ("several_values", several_values),
         ("values_by_results", values_by_results),
         ("endless_values", endless_values),
@@ -79,6 +80,29 @@ fn files(folder: &Path) {
     let done = done.values().next().unwrap();
     assert_eq!(done.files, [Path::new("in.upper")], "{done:?}");
     assert_eq!(std::fs::read(&done.files[0]).unwrap(), b"TEXT");
+}
+
+fn projects(folder: &Path) {
+    std::fs::write("code", "code").unwrap();
+    std::fs::write("large.log", "").unwrap();
+    // The first attempt of each task fails, and so does the second of task b.
+    let line = "test ! -e large.log && cat code state > {}.out && test {} = a || ! echo $FROM_SETUP > state";
+    let command =
+        shell(line, folder).exclude("*.log").setup("export FROM_SETUP=$(cat code)").checkpoint("state").retries(1);
+    let mut tasks = command.checkpoint_interval(Duration::from_secs(1)).map(&Cluster::local(), ["a", "b"]).unwrap();
+    assert_eq!(tasks.by_ref().filter(|task| task.as_ref().unwrap().is_completed).count(), 1);
+    assert_eq!(std::fs::read_to_string("a.out").unwrap(), "codecode\n");
+    let fetched = tasks.fetch("failed").unwrap();
+    assert_eq!(
+        fetched.iter().map(|task| std::fs::read_to_string(task.join("b.out")).unwrap()).collect::<Vec<_>>(),
+        ["codecode\n"]
+    );
+
+    let refusal = |command: Command| command.start(&Cluster::local()).unwrap_err().problem;
+    assert!(refusal(shell("true", folder).sync().venv()).contains("found no uv.lock"));
+    assert!(refusal(shell("true", folder).gpus(1.5)).contains("whole number of GPUs"));
+    let task = shell("true", folder).gpus(1_000).map(&Cluster::local(), ["a"]).unwrap().next().unwrap().unwrap();
+    assert!(task.reason.unwrap().contains("1000 GPUs"));
 }
 
 fn several_values(folder: &Path) {

@@ -196,6 +196,10 @@ fn may_stay(path: &Path) -> bool {
     let is_shard =
         |path: &Path| path.file_name().is_some_and(|name| name.len() == 2) && path.parent().is_some_and(is_blobs);
     let is_blob = || path.file_name().is_some_and(|name| name.len() == 64) && path.parent().is_some_and(is_shard);
+    let is_cache_of_tasks = |directory: &Path| {
+        ["kept", "projects", "venvs", "hashes", "locks"].iter().any(|name| directory.ends_with(name))
+            && directory.parent().is_some_and(is_folder_of_agents)
+    };
     let of_batches = [".local", ".local/state", ".local/state/titan", ".local/state/titan/batches"];
     path.ends_with(".cache")
         || is_folder_of_agents(path)
@@ -203,6 +207,7 @@ fn may_stay(path: &Path) -> bool {
         || is_blobs(path)
         || is_shard(path)
         || is_blob()
+        || path.ancestors().any(is_cache_of_tasks)
         || of_batches.iter().any(|folder| path.ends_with(Path::new("home").join(folder)))
         || path.ancestors().any(|folder| folder.ends_with("home/.local/state/titan/batches"))
         || path.components().any(|part| part.as_os_str() == "fish")

@@ -121,7 +121,7 @@ fn two_tasks_cannot_commit_one_path_but_both_may_print() {
 fn outputs_that_lead_out_of_the_folder_are_refused() {
     let desk = Desk::new();
     let outcome = desk.sh("$titan map -n0 -o out -s 'ln -s /etc/passwd out' ::: 1").expect(1);
-    outcome.says("symlink 'out' points to '/etc/passwd', outside the task directory");
+    outcome.says("skipped output out: it is a symlink to /etc/passwd, outside the task directory");
     let outcome = desk.sh("$titan map -n0 -o l/passwd -s 'rmdir l; ln -s /etc l' ::: 1").expect(1);
     outcome.says("the directory is a symlink that points outside the task directory");
     assert_eq!(desk.sh("ls -A").expect(0).text(), "");
@@ -153,7 +153,7 @@ fn a_task_may_be_its_own_reader_from_a_given_file() {
 fn a_folder_of_ones_own_and_files_dont_go_together() {
     let desk = desk();
     let outcome = desk.sh("$titan map --workdir . -i {} cat ::: in/one.txt").expect(2);
-    outcome.says("cannot be used with -i, -o or --base, because those options run tasks in scratch directories");
+    outcome.says("cannot be used with -i, -o, --base, --sync or --checkpoint, because those options run tasks in scratch directories");
     assert_eq!(desk.sh("$titan map -n0 --wd ... -s 'ls -A | wc -l' ::: 1").expect(0).text(), "0\n");
 }
 

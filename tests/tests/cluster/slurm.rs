@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use titan_prerequisites::has_programs;
 use titan_tests::cli::{Desk, PATIENCE, Running};
+use titan_tests::project::numpy_wheels;
 use titan_tests::rig::{Signal, wait_until};
 use titan_tests::slurm::Slurm;
 
@@ -137,5 +139,42 @@ fn tasks_get_what_slurm_gave_and_go_on_without_a_node_that_is_lost() {
     desk.unblock();
     let outcome = running.wait().expect(0);
     assert_eq!(outcome.text().lines().collect::<BTreeSet<_>>().len(), 4);
+    wait_for_no_jobs(&slurm);
+}
+
+#[test]
+fn a_synced_project_runs_in_its_environment_and_its_files_can_be_fetched() {
+    let Some(wheels) = numpy_wheels().filter(|_| has_programs(&["uv"])) else { return };
+    let Some(slurm) = Slurm::start(2) else { return };
+    let desk = Desk::new();
+    let run = |words: &[&str]| Running::start(&mut slurm.titan(&desk, words)).wait();
+    desk.write("requirements.txt", "numpy\n");
+    desk.write("uv.toml", format!("no-index = true\nfind-links = ['{}']\n", wheels.display()));
+    desk.write(
+        "train.py",
+        "import numpy, sys\nopen(f'{sys.argv[1]}.txt', 'w').write(str(numpy.arange(3)))\nsys.exit(int(sys.argv[1]))",
+    );
+    // The wheel is for the system's interpreter.
+    desk.write("c.toml", "[[host]]\nname = 'pool'\nslurm = '-c 1'\nnodes = 2\nsetup = 'PATH=/usr/bin:/bin'");
+    run(&["map", "--cluster", "c.toml", "--sync", "--venv", "python", "train.py", ":::", "0", "1"])
+        .expect(1)
+        .says_times(1, "installing");
+    assert_eq!(desk.text("0.txt"), "[0 1 2]");
+    run(&["fetch", "map"]).expect(0);
+    assert_eq!(desk.sh("cat ./*-2/1.txt").text(), "[0 1 2]");
+    run(&["map", "--slurm=-c 1", "--gpus", "1", "echo", ":::", "1"]).expect(2).says("add --gres=gpu:1");
+    wait_for_no_jobs(&slurm);
+}
+
+#[test]
+fn a_checkpoint_is_saved_before_the_time_limit() {
+    let Some(slurm) = Slurm::start(1) else { return };
+    let desk = Desk::new();
+    let script = ": {}; cat state && exit; trap 'echo saved > state; exit 1' TERM; while :; do sleep 0.1; done";
+    let mut titan =
+        slurm.titan(&desk, &["map", "--slurm=-c 1 -t 1", "--checkpoint", "state", "-s", script, ":::", "1"]);
+    // The allocation lasts a minute.
+    let outcome = titan_tests::cli::Outcome::from(titan.output().unwrap()).expect(0);
+    assert_eq!(outcome.says("the allocation is about to expire").text(), "saved\n");
     wait_for_no_jobs(&slurm);
 }

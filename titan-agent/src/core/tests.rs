@@ -18,6 +18,10 @@ fn configure(slots: u32, heartbeat_ms: u64, lease_ms: u64) -> Configure {
         ends_with_channel: lease_ms == 0,
         cache_bytes: 0,
         reports_load: false,
+        kept_key: 6,
+        time_left_ms: None,
+        declared_gpus: None,
+        reports_gpus: false,
     }
 }
 

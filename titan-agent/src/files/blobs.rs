@@ -2,17 +2,19 @@
 //! bytes, the least recently used contents go first, but none that is in use here or that another agent used a moment ago.
 //! They are spread over 256 folders, since file systems get slow where one folder has a hundred thousand files.
 
-use std::collections::BTreeMap;
-use std::fs::{self, DirEntry, File, FileTimes, OpenOptions};
+use std::collections::BTreeSet;
+use std::fs::{self, DirEntry, File, OpenOptions};
 use std::io::{self, Read, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant, SystemTime};
+use std::sync::LazyLock;
+use std::time::{Duration, SystemTime};
 
 use rustix::fs::statfs;
 use sha2::{Digest, Sha256};
 use titan_proto::files::BlobId;
 
+use crate::cache::{age, wall_clock};
 use crate::{machine, own_folder};
 
 /// Number of bytes read at once.
@@ -36,8 +38,10 @@ pub(super) struct Store {
     max_bytes: u64,
     /// Size of all contents in bytes, as far as this agent knows.
     bytes: u64,
-    /// Contents that this agent has found to be whole, with the time at which each was last marked as used.
-    verified: BTreeMap<BlobId, Instant>,
+    /// Size at which blobs are evicted next. It exceeds the limit while the blobs in use do.
+    evicts_at_bytes: u64,
+    /// Contents that this agent has found to be whole.
+    verified: BTreeSet<BlobId>,
 }
 
 /// Returns the folder for contents beside the agent's own file, if that file's folder is ours alone.
@@ -83,7 +87,8 @@ impl Store {
     /// Opens the store in that folder. The folder and its parent are made if they aren't there, and must be this user's alone.
     pub(super) fn open(folder: PathBuf, max_bytes: u64) -> io::Result<Self> {
         let incoming = folder.join(incoming_name(std::process::id()));
-        let mut store = Self { folder, incoming, max_bytes, bytes: 0, verified: BTreeMap::new() };
+        let mut store =
+            Self { folder, incoming, max_bytes, bytes: 0, evicts_at_bytes: max_bytes, verified: BTreeSet::new() };
         store.make_folders()?;
         for entry in store.entries()? {
             let Ok(data) = entry.metadata() else { continue };
@@ -119,31 +124,34 @@ impl Store {
     /// Returns true if a content is there and whole, and marks it as used.
     pub(super) fn has(&mut self, id: BlobId, bytes: u64) -> bool {
         let path = path_of(&self.folder, id);
-        if self.verified.get(&id).is_some_and(|used| used.elapsed() < MARK_SPAN) && path.exists() {
-            return true;
-        }
-        let Ok(file) = File::open(&path) else {
+        let Ok(metadata) = fs::metadata(&path) else {
             // Somebody has deleted it.
             self.verified.remove(&id);
             return false;
         };
-        let is_whole = file.metadata().is_ok_and(|data| data.len() == bytes)
-            && (self.verified.contains_key(&id) || hash_of(&file).is_ok_and(|hash| hash == id));
-        if is_whole {
-            self.verified.insert(id, Instant::now());
-            let _ = file.set_times(FileTimes::new().set_modified(wall_clock()));
-        } else {
+        let is_marked = metadata.mtime_nsec() == i64::from(verified_nanos());
+        // A file system with coarse timestamps loses the mark.
+        let is_known = is_marked || (metadata.mtime_nsec() == 0 && self.verified.contains(&id));
+        let is_intact = || File::open(&path).and_then(|file| hash_of(&file)).is_ok_and(|hash| hash == id);
+        if metadata.len() != bytes || !(is_known || is_intact()) {
             let _ = fs::remove_file(&path);
+            return false;
         }
-        is_whole
+        if !is_marked || age(&metadata) >= MARK_SPAN {
+            File::open(&path).iter().for_each(mark);
+        }
+        self.verified.insert(id);
+        true
     }
 
     pub(super) fn begin(&self, id: BlobId) -> io::Result<Incoming> {
-        self.make_folders()?;
-        own_folder::make(&self.incoming)?;
         let path = self.incoming.join(format!(".{id}"));
-        let _ = fs::remove_file(&path);
-        let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path)?;
+        let create = || OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path);
+        if !own_folder::is_ours(&self.incoming) {
+            self.make_folders()?;
+            own_folder::make(&self.incoming)?;
+        }
+        let file = create().or_else(|error| fs::remove_file(&path).map_or(Err(error), |()| create()))?;
         Ok(Incoming { id, path, file, hash: Sha256::new(), bytes: 0, is_kept: false })
     }
 
@@ -154,12 +162,15 @@ impl Store {
         }
         let path = path_of(&self.folder, incoming.id);
         own_folder::make(path.parent().unwrap_or(&self.folder))?;
+        mark(&incoming.file);
         fs::rename(&incoming.path, path)?;
         incoming.is_kept = true;
-        self.verified.insert(incoming.id, Instant::now());
+        self.verified.insert(incoming.id);
         self.bytes += incoming.bytes;
-        if self.bytes > self.max_bytes {
+        if self.bytes > self.evicts_at_bytes {
             self.evict(in_use)?;
+            // Each eviction reads the whole directory, so one that frees too little is not repeated for every blob.
+            self.evicts_at_bytes = self.max_bytes.max(self.bytes + self.max_bytes / 16);
         }
         Ok(true)
     }
@@ -179,7 +190,7 @@ impl Store {
             }
             // Another machine's clock may have written that time: a time in the future counts as recent.
             let is_recent = wall_clock().duration_since(used).map_or(true, |age| age < RECENT_SPAN);
-            let is_own = self.verified.contains_key(&id);
+            let is_own = self.verified.contains(&id);
             if !in_use(id) && (is_own || !is_recent) && fs::remove_file(path_of(&self.folder, id)).is_ok() {
                 self.verified.remove(&id);
                 self.bytes -= bytes;
@@ -226,7 +237,7 @@ fn parse(name: &[u8]) -> Option<BlobId> {
     Some(BlobId(id))
 }
 
-fn hash_of(mut file: &File) -> io::Result<BlobId> {
+pub(super) fn hash_of(mut file: &File) -> io::Result<BlobId> {
     let mut hash = Sha256::new();
     let mut buffer = vec![0; READ_BYTES];
     loop {
@@ -237,16 +248,17 @@ fn hash_of(mut file: &File) -> io::Result<BlobId> {
     }
 }
 
-fn age(data: &fs::Metadata) -> Duration {
-    data.modified().ok().and_then(|at| wall_clock().duration_since(at).ok()).unwrap_or_default()
+/// Returns the nanoseconds of the modification time that marks a blob as verified. Any write replaces them. They differ after a
+/// reboot, because blobs are not synced.
+fn verified_nanos() -> u32 {
+    static NANOS: LazyLock<u32> = LazyLock::new(|| crc32fast::hash(machine::boot().as_bytes()) % 999_999_999 + 1);
+    *NANOS
 }
 
-#[expect(
-    clippy::disallowed_methods,
-    reason = "files have no other time; a wrong one makes a content be sent once more"
-)]
-fn wall_clock() -> SystemTime {
-    SystemTime::now()
+/// Marks a blob as verified and recently used.
+fn mark(file: &File) {
+    let seconds = wall_clock().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs().saturating_sub(1);
+    let _ = file.set_modified(SystemTime::UNIX_EPOCH + Duration::new(seconds, verified_nanos()));
 }
 
 #[cfg(test)]

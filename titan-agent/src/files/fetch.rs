@@ -5,19 +5,22 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque, btree_map};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
-use titan_proto::files::{BlobId, Content, Entry, EntryKind, FileSet, MAX_PIECE_BYTES};
+use titan_proto::files::{BlobId, Content, Entry, EntryKind, FileSet, MAX_PIECE_BYTES, is_inside};
 use titan_proto::id::AttemptId;
 use titan_proto::message::Outcome;
 
 use super::blobs::{Incoming, Store};
 use super::{Order, Staged, Told};
-use crate::room;
+use crate::{cache, room};
 
 /// Most bytes that are asked for and haven't come.
 const MAX_ASKED_BYTES: u64 = 16 << 20;
 /// Most pieces that are asked for and haven't come.
 const MAX_ASKED: usize = 256;
+/// Time per content for which a set is not checked again. A check is needed only because users may delete the cache.
+const CHECK_INTERVAL_PER_BLOB: Duration = Duration::from_millis(1);
 
 /// State of the files and contents that attempts need.
 #[derive(Default)]
@@ -33,9 +36,11 @@ pub(super) struct Fetcher {
     sets: BTreeMap<FileSet, Set>,
     /// Sets of the attempts that aren't over.
     attempts: BTreeMap<AttemptId, Vec<FileSet>>,
-    /// Contents for which attempts still wait.
-    missing: BTreeMap<AttemptId, BTreeSet<BlobId>>,
-    /// Number of attempts that need a content.
+    /// Attempts that wait for contents.
+    waiting: BTreeSet<AttemptId>,
+    /// Contents that are being fetched, for each set that lacks some.
+    missing: BTreeMap<FileSet, BTreeSet<BlobId>>,
+    /// Number of sets that need a content. A job's set needs its contents until the agent exits.
     users: BTreeMap<BlobId, u32>,
     downloads: BTreeMap<BlobId, Download>,
     /// Contents that weren't asked for completely yet.
@@ -56,6 +61,10 @@ struct Set {
     contents: BTreeMap<BlobId, u64>,
     /// Reason why no task may have this set.
     problem: Option<String>,
+    /// True if its contents are counted in [`Fetcher::users`].
+    is_used: bool,
+    /// When the stores were last searched for its contents.
+    checked_at: Option<Instant>,
 }
 
 #[derive(Debug)]
@@ -91,6 +100,7 @@ impl Fetcher {
             Order::Bytes { stream, data } => self.on_bytes(stream, &data),
             Order::Piece { stream, failure } => self.on_piece(stream, failure),
             Order::Release { attempt } => self.release(attempt),
+            Order::Delete(path) => cache::remove(&path),
         }
         self.ask();
         std::mem::take(&mut self.told)
@@ -103,28 +113,32 @@ impl Fetcher {
             self.sets.remove(&FileSet::Attempt(attempt));
             return self.fail(attempt, Outcome::failed(problem));
         }
-        let wanted = self.contents_of(&sets);
+        let requested = sets.iter().try_for_each(|set| self.request_missing(*set));
         self.attempts.insert(attempt, sets);
-        let missing = self.find_missing(&wanted);
-        for blob in wanted.keys() {
-            *self.users.entry(*blob).or_default() += 1;
+        match requested {
+            Ok(()) => self.report_if_staged(attempt),
+            Err(outcome) => self.fail(attempt, outcome),
         }
-        match missing {
-            Ok(missing) => drop(self.missing.insert(attempt, missing)),
-            Err(outcome) => return self.fail(attempt, outcome),
-        }
-        self.tell_staged(attempt);
     }
 
-    fn find_missing(&mut self, wanted: &BTreeMap<BlobId, u64>) -> Result<BTreeSet<BlobId>, Outcome> {
-        if wanted.is_empty() {
-            return Ok(BTreeSet::new());
+    /// Queues the downloads that a set needs. The time that this takes per attempt does not grow with a job's set.
+    fn request_missing(&mut self, id: FileSet) -> Result<(), Outcome> {
+        let is_checked = |set: &Set| {
+            set.checked_at.is_some_and(|at| at.elapsed() < CHECK_INTERVAL_PER_BLOB * set.contents.len() as u32)
+        };
+        if self.missing.contains_key(&id)
+            || self.sets.get(&id).is_none_or(|set| set.contents.is_empty() || is_checked(set))
+        {
+            return Ok(());
         }
         if self.stores.is_empty() && !self.open_next() {
             return Err(self.cannot_keep());
         }
-        let mut missing = BTreeSet::new();
-        for (&blob, &bytes) in wanted {
+        let set = self.sets.get_mut(&id).expect("it was looked up above");
+        if !std::mem::replace(&mut set.is_used, true) {
+            set.contents.keys().for_each(|blob| *self.users.entry(*blob).or_default() += 1);
+        }
+        for (&blob, &bytes) in &set.contents {
             match self.downloads.entry(blob) {
                 btree_map::Entry::Vacant(_) if self.stores.iter_mut().any(|store| store.has(blob, bytes)) => continue,
                 btree_map::Entry::Vacant(free) => {
@@ -133,31 +147,44 @@ impl Fetcher {
                 }
                 btree_map::Entry::Occupied(_) => {}
             }
-            missing.insert(blob);
+            self.missing.entry(id).or_default().insert(blob);
         }
-        Ok(missing)
+        set.checked_at = Some(Instant::now());
+        Ok(())
     }
 
     fn sets_of<'a>(&'a self, sets: &'a [FileSet]) -> impl Iterator<Item = &'a Set> {
         sets.iter().filter_map(|set| self.sets.get(set))
     }
 
-    fn contents_of(&self, sets: &[FileSet]) -> BTreeMap<BlobId, u64> {
-        self.sets_of(sets).flat_map(|set| &set.contents).map(|(blob, bytes)| (*blob, *bytes)).collect()
+    /// Returns the waiting attempts that need a set.
+    fn waiting_for(&self, set: FileSet) -> Vec<AttemptId> {
+        match set {
+            FileSet::Attempt(attempt) => self.waiting.get(&attempt).copied().into_iter().collect(),
+            FileSet::Job(_) => self.waiting.iter().copied().filter(|it| self.attempts[it].contains(&set)).collect(),
+        }
     }
 
-    fn tell_staged(&mut self, attempt: AttemptId) {
-        if self.missing.get(&attempt).is_none_or(|missing| !missing.is_empty()) {
+    fn report_if_staged(&mut self, attempt: AttemptId) {
+        let sets = &self.attempts[&attempt];
+        if sets.iter().any(|set| self.missing.contains_key(set)) {
+            self.waiting.insert(attempt);
             return;
         }
-        self.missing.remove(&attempt);
-        let sets = self.sets_of(&self.attempts[&attempt]).map(|set| Arc::clone(&set.entries)).collect();
-        let stores = self.stores.iter().map(|store| store.folder.clone()).collect();
-        self.told.push(Told::Staged { attempt, staged: Ok(Staged { sets, stores }) });
+        self.waiting.remove(&attempt);
+        let mut staged =
+            Staged { stores: self.stores.iter().map(|store| store.folder.clone()).collect(), ..Staged::default() };
+        for (id, set) in sets.iter().filter_map(|id| self.sets.get_key_value(id)) {
+            match id {
+                FileSet::Job(_) => staged.shared = Some(Arc::clone(&set.entries)),
+                FileSet::Attempt(_) => staged.own = Arc::clone(&set.entries),
+            }
+        }
+        self.told.push(Told::Staged { attempt, staged: Ok(staged) });
     }
 
     fn fail(&mut self, attempt: AttemptId, outcome: Outcome) {
-        self.missing.remove(&attempt);
+        self.waiting.remove(&attempt);
         self.told.push(Told::Staged { attempt, staged: Err(outcome) });
     }
 
@@ -236,13 +263,12 @@ impl Fetcher {
         match store.finish(incoming, |blob| users.contains_key(&blob)) {
             Ok(true) => {
                 self.downloads.remove(&blob);
-                let waiting =
-                    self.missing.iter_mut().filter_map(|(attempt, missing)| missing.remove(&blob).then_some(*attempt));
-                for attempt in waiting.collect::<Vec<_>>() {
-                    self.tell_staged(attempt);
+                let complete = self.missing.extract_if(.., |_, missing| missing.remove(&blob) && missing.is_empty());
+                for set in complete.map(|(set, _)| set).collect::<Vec<_>>() {
+                    self.waiting_for(set).into_iter().for_each(|attempt| self.report_if_staged(attempt));
                 }
             }
-            Ok(false) => self.give_up(blob, &Outcome::inputs_moved("an input file changed during the upload")),
+            Ok(false) => self.give_up(blob, &Outcome::inputs_moved(self.describe_change(blob))),
             Err(error) => self.move_on(blob, &error),
         }
     }
@@ -251,16 +277,27 @@ impl Fetcher {
     fn give_up(&mut self, blob: BlobId, outcome: &Outcome) {
         self.downloads.remove(&blob);
         self.queue.retain(|queued| *queued != blob);
-        let waiting = self.missing.iter().filter(|(_, missing)| missing.contains(&blob)).map(|(attempt, _)| *attempt);
-        for attempt in waiting.collect::<Vec<_>>() {
-            self.fail(attempt, outcome.clone());
+        let incomplete = self.missing.extract_if(.., |_, missing| missing.contains(&blob));
+        for set in incomplete.map(|(set, _)| set).collect::<Vec<_>>() {
+            self.sets.entry(set).or_default().checked_at = None;
+            self.waiting_for(set).into_iter().for_each(|attempt| self.fail(attempt, outcome.clone()));
         }
     }
 
+    /// Names the input whose content did not match its hash.
+    fn describe_change(&self, blob: BlobId) -> String {
+        let mut entries = self.sets.values().flat_map(|set| set.entries.iter());
+        let changed = entries.find(|entry| content(entry).is_some_and(|(of_entry, _)| of_entry == blob));
+        super::place::changed(changed.map_or(&[], |entry| &entry.place))
+    }
+
     fn release(&mut self, attempt: AttemptId) {
-        let Some(sets) = self.attempts.remove(&attempt) else { return };
-        self.missing.remove(&attempt);
-        for blob in self.contents_of(&sets).into_keys() {
+        self.attempts.remove(&attempt);
+        self.waiting.remove(&attempt);
+        self.missing.remove(&FileSet::Attempt(attempt));
+        let Some(set) = self.sets.remove(&FileSet::Attempt(attempt)).filter(|set| set.is_used) else { return };
+        let downloads = self.downloads.len();
+        for blob in set.contents.into_keys() {
             if let Some(users) = self.users.get_mut(&blob) {
                 *users -= 1;
                 if *users == 0 {
@@ -270,8 +307,9 @@ impl Fetcher {
                 }
             }
         }
-        self.queue.retain(|queued| self.downloads.contains_key(queued));
-        self.sets.remove(&FileSet::Attempt(attempt));
+        if self.downloads.len() < downloads {
+            self.queue.retain(|queued| self.downloads.contains_key(queued));
+        }
     }
 
     fn ask(&mut self) {
@@ -317,7 +355,7 @@ impl Set {
     fn extend(&mut self, entries: Vec<Entry>) {
         for entry in &entries {
             self.contents.extend(content(entry));
-            self.problem = self.problem.take().or_else(|| entry.problem());
+            self.problem = self.problem.take().or_else(|| entry.problem().filter(|_| !is_inside(&entry.place)));
         }
         Arc::make_mut(&mut self.entries).extend(entries);
     }

@@ -3,15 +3,22 @@
 //!
 //! # Layout
 //! - this file: the thread that fetches, so that no disk holds up the deciding thread.
-//! - [`fetch`]: which contents are missing, and what is asked for next.
-//! - [`blobs`]: the contents that are kept on this host.
-//! - [`place`]: puts entries into a task's folder.
-//! - [`collect`]: collects the outputs that a task declared from its folder.
+//! - `fetch`: which contents are missing, and what is asked for next.
+//! - `blobs`: the contents that are kept on this host.
+//! - `place`: puts one entry into a task directory.
+//! - `workspace`: a task directory that knows its inputs; `pool`: reuses them within a batch; `parked`: across batches.
+//! - `collect`: finds the outputs that a task declared; [`archive`]: directory trees as a stream.
+//! - `kept`: files that were not downloaded.
 
+pub mod archive;
 mod blobs;
 pub(crate) mod collect;
 mod fetch;
+pub(crate) mod kept;
+pub(crate) mod parked;
 pub(crate) mod place;
+pub(crate) mod pool;
+pub(crate) mod workspace;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -29,7 +36,10 @@ use fetch::Fetcher;
 /// Entries for one task's folder, and the folders that hold their contents.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Staged {
-    pub(crate) sets: Vec<Arc<Vec<Entry>>>,
+    /// The inputs of all tasks of the job, sorted by path.
+    pub(crate) shared: Option<Arc<Vec<Entry>>>,
+    /// The inputs of this task alone.
+    pub(crate) own: Arc<Vec<Entry>>,
     /// Folders of the stores. Each content is in one of them.
     pub(crate) stores: Vec<PathBuf>,
 }
@@ -47,6 +57,8 @@ pub(crate) enum Order {
     Piece { stream: u64, failure: Option<String> },
     /// Releases the files of an attempt that is over.
     Release { attempt: AttemptId },
+    /// Deletes a directory tree.
+    Delete(PathBuf),
 }
 
 /// News for the deciding thread.

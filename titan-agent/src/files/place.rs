@@ -1,89 +1,173 @@
-//! Puts entries into a task's folder. A task has files of its own: its changes reach neither the contents that are kept on the host nor the
-//! originals on the manager's machine. So files are cloned where the file system can do that and copied elsewhere, never linked: through a
-//! link a task could change the original, and programs such as gzip refuse files with two names.
+//! Puts an entry into a task directory. A task's changes must reach neither the host cache nor the originals, so files are cloned
+//! where the file system supports it and copied elsewhere, never linked. Programs such as gzip also refuse files with two names.
 
 use std::ffi::OsStr;
-use std::fs::{self, File, FileTimes, OpenOptions, Permissions};
-use std::io;
+use std::fs::{self, File, Metadata, OpenOptions, Permissions};
+use std::io::{self, Read, Seek, SeekFrom};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt, symlink};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use titan_proto::files::{Content, Entry, EntryKind, OutputPattern};
+use titan_proto::files::{BlobId, Content, Entry, EntryKind, parents, stays_inside};
 use titan_proto::message::Outcome;
 
-use super::{Staged, blobs};
+use super::blobs;
+use crate::cache;
 
-/// Puts all entries into the folder, and makes the folders that outputs go to. The error is the task's outcome.
-pub(crate) fn place(folder: &Path, staged: &Staged, outputs: &[OutputPattern], host: &str) -> Result<(), Outcome> {
-    for entry in staged.sets.iter().flat_map(|set| set.iter()) {
-        put(folder, entry, staged).map_err(|error| failure(entry, host, &error))?;
-    }
-    // Folders get their modes last, since a read-only folder has to be filled before.
-    let folders = staged.sets.iter().flat_map(|set| set.iter()).filter(|entry| entry.kind == EntryKind::Folder);
-    for entry in folders.collect::<Vec<_>>().into_iter().rev() {
-        let opened = File::open(folder.join(path(&entry.place)));
-        opened.and_then(|folder| finish(&folder, entry)).map_err(|error| failure(entry, host, &error))?;
-    }
-    outputs.iter().try_for_each(|output| fs::create_dir_all(folder.join(path(&output.known_folder())))).map_err(
-        |error| Outcome::failed_by_machine(format!("cannot create a directory for the outputs on {host}: {error}")),
-    )
+/// Reason why an entry cannot be put into a task directory.
+#[derive(Debug)]
+pub(crate) enum PlaceError {
+    /// The input is missing or was modified.
+    Moved(String),
+    Io {
+        place: Vec<u8>,
+        error: io::Error,
+    },
 }
 
-fn failure(entry: &Entry, host: &str, error: &io::Error) -> Outcome {
-    let place = path(&entry.place).display();
-    match (&entry.kind, error.kind()) {
-        (EntryKind::File { content: Content::Here(from), .. }, io::ErrorKind::NotFound) => {
-            Outcome::inputs_moved(format!("input {} no longer exists", path(from).display()))
+impl PlaceError {
+    pub(crate) fn at(place: &[u8]) -> impl Fn(io::Error) -> Self {
+        move |error| Self::Io { place: place.to_vec(), error }
+    }
+
+    pub(crate) fn is_disk_full(&self) -> bool {
+        matches!(self, Self::Io { error, .. } if matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded))
+    }
+
+    pub(crate) fn into_outcome(self, host: &str) -> Outcome {
+        match self {
+            Self::Moved(reason) => Outcome::inputs_moved(reason),
+            Self::Io { place, error } if place.is_empty() => {
+                Outcome::failed_by_machine(format!("cannot create a scratch directory on {host}: {error}"))
+            }
+            Self::Io { place, error } => Outcome::failed_by_machine(format!(
+                "cannot create {} in the task directory on {host}: {error}",
+                path(&place).display()
+            )),
         }
-        _ => Outcome::failed_by_machine(format!("cannot copy input {place} to the task directory on {host}: {error}")),
     }
 }
 
-pub(super) fn path(bytes: &[u8]) -> &Path {
+/// Describes an input whose content does not match its hash.
+pub(super) fn changed(place: &[u8]) -> String {
+    format!("input '{}' was modified after Titan had read it", path(place).display())
+}
+
+pub(crate) fn path(bytes: &[u8]) -> &Path {
     Path::new(OsStr::from_bytes(bytes))
 }
 
-fn put(folder: &Path, entry: &Entry, staged: &Staged) -> io::Result<()> {
-    let to = folder.join(path(&entry.place));
-    if let Some(parent) = to.parent() {
-        fs::create_dir_all(parent)?;
-    }
-    // A file in the way is removed: if two sets have the same path, the last one counts.
-    if entry.kind != EntryKind::Folder
-        && let Err(error) = fs::remove_file(&to)
-        && error.kind() != io::ErrorKind::NotFound
-    {
-        return Err(error);
-    }
-    let file = match &entry.kind {
-        EntryKind::Folder => return fs::create_dir_all(&to),
-        EntryKind::Link { target } => return symlink(path(target), &to),
-        EntryKind::File { bytes: 0, .. } => create(&to)?,
-        EntryKind::File { content: Content::Blob(blob), .. } => copy(&blobs::find(&staged.stores, *blob), &to)?,
-        EntryKind::File { content: Content::Here(from), .. } => copy(path(from), &to)?,
-        EntryKind::File { content: Content::Follows, .. } => {
-            return Err(io::Error::other("the file contents are missing"));
+/// Creates a directory and those above it. A symlink that leaves the task directory is replaced, so nothing is written through it.
+pub(crate) fn create_directories(root: &Path, place: &[u8]) -> io::Result<()> {
+    for place in parents(place).chain([place]).filter(|place| !place.is_empty()) {
+        let directory = root.join(path(place));
+        let is_inner_link = || fs::read_link(&directory).is_ok_and(|to| stays_inside(place, to.as_os_str().as_bytes()));
+        match fs::symlink_metadata(&directory) {
+            Ok(metadata)
+                if metadata.is_dir() || (is_inner_link() && is_within(root, &directory) && directory.is_dir()) =>
+            {
+                continue;
+            }
+            Ok(_) => fs::remove_file(&directory)?,
+            Err(_) => {}
         }
-    };
-    finish(&file, entry)
-}
-
-/// Copies a file. If the file system can do that, the two share their bytes until one of them is changed.
-fn copy(from: &Path, to: &Path) -> io::Result<File> {
-    let (mut source, mut copy) = (File::open(from)?, create(to)?);
-    if rustix::fs::ioctl_ficlone(&copy, &source).is_err() {
-        io::copy(&mut source, &mut copy)?;
+        fs::create_dir(&directory)?;
     }
-    Ok(copy)
+    Ok(())
 }
 
-fn create(path: &Path) -> io::Result<File> {
-    OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)
+/// Returns false if a path resolves to something outside `root`.
+pub(crate) fn is_within(root: &Path, path: &Path) -> bool {
+    match (fs::canonicalize(root), fs::canonicalize(path)) {
+        (Ok(root), Ok(path)) => path.starts_with(root),
+        // A missing path leads nowhere.
+        _ => true,
+    }
 }
 
-/// Sets the mode and the time of a file or folder.
-fn finish(file: &File, entry: &Entry) -> io::Result<()> {
-    file.set_times(FileTimes::new().set_modified(entry.modified()))?;
+/// Creates an entry in an existing directory, in place of whatever is there. A directory gets its mode later, from [`set_metadata`].
+pub(super) fn put(root: &Path, entry: &Entry, stores: &[PathBuf]) -> Result<Metadata, PlaceError> {
+    let (to, cannot) = (root.join(path(&entry.place)), PlaceError::at(&entry.place));
+    let (bytes, content) = match &entry.kind {
+        EntryKind::Folder => {
+            return create_directories(root, &entry.place).and_then(|()| fs::symlink_metadata(&to)).map_err(cannot);
+        }
+        EntryKind::Link { target } => {
+            return replacing(&to, || symlink(path(target), &to))
+                .and_then(|()| fs::symlink_metadata(&to))
+                .map_err(cannot);
+        }
+        EntryKind::File { bytes, content } => (*bytes, content),
+    };
+    let mut file = replacing(&to, || create(&to)).map_err(&cannot)?;
+    let open = |from: &[u8]| {
+        File::open(path(from)).map_err(|error| match error.kind() {
+            io::ErrorKind::NotFound => PlaceError::Moved(format!("input {} no longer exists", path(from).display())),
+            _ => cannot(error),
+        })
+    };
+    match content {
+        _ if bytes == 0 => {}
+        Content::Blob(blob) => {
+            File::open(blobs::find(stores, *blob)).and_then(|mut from| copy(&mut from, &mut file)).map_err(&cannot)?
+        }
+        Content::Here(from) => copy(&mut open(from)?, &mut file).map_err(&cannot)?,
+        Content::LocalBlob { blob, path, offset } => {
+            if !copy_verified(open(path)?, (*offset, bytes), entry, *blob, &mut file).map_err(&cannot)? {
+                return Err(PlaceError::Moved(changed(&entry.place)));
+            }
+        }
+        Content::Follows | Content::FollowsUnchanged => {
+            return Err(cannot(io::Error::other("the file contents are missing")));
+        }
+    }
+    set_metadata(&file, entry).and_then(|()| file.metadata()).map_err(cannot)
+}
+
+fn replacing<T>(path: &Path, create: impl Fn() -> io::Result<T>) -> io::Result<T> {
+    match create() {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
+            cache::remove(path);
+            create()
+        }
+        created => created,
+    }
+}
+
+/// Copies a file. If the file system supports it, the two share their blocks until one is changed.
+pub(super) fn copy(from: &mut File, to: &mut File) -> io::Result<()> {
+    rustix::fs::ioctl_ficlone(&*to, &*from).or_else(|_| io::copy(from, to).map(drop))
+}
+
+/// Copies a range of a file. Returns false if the copy does not have the expected hash.
+fn copy_verified(
+    mut from: File,
+    (offset, bytes): (u64, u64),
+    entry: &Entry,
+    blob: BlobId,
+    to: &mut File,
+) -> io::Result<bool> {
+    let is_original =
+        |file: &File| file.metadata().is_ok_and(|it| it.len() == bytes && it.modified().ok() == Some(entry.modified()));
+    if offset == 0 && is_original(&from) {
+        copy(&mut from, to)?;
+        if is_original(&from) {
+            return Ok(true);
+        }
+    } else {
+        from.seek(SeekFrom::Start(offset))?;
+        io::copy(&mut from.take(bytes), to)?;
+    }
+    to.rewind()?;
+    Ok(blobs::hash_of(to)? == blob)
+}
+
+pub(super) fn create(path: &Path) -> io::Result<File> {
+    OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(path)
+}
+
+/// Sets the mode and the modification time of a file or directory.
+pub(super) fn set_metadata(file: &File, entry: &Entry) -> io::Result<()> {
+    file.set_modified(entry.modified())?;
     file.set_permissions(Permissions::from_mode(entry.mode & 0o7777))
 }

@@ -67,12 +67,12 @@ fn stdin(attempt: &Attempt, folder: Option<&Path>) -> Result<Option<File>, Outco
     File::open(&path).map(Some).map_err(problem)
 }
 
-/// Returns the folder that the attempt runs in. None: the agent's own.
+/// Returns the existing directory that the attempt runs in. `None`: the agent's own, or a scratch directory.
 pub(super) fn folder(attempt: &Attempt) -> Result<Option<PathBuf>, Outcome> {
     let here = &attempt.here.host;
     let own = attempt.command.folder.clone().map(Workdir::Folder);
     match own.as_ref().unwrap_or(&attempt.job.spec.workdir) {
-        Workdir::Inherited => Ok(None),
+        Workdir::Inherited | Workdir::Scratch => Ok(None),
         Workdir::Folder(path) => {
             let path = from_home(Path::new(OsStr::from_bytes(path)));
             match fs::metadata(&path) {
@@ -84,9 +84,6 @@ pub(super) fn folder(attempt: &Attempt) -> Result<Option<PathBuf>, Outcome> {
                 _ => Err(Outcome::failed_by_host(format!("directory {} does not exist on {here}", path.display()))),
             }
         }
-        Workdir::Scratch => attempt.here.scratch.make(attempt.id).map(Some).map_err(|error| {
-            Outcome::failed_by_machine(format!("cannot create a scratch directory on {here}: {error}"))
-        }),
     }
 }
 

@@ -8,12 +8,13 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
+use titan_proto::command::{SETUP_DIRECTORY, VENV_DIRECTORY};
 use titan_proto::message::Outcome;
 
 use super::Attempt;
 
 /// Variables that no task inherits: those for the agent, and those of a task in which titan itself runs.
-const NOT_INHERITED: [&str; 9] = [
+const NOT_INHERITED: [&str; 11] = [
     crate::faults::VARIABLE,
     super::watcher::VARIABLE,
     super::lease::VARIABLE,
@@ -23,6 +24,8 @@ const NOT_INHERITED: [&str; 9] = [
     "TITAN_ATTEMPT",
     "TITAN_SLOT",
     SETUP_FILE,
+    SETUP_DIRECTORY,
+    VENV_DIRECTORY,
 ];
 
 /// Variable that names the file in which a setup leaves its environment.

@@ -6,13 +6,15 @@ use std::ffi::{CStr, CString};
 use std::fs;
 use std::sync::{Arc, Mutex, OnceLock};
 
-use titan_proto::command::CommandJob;
+use titan_proto::command::{CommandJob, GPU_RESOURCE, WHOLE_GPU};
+use titan_proto::message::Outcome;
 
 use super::Attempt;
 use super::cgroup::{Cgroups, TaskCgroup};
 use super::cores::Cores;
 use super::environment::Environment;
 use super::exhaustion::Exhaustion;
+use crate::gpu::{Assignment, Gpus, Wish};
 use crate::panics::lock;
 
 /// Difference between the `oom_score_adj` of a task and the agent's. The kernel kills the task first, as if it used half of
@@ -28,6 +30,7 @@ pub(crate) struct Shares {
     /// Cgroups for tasks. The first task that asks for memory looks for them.
     cgroups: OnceLock<Option<Cgroups>>,
     pub(super) exhaustion: Exhaustion,
+    pub(crate) gpus: Arc<Gpus>,
 }
 
 /// Resources that one attempt has until this is dropped.
@@ -38,11 +41,33 @@ pub(super) struct Share {
     cpus: u32,
     cores: Cores,
     resources: Vec<(String, Vec<u32>)>,
+    gpus: Option<Assignment>,
 }
 
 impl Shares {
-    /// Takes what a task of that job asks for: the lowest numbers that are free. The manager has counted them, so there are enough.
-    pub(super) fn take(self: &Arc<Self>, job: &CommandJob) -> Share {
+    /// Takes what an attempt asks for. It may have to wait for a GPU, since only its environment tells which ones it may use.
+    pub(super) fn take(
+        self: &Arc<Self>,
+        attempt: &Attempt,
+        environment: &Environment,
+        is_stopped: impl Fn() -> bool,
+    ) -> Result<Share, Outcome> {
+        let job = &attempt.job.spec;
+        let counted = job.resources.iter().find(|(name, _)| name == GPU_RESOURCE).map_or(0, |(_, count)| *count);
+        let wish = Wish {
+            thousandths: job.gpu_thousandths.max(counted.saturating_mul(WHOLE_GPU)),
+            skips_occupied: job.gpu_thousandths > 0,
+        };
+        let variable = |name: &str| environment.get(name).map(|value| value.to_string_lossy().into_owned());
+        let gpus = (wish.thousandths > 0).then(|| self.gpus.assign(wish, &variable, &attempt.here.host, is_stopped));
+        let gpus = gpus.transpose()?;
+        let mut share = self.take_counted(job);
+        share.gpus = gpus;
+        Ok(share)
+    }
+
+    /// Takes the lowest free numbers of each resource. The manager has counted them, so there are enough.
+    fn take_counted(self: &Arc<Self>, job: &CommandJob) -> Share {
         let mut taken = lock(&self.taken);
         let mut resources = Vec::new();
         for (name, count) in &job.resources {
@@ -52,7 +77,7 @@ impl Shares {
             resources.push((name.clone(), numbers));
         }
         drop(taken);
-        Share { shares: Arc::clone(self), cpus: job.cpus, cores: Cores::keep(job.cpus as usize), resources }
+        Share { shares: Arc::clone(self), cpus: job.cpus, cores: Cores::keep(job.cpus as usize), resources, gpus: None }
     }
 
     /// Makes a cgroup that limits the attempt's memory, if it asked for memory and the host allows cgroups.
@@ -71,12 +96,11 @@ impl Share {
         }
         for (name, numbers) in &self.resources {
             let list = numbers.iter().map(u32::to_string).collect::<Vec<_>>().join(",");
-            if name == "gpu" {
-                let own = environment.get("CUDA_VISIBLE_DEVICES").map(|own| own.to_string_lossy().into_owned());
-                environment.set("CUDA_VISIBLE_DEVICES", devices(numbers, own.as_deref()));
-            }
             let name: String = name.to_ascii_uppercase().replace(|c: char| !c.is_ascii_alphanumeric(), "_");
             environment.set(format!("TITAN_RESOURCE_{name}"), list);
+        }
+        for (name, value) in self.gpus.iter().flat_map(|gpus| &gpus.variables) {
+            environment.set(name, value);
         }
     }
 
@@ -88,14 +112,6 @@ impl Share {
             let _ = rustix::process::nice(nice);
         }
     }
-}
-
-/// Returns the devices with these numbers, counted among those that the agent itself was given. An engine such as Slurm gives it a part of the
-/// host's devices.
-fn devices(numbers: &[u32], own: Option<&str>) -> String {
-    let own: Vec<&str> = own.unwrap_or_default().split(',').map(str::trim).filter(|one| !one.is_empty()).collect();
-    let device = |number: &u32| own.get(*number as usize).map_or_else(|| number.to_string(), |one| (*one).to_owned());
-    numbers.iter().map(device).collect::<Vec<_>>().join(",")
 }
 
 impl Drop for Share {
@@ -147,24 +163,16 @@ mod tests {
     }
 
     #[test]
-    fn devices_are_those_of_the_agent() {
-        assert_eq!(devices(&[0, 2], Some("3,GPU-7, 5")), "3,5");
-        assert_eq!(devices(&[1], Some("3")), "1");
-        assert_eq!((devices(&[1], None), devices(&[], Some("3"))), ("1".to_owned(), String::new()));
-    }
-
-    #[test]
     fn resources_are_given_out_once_and_come_back() {
         let shares = Arc::new(Shares::default());
         let job = CommandJob { resources: vec![("gpu".to_owned(), 2)], ..CommandJob::default() };
-        let first = shares.take(&job);
-        let second = shares.take(&job);
+        let first = shares.take_counted(&job);
+        let second = shares.take_counted(&job);
         assert_eq!((&first.resources[0].1, &second.resources[0].1), (&vec![0, 1], &vec![2, 3]));
         drop(first);
-        assert_eq!(shares.take(&job).resources[0].1, [0, 1]);
+        assert_eq!(shares.take_counted(&job).resources[0].1, [0, 1]);
         let mut environment = Environment::default();
         second.tell(&mut environment);
-        assert_eq!(environment.get("CUDA_VISIBLE_DEVICES"), Some(OsStr::new("2,3")));
         assert_eq!(environment.get("TITAN_RESOURCE_GPU"), Some(OsStr::new("2,3")));
     }
 }

@@ -14,13 +14,16 @@
 //! - [`cgroup`]: memory limits that the kernel enforces; [`exhaustion`]: tells whether the kernel has just killed something for memory.
 //! - [`service`]: commands that run as long as others need them.
 //! - [`setup`]: runs a job's setup on the host before its first task.
-//! - [`scratch`]: folders that go with their attempt.
+//! - [`scratch`]: the agent's scratch directory; [`directory`]: an attempt's task directory in it.
+//! - [`outputs`]: sends a task's files; [`checkpoint`]: restores and saves its checkpoint.
 //! - [`watcher`]: the process above the agent that ends what a dead agent leaves; [`lease`]: lets it end an agent that stands
 //!   still when its lease is over.
 
 mod cgroup;
+mod checkpoint;
 mod command;
 mod cores;
+mod directory;
 mod environment;
 mod exhaustion;
 mod exits;
@@ -29,6 +32,7 @@ pub(crate) mod lease;
 mod limits;
 mod line;
 pub(crate) mod output;
+mod outputs;
 mod overflow;
 mod run;
 mod scratch;
@@ -40,20 +44,25 @@ mod start;
 mod tree;
 pub(crate) mod watcher;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, PipeReader, PipeWriter, Write};
-use std::sync::{Arc, Mutex};
+use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockWriteGuard};
+use std::time::{Duration, Instant};
 
 use rustix::process::Rlimit;
 use titan_proto::command::{CommandJob, CommandTask};
 use titan_proto::id::{AttemptId, JobId, TaskId};
-use titan_proto::message::{MAX_SLOTS, Outcome};
+use titan_proto::message::{Configure, MAX_REASON_CHARS, MAX_SLOTS, Outcome, ToManager};
 use titan_proto::service::Endpoint;
 
 use crate::core::Computed;
 use crate::crew::{Backlog, Crew, Turn};
 use crate::descriptors;
-use crate::files::Staged;
+use crate::files::kept::KeptStore;
+use crate::files::pool::Pool;
+use crate::files::{Staged, parked};
+use crate::gpu::Gpus;
 use crate::panics::{self, lock};
 use crate::room;
 use environment::Inherited;
@@ -63,7 +72,7 @@ pub(crate) use scratch::ScratchRoot;
 use search::Found;
 use service::Replica;
 use service::known::Known;
-pub(crate) use tree::{end_everything, reap_orphans};
+pub(crate) use tree::{descendants, end_everything, reap_orphans};
 
 /// Number of files that a running attempt has open: two pipes of its output, both ends of the pipe that stops it, and its pidfd. While it
 /// is spawned there are also the ends that become its own, its cgroup's file and, in the child alone, its `oom_score_adj`.
@@ -75,14 +84,21 @@ const STACK_BYTES: usize = 256 << 10;
 /// Size from which on output is passed on at once, in bytes.
 const URGENT_BYTES: usize = 4 << 10;
 
+/// Maximum number of different warnings that an agent sends.
+const MAX_WARNINGS: usize = 20;
+
 /// News from an attempt's thread.
 pub(crate) enum AttemptNews {
     /// The attempt begins, after it has waited for a slot.
     Begun,
     /// The task has written something.
     Wrote(Vec<u8>),
-    /// Processes with these names were ended, which the task had left running.
-    Left(TaskId, String),
+    /// A message for the manager.
+    Message(ToManager),
+    /// The next part of a checkpoint.
+    CheckpointData(Vec<u8>),
+    /// The end of a checkpoint, with its length and CRC-32 if it is complete.
+    CheckpointEnd(TaskId, Option<(u64, u32)>),
     /// A replica of a service is ready at that place.
     Ready(Endpoint),
     /// A replica has written something for its log.
@@ -107,17 +123,66 @@ pub(crate) struct Here {
     pub(crate) services: Arc<Known>,
     /// Limit of open files for tasks. None: the agent's own.
     open_files: Option<Rlimit>,
+    pool: Arc<Pool>,
+    kept: KeptStore,
+    cache_bytes: u64,
+    /// The end and the length of the host's allocation.
+    allocation: Option<(Instant, Duration)>,
+    /// Number of managers that have taken the agent over.
+    pub(crate) session: AtomicU64,
+    /// Read while an attempt moves files out of its directory, and written when the agent exits.
+    exiting: RwLock<()>,
+    warnings: Mutex<BTreeSet<String>>,
 }
 
 impl Here {
     /// Makes room for the open files of so many tasks, and notes the user's own limit, which they get back.
-    pub(crate) fn new(batch: String, host: String, slots: u32, scratch: Arc<ScratchRoot>) -> Self {
+    pub(crate) fn new(configure: Configure, scratch: Arc<ScratchRoot>) -> Self {
+        let Configure { batch, host, slots, cache_bytes, kept_key, time_left_ms, .. } = configure;
         let before = descriptors::limit();
         descriptors::make_room(slots.into(), FILES_EACH);
         let told = std::env::var(descriptors::VARIABLE).ok().and_then(|limit| limit.parse().ok());
         let open_files = told.or(before).filter(|own| Some(*own) != descriptors::limit()).map(descriptors::lowered);
         let services = Arc::new(Known::new(Arc::clone(&scratch)));
-        Self { batch, host, scratch, shares: Arc::default(), services, open_files }
+        let allocation =
+            time_left_ms.map(Duration::from_millis).and_then(|left| Some((Instant::now().checked_add(left)?, left)));
+        Self {
+            batch,
+            host,
+            scratch,
+            shares: Arc::default(),
+            services,
+            open_files,
+            pool: Arc::default(),
+            kept: KeptStore::new(kept_key),
+            cache_bytes,
+            allocation,
+            session: AtomicU64::new(0),
+            exiting: RwLock::default(),
+            warnings: Mutex::default(),
+        }
+    }
+
+    pub(crate) fn gpus(&self) -> &Arc<Gpus> {
+        &self.shares.gpus
+    }
+
+    /// Waits until no attempt moves files, and moves idle project copies to the host cache. While the result is held, attempts
+    /// leave their directories alone.
+    pub(crate) fn shut_down(&self) -> RwLockWriteGuard<'_, ()> {
+        let exiting = self.exiting.write().unwrap_or_else(PoisonError::into_inner);
+        parked::park(self.pool.drain_projects(), self.cache_bytes);
+        exiting
+    }
+
+    /// Sends a warning to the user, unless it was sent before.
+    fn warn(&self, teller: &Teller, mut text: String) {
+        text.truncate(text.floor_char_boundary(MAX_REASON_CHARS));
+        let mut warnings = lock(&self.warnings);
+        if warnings.len() < MAX_WARNINGS && warnings.insert(text.clone()) {
+            drop(warnings);
+            teller.tell(AttemptNews::Message(ToManager::Warning { text }), false);
+        }
     }
 }
 
@@ -364,6 +429,10 @@ impl Teller {
 }
 
 impl Attempt {
+    fn warn(&self, text: String) {
+        self.here.warn(&self.teller, text);
+    }
+
     /// Runs the attempt on this thread, or puts it back if there is no room for it now.
     fn take_turn(mut self: Box<Self>, turn: &Turn<'_>) {
         self.slot = turn.slot;

@@ -18,6 +18,8 @@ const MAX_WAITING_BYTES: u64 = 4 << 20;
 const QUICK_SPAN: Duration = Duration::from_millis(5);
 /// Time after a wait in vain during which the manager isn't waited for again.
 const SLOW_SPAN: Duration = Duration::from_millis(200);
+/// Maximum time between two checks whether a wait is to be given up.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Most bytes that are read at once: a piece with its header is no more than a pipe holds.
 pub(crate) const PIECE_BYTES: usize = MAX_RECORD_BYTES - HEADER_BYTES;
 
@@ -148,6 +150,31 @@ impl Sink {
         } else if !self.spare.is_empty() || !self.overflow.put(&record, &self.budget.shelf) {
             self.spare.push_back(record);
         }
+    }
+
+    /// Waits for room and takes a piece. Returns false if `gives_up` ends the wait.
+    pub(crate) fn take_waiting(&mut self, channel: Channel, piece: &[u8], gives_up: impl Fn() -> bool) -> bool {
+        while !self.has_room(POLL_INTERVAL) {
+            if gives_up() {
+                return false;
+            }
+        }
+        self.take(channel, piece);
+        true
+    }
+
+    /// Waits until everything is passed on. Returns false if `gives_up` ends the wait.
+    pub(crate) fn flush_waiting(&mut self, gives_up: impl Fn() -> bool) -> bool {
+        while !self.flush(POLL_INTERVAL) {
+            if gives_up() {
+                return false;
+            }
+        }
+        true
+    }
+
+    pub(crate) fn budget(&self) -> Arc<Budget> {
+        Arc::clone(&self.budget)
     }
 
     /// Returns the length and the CRC-32 of everything that was taken.

@@ -12,14 +12,16 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::{ioctl_fionread, read, retry_on_intr};
 use rustix::process::Signal;
 use titan_proto::capture::Channel;
-use titan_proto::command::ProcessEnd;
-use titan_proto::files::encode_entry;
-use titan_proto::message::{Fault, Outcome, ResultSummary};
+use titan_proto::command::{PROJECT_DIRECTORY, ProcessEnd};
+use titan_proto::message::{Fault, Outcome, ResultSummary, ToManager};
 use titan_proto::service::Service;
 
 use super::cgroup::{Exhausted, TaskCgroup};
+use super::checkpoint::{Periodic, Saved};
+use super::directory::TaskDirectory;
 use super::environment::Environment;
 use super::output::PIECE_BYTES;
+use super::outputs::{self, Unsent};
 use super::service::Replica;
 use super::service::checks::Checks;
 use super::spawn::{Process, Program, Used};
@@ -27,7 +29,6 @@ use super::start::Unspawned;
 use super::tree::Tree;
 use super::{Attempt, AttemptNews, Order, command, limits, setup, start};
 use crate::core::Computed;
-use crate::files::{self, collect};
 
 /// Longest wait between two looks at what no descriptor tells, such as the memory.
 const LOOK_SPAN: Duration = Duration::from_millis(100);
@@ -41,6 +42,8 @@ const SETTLE_SPAN: Duration = Duration::from_millis(50);
 const BUSY_SETTLE_SPAN: Duration = Duration::from_millis(500);
 /// Time between two looks whether they have ended.
 const SETTLE_LOOK_SPAN: Duration = Duration::from_millis(2);
+/// Time between stopping a task and the end of the host's allocation, for sending its checkpoint.
+const CHECKPOINT_MARGIN: Duration = Duration::from_secs(60);
 /// Channels that a task writes to.
 const CHANNELS: [Channel; 2] = [Channel::Stdout, Channel::Stderr];
 
@@ -55,6 +58,8 @@ enum Ending {
     Unwell { problem: String },
     /// The task has taken longer than it may.
     TimedOut,
+    /// The host's allocation is about to end, and the task has a checkpoint.
+    Preempted,
     /// The task has used too much memory. The size is as far as known: where the kernel sets the limit, it is that limit.
     TooLarge { used_bytes: u64 },
     /// The kernel has killed the task, since the machine had no memory left.
@@ -76,13 +81,19 @@ pub(super) fn run(attempt: &mut Attempt, stopped: &PipeReader) -> io::Result<Com
             Err(outcome) => return Ok(Computed::ended(outcome)),
         }
     }
-    let computed = match prepare(attempt, stopped) {
-        Ok(running) => Ok(running.finish(attempt, stopped)),
-        Err(Unspawned::NoRoom(error)) => Err(error),
-        Err(Unspawned::NoFormat(outcome) | Unspawned::Failed(outcome)) => Ok(Computed::ended(outcome)),
+    let mut directory = None;
+    let (computed, has_run) = match prepare(attempt, stopped, &mut directory) {
+        Ok(running) => (Ok(running.finish(attempt, stopped, directory.as_mut())), true),
+        Err(Unspawned::NoRoom(error)) => (Err(error), false),
+        Err(Unspawned::NoFormat(outcome) | Unspawned::Failed(outcome)) => (Ok(Computed::ended(outcome)), false),
     };
-    if command::has_scratch(attempt) {
-        attempt.here.scratch.remove(attempt.id);
+    if let Some(mut directory) = directory {
+        if !matches!(computed, Ok(Computed::Ended { outcome: Outcome::Completed(_), .. })) {
+            directory.sent.clear();
+        }
+        // A service's files are its temporary state, unless outputs that it has declared were not sent.
+        let has_work = attempt.replica.is_none() || (!attempt.command.outputs.is_empty() && directory.sent.is_empty());
+        directory.release(attempt, has_run && has_work);
     }
     computed
 }
@@ -99,19 +110,35 @@ struct Running {
     folder: Option<PathBuf>,
     /// Reason to end that somebody else has given.
     told: Option<Ending>,
+    checkpoints: Option<Periodic>,
     _share: limits::Share,
     /// The thread that looks whether a service is well.
     _checks: Option<Checks>,
 }
 
-fn prepare(attempt: &Attempt, stopped: &PipeReader) -> Result<Running, Unspawned> {
-    let folder = command::folder(attempt)?;
-    if let Some(folder) = &folder {
-        files::place::place(folder, &attempt.staged, &attempt.command.outputs, &attempt.here.host)?;
-    }
+fn prepare(
+    attempt: &Attempt,
+    stopped: &PipeReader,
+    directory: &mut Option<TaskDirectory>,
+) -> Result<Running, Unspawned> {
+    let mut folder = command::folder(attempt)?;
     let mut environment = Environment::of_task(attempt, setup::environment(attempt, stopped)?)?;
-    let share = attempt.here.shares.take(&attempt.job.spec);
+    let share = attempt.here.shares.take(attempt, &environment, || is_stopped(stopped))?;
     share.tell(&mut environment);
+    if command::has_scratch(attempt) {
+        let path = directory.insert(TaskDirectory::prepare(attempt, stopped)?).path();
+        environment.set("PWD", path);
+        folder = Some(path.to_owned());
+    }
+    if attempt.job.spec.venv.is_some() {
+        environment.set(
+            PROJECT_DIRECTORY,
+            std::path::absolute(folder.as_deref().unwrap_or(Path::new("."))).unwrap_or_default(),
+        );
+    }
+    let checkpoint = attempt.command.checkpoint.as_ref().zip(folder.as_deref());
+    let checkpoints = checkpoint.map(|(checkpoint, root)| Periodic::start(attempt, root, checkpoint));
+    let checkpoints = checkpoints.transpose().map_err(Unspawned::NoRoom)?;
     let words = &attempt.command.words;
     let program = command::build(attempt, words, &environment, folder.as_deref(), false)?;
     // This thread is the attempt's own. The task inherits its settings, and if there are any, the thread ends with the attempt.
@@ -145,21 +172,29 @@ fn prepare(attempt: &Attempt, stopped: &PipeReader) -> Result<Running, Unspawned
         begun: Instant::now(),
         folder,
         told,
+        checkpoints,
         _share: share,
         _checks: checks,
     })
 }
 
 impl Running {
-    fn finish(mut self, attempt: &mut Attempt, stopped: &PipeReader) -> Computed {
+    fn finish(
+        mut self,
+        attempt: &mut Attempt,
+        stopped: &PipeReader,
+        directory: Option<&mut TaskDirectory>,
+    ) -> Computed {
         let timeout_ms = attempt.job.spec.timeout_ms;
-        let deadline = self.begun.checked_add(Duration::from_millis(timeout_ms)).filter(|_| timeout_ms > 0);
+        let timeout = self.begun.checked_add(Duration::from_millis(timeout_ms)).filter(|_| timeout_ms > 0);
+        let deadlines = [(timeout, Ending::TimedOut), (preemption(attempt), Ending::Preempted)];
+        let deadline = deadlines.into_iter().filter_map(|(at, ending)| Some((at?, ending))).min_by_key(|(at, _)| *at);
         let mut ending = None;
         let mut kill_at = None;
-        while !self.step(attempt, stopped, ending.is_some(), kill_at.or(deadline)) {
+        while !self.step(attempt, stopped, ending.is_some(), kill_at.or(deadline.as_ref().map(|(at, _)| *at))) {
             let now = Instant::now();
             if ending.is_none() {
-                ending = self.find_ending(attempt, deadline, now);
+                ending = self.find_ending(attempt, deadline.as_ref(), now);
                 if ending.is_some() {
                     match &attempt.job.spec.service {
                         Some(service) => self.tree.ask_root(signal_of(service)),
@@ -181,7 +216,7 @@ impl Running {
             if ending.is_none()
                 && let Some(names) = self.tree.names()
             {
-                attempt.teller.tell(AttemptNews::Left(attempt.task, names), true);
+                attempt.teller.tell(AttemptNews::Message(ToManager::Left { task: attempt.task, names }), true);
             }
             self.tree.end_rest(Duration::from_millis(attempt.job.spec.kill_after_ms));
         }
@@ -191,17 +226,25 @@ impl Running {
             None => used.as_ref().is_some_and(|used| used.status.success()),
             Some(ending) => *ending == Ending::Retired,
         };
-        if is_whole && has_ended_well {
-            ending = self.send_outputs(attempt, stopped).err().or(ending);
+        if is_whole
+            && has_ended_well
+            && let Some(directory) = directory
+        {
+            match outputs::send(attempt, directory, || is_stopped(stopped)) {
+                Ok(()) => {}
+                Err(Unsent::Failed(problem)) => ending = Some(Ending::Incomplete { problem }),
+                Err(Unsent::Stopped) => ending = Some(Ending::Stopped),
+            }
         }
-        is_whole =
-            is_whole && (ending == Some(Ending::Stopped) || waited_until(stopped, || attempt.sink.flush(LOOK_SPAN)));
+        is_whole = is_whole && (ending == Some(Ending::Stopped) || attempt.sink.flush_waiting(|| is_stopped(stopped)));
         if !is_whole {
             ending = Some(Ending::Stopped);
         } else if attempt.sink.is_lost() && ending != Some(Ending::Stopped) {
             ending = Some(Ending::OutputLost);
         }
-        conclude(attempt, self.folder.as_deref(), ending.as_ref(), wall, used.as_ref())
+        let has_failed = !has_ended_well || ending.is_some();
+        let saved = self.checkpoints.take().map(|checkpoints| checkpoints.finish(has_failed)).unwrap_or_default();
+        conclude(attempt, self.folder.as_deref(), ending.as_ref(), (wall, saved), used.as_ref())
     }
 
     /// Finds out whether the kernel has killed the task for want of memory, and whose memory that was.
@@ -231,32 +274,6 @@ impl Running {
             std::thread::sleep(SETTLE_LOOK_SPAN);
         }
         true
-    }
-
-    /// Sends the declared outputs, after what the task has written.
-    fn send_outputs(&self, attempt: &mut Attempt, stopped: &PipeReader) -> Result<(), Ending> {
-        let Attempt { command, sink, .. } = attempt;
-        if command.outputs.is_empty() {
-            return Ok(());
-        }
-        let folder = self.folder.as_deref().unwrap_or(Path::new("."));
-        let mut take = |piece: collect::Piece<'_>| {
-            if !waited_until(stopped, || sink.has_room(LOOK_SPAN)) {
-                return false;
-            }
-            match piece {
-                collect::Piece::Content(bytes) => sink.take(Channel::Content, bytes),
-                collect::Piece::Entry(entry) => {
-                    let bytes = encode_entry(entry).expect("its paths were checked to be no longer than a system's");
-                    sink.take(Channel::Entry, &bytes);
-                }
-            }
-            true
-        };
-        collect::collect(folder, &command.outputs, &mut take).map_err(|problem| match problem {
-            collect::Problem::Failed(problem) => Ending::Incomplete { problem },
-            collect::Problem::Stopped => Ending::Stopped,
-        })
     }
 
     /// Waits until something happens, and reads the output that is there. True: the process has exited.
@@ -289,12 +306,12 @@ impl Running {
         ready[0]
     }
 
-    fn find_ending(&mut self, attempt: &Attempt, deadline: Option<Instant>, now: Instant) -> Option<Ending> {
+    fn find_ending(&mut self, attempt: &Attempt, deadline: Option<&(Instant, Ending)>, now: Instant) -> Option<Ending> {
         if let Some(ending) = self.told.take() {
             return Some(ending);
         }
-        if deadline.is_some_and(|deadline| now >= deadline) {
-            return Some(Ending::TimedOut);
+        if let Some((_, ending)) = deadline.filter(|(at, _)| now >= *at) {
+            return Some(ending.clone());
         }
         let most = attempt.job.spec.memory_bytes;
         let used_bytes = if self.is_watched(attempt) { self.tree.resident_bytes() } else { 0 };
@@ -376,11 +393,21 @@ fn reason_of(outcome: &Outcome) -> String {
 /// Calls `is_done`, which waits for a moment itself, until it returns true. False: the attempt is to stop.
 fn waited_until(stopped: &PipeReader, mut is_done: impl FnMut() -> bool) -> bool {
     while !is_done() {
-        if wait([Some(stopped.as_fd())], Duration::ZERO)[0] {
+        if is_stopped(stopped) {
             return false;
         }
     }
     true
+}
+
+pub(super) fn is_stopped(stopped: &PipeReader) -> bool {
+    wait([Some(stopped.as_fd())], Duration::ZERO)[0]
+}
+
+/// Returns when a task with a checkpoint has to be stopped, so that the checkpoint is saved before the allocation ends.
+fn preemption(attempt: &Attempt) -> Option<Instant> {
+    let (end, length) = attempt.here.allocation.filter(|_| attempt.command.checkpoint.is_some())?;
+    end.checked_sub((Duration::from_millis(attempt.job.spec.kill_after_ms) + CHECKPOINT_MARGIN).min(length / 3))
 }
 
 /// Returns which of these can be read or have been closed, after a wait of at most `span`.
@@ -396,7 +423,7 @@ fn conclude(
     attempt: &Attempt,
     folder: Option<&Path>,
     ending: Option<&Ending>,
-    wall: Duration,
+    (wall, saved): (Duration, Saved),
     used: Option<&Used>,
 ) -> Computed {
     let (bytes, crc) = attempt.sink.total();
@@ -424,6 +451,13 @@ fn conclude(
         )),
         Some(Ending::Incomplete { problem }) => failed(problem.clone()),
         Some(Ending::TimedOut) => failed(super::timed_out(attempt.job.spec.timeout_ms)),
+        // Without progress, the task would be preempted again and again.
+        Some(Ending::Preempted)
+            if !saved.has_changed && attempt.here.allocation.is_some_and(|(_, length)| wall > length / 2) =>
+        {
+            failed("reached the allocation's time limit without updating its checkpoint".to_owned())
+        }
+        Some(Ending::Preempted) => Outcome::Failed { reason: String::new(), fault: Fault::Preempted, result: None },
         Some(Ending::TooLarge { used_bytes }) => {
             let most = attempt.job.spec.memory_bytes;
             let used = if *used_bytes > most { limits::human_bytes(*used_bytes) } else { "all".to_owned() };
@@ -441,7 +475,8 @@ fn conclude(
             _ => failed("the exit status is unknown".to_owned()),
         },
     };
-    Computed::Ended { outcome, process, bytes }
+    // The outcome has to follow the checkpoint too, or the next attempt would start without it.
+    Computed::Ended { outcome, process, bytes: bytes + saved.sent_bytes }
 }
 
 /// Returns what a replica of a service has written last, as the end of a sentence.

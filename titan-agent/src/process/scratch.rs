@@ -1,16 +1,28 @@
-//! Folders that go with their attempt. They are below a folder of the agent, which goes with the agent. If the agent and the process above it
-//! were killed at once, by a batch system or a power cut, the next agent of the same user removes it.
+//! The agent's scratch directory, which holds its task directories and is removed when the agent exits. If the agent and its watcher
+//! were killed at once, by a batch system or a power failure, the next agent of the same user removes it.
+//!
+//! Whoever removes it first moves the work of unfinished attempts to the kept files. So the names in it are all that this takes:
+//! `task-NAME` is a task directory, `task-NAME.started` marks when its inputs were complete, `sent-NAME` holds outputs that the
+//! manager has not acknowledged, and `batch` has the batch's key.
 
-use std::fs::{self, DirBuilder, File, Permissions};
+use std::collections::BTreeMap;
+use std::fs::{self, File, Metadata};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
+use std::sync::{Mutex, OnceLock};
 
-use titan_proto::id::AttemptId;
+use titan_proto::id::{AttemptId, TaskId};
 
-use crate::own_folder;
+use crate::cache::{self, remove};
+use crate::files::kept::{self, KeptStore};
+use crate::files::workspace::{Change, is_cache, walk};
+use crate::panics::lock;
+use crate::{machine, own_folder};
 
+const TASK_PREFIX: &str = "task-";
+const SENT_PREFIX: &str = "sent-";
+const KEY_FILE: &str = "batch";
 /// Beginning of the folders' names.
 const PREFIX: &str = "titan-scratch-";
 /// Parent of the agent's second folder, for the case that the first is full.
@@ -26,6 +38,8 @@ pub(crate) struct ScratchRoot {
     pub(super) word: String,
     /// The folder, with a lock that says that somebody uses it.
     used: OnceLock<File>,
+    /// The directories of outputs that the manager has not acknowledged.
+    sent: Mutex<BTreeMap<AttemptId, PathBuf>>,
 }
 
 impl ScratchRoot {
@@ -33,7 +47,13 @@ impl ScratchRoot {
     pub(crate) fn named(word: &str) -> Self {
         let name = format!("{PREFIX}{word}");
         let spare = Path::new(SPARE_PARENT).join(&name);
-        Self { path: std::env::temp_dir().join(name), spare, word: word.to_owned(), used: OnceLock::new() }
+        Self {
+            path: std::env::temp_dir().join(name),
+            spare,
+            word: word.to_owned(),
+            used: OnceLock::new(),
+            sent: Mutex::default(),
+        }
     }
 
     /// Returns the second folder, if nobody else can put something in its place.
@@ -41,10 +61,34 @@ impl ScratchRoot {
         own_folder::is_safe_in(Path::new(SPARE_PARENT)).then_some(&self.spare)
     }
 
-    pub(super) fn make(&self, attempt: AttemptId) -> io::Result<PathBuf> {
-        let path = self.folder()?.join(attempt.to_string());
-        DirBuilder::new().mode(0o700).create(&path)?;
-        Ok(path)
+    /// Returns the directory for task directories. A project's copies avoid a `/tmp` in memory, unless `TMPDIR` asks for it.
+    pub(super) fn parent_for(&self, is_project: bool, key: u64) -> io::Result<&Path> {
+        let mut parent = self.folder()?;
+        let is_memory = || rustix::fs::statfs(parent).is_ok_and(|kind| machine::is_memory(&kind));
+        if is_project && std::env::var_os("TMPDIR").is_none() && is_memory() {
+            parent = self.spare().filter(|spare| own_folder::make(spare).is_ok()).unwrap_or(parent);
+        }
+        if !parent.join(KEY_FILE).exists() {
+            fs::write(parent.join(KEY_FILE), key.to_string())?;
+        }
+        Ok(parent)
+    }
+
+    /// Registers a directory for the outputs that an attempt has sent, beside its task directory.
+    pub(super) fn add_sent(&self, task_directory: &Path, task: TaskId, attempt: AttemptId) -> PathBuf {
+        let path = task_directory.with_file_name(format!("{SENT_PREFIX}{}", kept::name(task, attempt)));
+        lock(&self.sent).insert(attempt, path.clone());
+        path
+    }
+
+    /// Returns the directory of an attempt's outputs, which the manager no longer needs.
+    pub(crate) fn take_sent(&self, attempt: AttemptId) -> Option<PathBuf> {
+        lock(&self.sent).remove(&attempt)
+    }
+
+    /// Deletes all sent outputs, because the manager has ended the session on purpose.
+    pub(crate) fn discard_sent(&self) {
+        std::mem::take(&mut *lock(&self.sent)).values().for_each(|path| remove(path));
     }
 
     /// Makes the folder if it isn't there, and returns it.
@@ -60,7 +104,7 @@ impl ScratchRoot {
     }
 
     /// Removes the folders of this user's agents that were killed together with the processes above them.
-    pub(super) fn remove_left() {
+    pub(crate) fn remove_left() {
         for entry in fs::read_dir(std::env::temp_dir()).into_iter().flatten().flatten() {
             let name = entry.file_name();
             let Some(word) = name.to_str().and_then(|name| name.strip_prefix(PREFIX)) else { continue };
@@ -71,38 +115,51 @@ impl ScratchRoot {
             // A process in another container isn't seen, but its lock is.
             let is_free = || File::open(&path).is_ok_and(|folder| folder.try_lock().is_ok());
             if is_over && own_folder::is_ours(&path) && is_free() {
-                remove(&path);
-                remove(&Path::new(SPARE_PARENT).join(&name));
+                Self::named(word).remove_all();
             }
         }
     }
 
-    pub(super) fn remove(&self, attempt: AttemptId) {
-        remove(&self.path.join(attempt.to_string()));
-    }
-
-    /// Removes both folders when the agent is over.
+    /// Keeps the work that is left in both directories, and removes them.
     pub(crate) fn remove_all(&self) {
-        remove(&self.path);
-        remove(&self.spare);
+        for root in [&self.spare, &self.path] {
+            if own_folder::is_ours(root) {
+                keep_unfinished(root);
+            }
+            remove(root);
+        }
     }
 }
 
-/// Removes a folder, even if a task has taken away its own permission to do that.
-fn remove(path: &Path) {
-    if fs::symlink_metadata(path).is_ok() && fs::remove_dir_all(path).is_err() {
-        open_up(path);
-        let _ = fs::remove_dir_all(path);
-    }
+pub(super) fn task_directory(parent: &Path, task: TaskId, attempt: AttemptId) -> PathBuf {
+    parent.join(format!("{TASK_PREFIX}{}", kept::name(task, attempt)))
 }
 
-fn open_up(path: &Path) {
-    let is_folder = fs::symlink_metadata(path).is_ok_and(|data| data.is_dir());
-    if !is_folder || fs::set_permissions(path, Permissions::from_mode(0o700)).is_err() {
-        return;
-    }
-    for entry in fs::read_dir(path).into_iter().flatten().flatten() {
-        open_up(&entry.path());
+/// Returns the file whose modification time separates the inputs in a task directory from what the task has written.
+pub(super) fn start_marker(task_directory: &Path) -> PathBuf {
+    task_directory.with_added_extension("started")
+}
+
+fn keep_unfinished(root: &Path) {
+    let Some(key) = fs::read_to_string(root.join(KEY_FILE)).ok().and_then(|key| key.parse().ok()) else { return };
+    let store = KeptStore::new(key);
+    for directory in cache::children(root) {
+        let name = directory.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+        let name = [TASK_PREFIX, SENT_PREFIX].into_iter().find_map(|prefix| name.strip_prefix(prefix));
+        let Some(attempt) = name.and_then(kept::parse_name) else { continue };
+        let started = fs::metadata(start_marker(&directory)).ok().map(|marker| (marker.mtime(), marker.mtime_nsec()));
+        let is_written = |file: &Metadata| {
+            started.is_none_or(|at| (file.ctime(), file.ctime_nsec()) > at || (file.mtime(), file.mtime_nsec()) >= at)
+        };
+        let mut changes = Vec::new();
+        walk(&directory, |place, metadata| {
+            let is_work = !is_cache(&directory, place, metadata);
+            changes.extend((is_work && is_written(metadata)).then(|| Change::of(place, metadata)));
+            is_work
+        });
+        if let Err(error) = store.keep(attempt, &directory, &changes) {
+            eprintln!("titan-agent: cannot keep the files of task {}: {error}", attempt.0);
+        }
     }
 }
 

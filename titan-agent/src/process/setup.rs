@@ -6,21 +6,23 @@ use std::io::{self, PipeReader, Write};
 use std::os::fd::AsFd;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use titan_proto::command::SETUP_CHECK;
-use titan_proto::message::Outcome;
+use titan_proto::command::{SETUP_CHECK, SETUP_DIRECTORY, VENV_DIRECTORY};
+use titan_proto::message::{Fault, Outcome};
 
 use super::environment::{Environment, Inherited};
-use super::run::wait;
+use super::run::{is_stopped, wait};
 use super::spawn::{Goes, Process, Program};
 use super::start::Unspawned;
 use super::tree::Tree;
 use super::{Attempt, limits};
+use crate::files::place::PlaceError;
+use crate::files::workspace::Workspace;
 use crate::panics::lock;
-use crate::room;
+use crate::{cache, room, venv};
 
 /// Longest time that a setup may take.
 const SETUP_SPAN: Duration = Duration::from_secs(600);
@@ -41,7 +43,7 @@ pub(super) fn environment(attempt: &Attempt, stopped: &PipeReader) -> Result<Arc
     }
     let environment = match run(attempt, &setup.0, stopped) {
         Ok(environment) => Ok(Arc::new(environment)),
-        Err(Unspawned::Failed(failure @ Outcome::Failed { .. })) => Err(failure),
+        Err(Unspawned::Failed(failure @ Outcome::Failed { fault: Fault::Setup, .. })) => Err(failure),
         // The next attempt tries again.
         Err(unspawned) => return Err(unspawned),
     };
@@ -79,7 +81,7 @@ fn failure(attempt: &Attempt, why: &str) -> Outcome {
 }
 
 fn run(attempt: &Attempt, setup: &[u8], stopped: &PipeReader) -> Result<Inherited, Unspawned> {
-    if wait([Some(stopped.as_fd())], Duration::ZERO)[0] {
+    if is_stopped(stopped) {
         return Err(Outcome::Cancelled.into());
     }
     let cannot = |error: io::Error| match room::is_short(&error) {
@@ -95,7 +97,15 @@ fn run(attempt: &Attempt, setup: &[u8], stopped: &PipeReader) -> Result<Inherite
     // Stderr goes to a file and not to a pipe: processes that the setup leaves running may write there for as long as they like.
     let stderr = create(&log).map_err(cannot)?;
     let said = stderr.try_clone().map_err(cannot)?;
-    let environment = Environment::of_setup(attempt, &file)?;
+    let mut environment = Environment::of_setup(attempt, &file)?;
+    if let Some(key) = attempt.job.spec.venv {
+        let missing =
+            ": the Python environment is not installed, because the host was unavailable when the batch started";
+        environment.set(VENV_DIRECTORY, venv::find(key, &attempt.here.host).ok_or_else(|| failure(attempt, missing))?);
+    }
+    if attempt.job.spec.setup_has_inputs {
+        environment.set(SETUP_DIRECTORY, copy_inputs(attempt)?);
+    }
     let program = program(attempt, &environment, &script, stderr).map_err(cannot)?;
     let process = program.spawn().map_err(|error| cannot(error.into()))?;
     let tree = Tree::new(process.pid, environment.marks(), None);
@@ -106,6 +116,7 @@ fn run(attempt: &Attempt, setup: &[u8], stopped: &PipeReader) -> Result<Inherite
         tree.end_rest(STOP_SPAN);
     }
     let status = process.wait().map_err(cannot)?.status;
+    let script_name = script.to_string_lossy().into_owned();
     [script, file, log].iter().for_each(|path| drop(fs::remove_file(path)));
     if let Some(outcome) = overdue {
         return Err(outcome.into());
@@ -113,14 +124,29 @@ fn run(attempt: &Attempt, setup: &[u8], stopped: &PipeReader) -> Result<Inherite
     if status.success() && environment.is_empty() {
         return Err(failure(attempt, ": the script exited early; remove any 'exit' or 'return' from it").into());
     }
+    let stderr = last_of(&said);
+    let lines: Vec<&str> = stderr.lines().rev().filter(|line| !line.trim().is_empty()).take(TOLD_LINES).collect();
+    // The script's path differs between hosts, and means nothing to the user.
+    let told = lines.into_iter().rev().collect::<Vec<_>>().join(" / ").replace(&*script_name, "setup");
     if !status.success() {
-        let stderr = last_of(&said);
-        let lines: Vec<&str> = stderr.lines().rev().take(TOLD_LINES).collect();
-        let told = lines.into_iter().rev().collect::<Vec<_>>().join(" / ");
         let told = if told.is_empty() { "stderr was empty" } else { &told };
         return Err(failure(attempt, &format!(" ({status}): {told}")).into());
     }
+    if !told.is_empty() {
+        attempt.warn(format!("setup wrote to stderr: {told}"));
+    }
     Ok(parse(&environment))
+}
+
+/// Makes the setup's own copy of the shared inputs. It stays until the agent exits, since the environment may refer to it.
+fn copy_inputs(attempt: &Attempt) -> Result<PathBuf, Outcome> {
+    let (here, staged) = (&attempt.here, &attempt.staged);
+    let parent = here.scratch.parent_for(attempt.job.spec.project.is_some(), here.kept.key);
+    let created = parent.and_then(|parent| Workspace::create(parent.join(format!("setup-files-{}", attempt.id))));
+    let mut copy = created.map_err(|error| PlaceError::at(b"")(error).into_outcome(&here.host))?;
+    let filled = staged.shared.iter().try_for_each(|shared| copy.fill(shared, &staged.stores));
+    filled.inspect_err(|_| cache::remove(&copy.path)).map_err(|error| error.into_outcome(&here.host))?;
+    Ok(copy.path)
 }
 
 fn program<'e>(

@@ -237,7 +237,7 @@ fn with_all_below(mut left: Vec<Pid>) -> impl Iterator<Item = Pid> {
 }
 
 /// Returns all processes below this one.
-pub(super) fn descendants() -> Vec<Pid> {
+pub(crate) fn descendants() -> Vec<Pid> {
     with_all_below(children(getpid())).collect()
 }
 

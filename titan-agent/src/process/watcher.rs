@@ -57,6 +57,7 @@ pub(crate) fn watch(meeting: Option<&Meeting>) -> std::io::Result<ExitCode> {
     outlast_the_agent()?;
     leave_streams()?;
     ScratchRoot::remove_left();
+    files::kept::remove_expired();
     let number = agent.id();
     let exited = exits::of_child(Pid::from_child(&agent))?;
     // If the lease can't be waited for, only the agent's own clock is left.

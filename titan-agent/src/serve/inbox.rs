@@ -62,12 +62,17 @@ impl<T> Inbox<T> {
         }
         std::mem::take(&mut state.items)
     }
+
+    /// Refuses all further items.
+    pub(super) fn close(&self) {
+        lock(&self.0.state).is_closed = true;
+        self.0.taken.notify_all();
+    }
 }
 
 impl<T> Drop for Inbox<T> {
     fn drop(&mut self) {
-        lock(&self.0.state).is_closed = true;
-        self.0.taken.notify_all();
+        self.close();
     }
 }
 

@@ -8,10 +8,12 @@
 //! - `meeting`: the private socket where the two meet; `handover`: gives the bridge's streams to the agent there.
 //! - `surroundings`: the locale of the tasks, and what the host does when its user logs out, which `logind` finds out.
 //! - `line`: one connection, as the agent sees it.
+//! - `helper`: answers requests outside a session.
 //! - `server`: carries out the agent's decisions; `inbox`: the queue of the thread that decides.
 
 mod bridge;
 mod handover;
+mod helper;
 mod inbox;
 mod line;
 mod logind;
@@ -42,6 +44,7 @@ pub fn main() -> ExitCode {
     let words: Vec<String> = std::env::args().skip(2).collect();
     let words: Vec<&str> = words.iter().map(String::as_str).filter(|word| *word != watcher::WORD).collect();
     let result = match (std::env::var(watcher::VARIABLE), &words[..]) {
+        (_, [titan_proto::helper::NAME]) => helper::serve().map(|()| ExitCode::SUCCESS),
         (Ok(watched), [DETACHED, name]) => run(&watched, Meeting::named(name)),
         (Ok(watched), _) => run(&watched, None),
         (Err(_), [DETACHED, name]) => watcher::watch(Meeting::named(name).as_ref()),

@@ -18,7 +18,7 @@ use rustix::process::Pid;
 use titan_proto::codec;
 use titan_proto::frame::Received;
 use titan_proto::id::AttemptId;
-use titan_proto::message::ToManager;
+use titan_proto::message::{GpuStatus, ToManager};
 use titan_proto::session::{Incoming, Session};
 use titan_proto::time::Timestamp;
 
@@ -57,6 +57,7 @@ enum Happening {
     Line(LineId, LineNews),
     Attempt(AttemptId, AttemptNews),
     Files(Told),
+    Gpus(GpuStatus),
 }
 
 /// Serves one session over this process's own streams, until either ends. `scratch` is the last word of the scratch folder's name. An
@@ -118,6 +119,8 @@ struct Server {
     parent: Option<Pid>,
     reports_load: bool,
     last_load: Timestamp,
+    /// The last status that was sent, for the next manager.
+    gpus: Option<GpuStatus>,
     /// Time of the last look for how many tasks there is room.
     last_room: Timestamp,
     poster: Poster<Happening>,
@@ -153,6 +156,7 @@ impl Server {
             parent: rustix::process::getppid(),
             reports_load: false,
             last_load: Timestamp::default(),
+            gpus: None,
             last_room: Timestamp::default(),
             poster,
             handed: BTreeMap::new(),
@@ -214,9 +218,16 @@ impl Server {
     fn run(mut self, happenings: &Inbox<Happening>) -> Result<Exit, String> {
         let exit = self.work(happenings);
         // Attempts that wait for a slot never begin.
-        drop(self.executors.take());
+        let here = self.executors.take().map(|executors| executors.here);
         end_everything();
+        // Nothing reads the inbox any more, so threads that post to it must not wait for room.
+        happenings.close();
+        let exiting = here.as_ref().map(|here| here.shut_down());
+        if exit == Ok(Exit::Goodbye) {
+            self.scratch.discard_sent();
+        }
         self.scratch.remove_all();
+        std::mem::forget(exiting);
         exit
     }
 
@@ -260,6 +271,10 @@ impl Server {
             },
             Happening::Line(id, news) => self.on_line(id, news),
             Happening::Attempt(attempt, news) => self.on_attempt(attempt, news),
+            Happening::Gpus(status) => {
+                self.session.send(encode(&ToManager::Gpus(self.gpus.insert(status).clone())));
+                Ok(())
+            }
             Happening::Files(Told::Want { stream, blob, offset, bytes }) => {
                 self.session.send(encode(&ToManager::Want { stream, blob, offset, bytes }));
                 Ok(())
@@ -288,7 +303,15 @@ impl Server {
                     None => self.session.send_chunk(attempt.stream(), bytes.into()),
                 }
             }
-            AttemptNews::Left(task, names) => self.session.send(encode(&ToManager::Left { task, names })),
+            AttemptNews::Message(message) => self.session.send(encode(&message)),
+            AttemptNews::CheckpointData(bytes) => {
+                self.budget.handed_over(bytes.len());
+                self.session.send_chunk(attempt.checkpoint_stream(), bytes.into());
+            }
+            AttemptNews::CheckpointEnd(task, checksum) => {
+                let end = encode(&ToManager::Checkpoint { attempt, task, checksum });
+                self.session.send_bulk(attempt.checkpoint_stream(), bytes::Bytes::new(), end);
+            }
             AttemptNews::Ready(endpoint) => return self.decide(Event::Ready { attempt, endpoint }),
             AttemptNews::Said(task, text) => {
                 let is_heard = self.line.is_some();

@@ -6,7 +6,8 @@ use std::time::Instant;
 
 use titan_manager::End;
 
-use super::Running;
+use super::leftovers::Misplaced;
+use super::{Running, inputs};
 use crate::background;
 use crate::exit::{self, Failure};
 use crate::progress::Progress;
@@ -69,7 +70,13 @@ impl Judged {
     }
 
     /// Prints how the batch has ended. A failure is returned, for `main` to report.
-    pub(super) fn conclude(self, running: &Running<'_>, ended: &Ended, progress: &Progress) -> Result<u8, Failure> {
+    pub(super) fn conclude(
+        self,
+        running: &Running<'_>,
+        ended: &Ended,
+        misplaced: &Misplaced,
+        progress: &Progress,
+    ) -> Result<u8, Failure> {
         // Of a command people want to see the output, and nothing else if all is well.
         let is_command = running.batch.kind == Kind::Command;
         let summary = Summary {
@@ -82,6 +89,8 @@ impl Judged {
             exit_code: self.code,
             has_phases: !is_command && running.detached.is_none(),
             is_download: running.detached.is_some(),
+            kept_files: misplaced.kept_json(),
+            conflicts: misplaced.conflicts_json(),
             ended: Instant::now(),
         };
         let is_empty = ended.verdict.is_some_and(|verdict| verdict.completed + verdict.failed + verdict.cancelled == 0);
@@ -107,6 +116,8 @@ impl Judged {
             });
             progress.tell(&format!("error: some tasks were not run: {problem}\n  hint: {remedy}"));
         }
+        misplaced.conflict_lines(&progress.names).iter().for_each(|line| progress.tell(line));
+        misplaced.kept_lines(&to_batch(running, "fetch")).iter().for_each(|lines| progress.say(lines));
         progress.clear();
         if running.batch.printing.json && self.code != exit::BROKEN_PIPE {
             crate::tell::print(summary.json() + "\n")?;
@@ -182,10 +193,15 @@ fn next_steps(running: &Running<'_>, code: u8, progress: &Progress) -> String {
         progress.tally.failures.iter().find(|kind| !kind.is_cancelled).and_then(|kind| kind.tasks.iter().min());
     let Some(task) = failed.filter(|_| code == exit::TASKS_FAILED) else { return String::new() };
     let retry = format!("\n  retry failed tasks with: {}", to_batch(running, "resume --retry-failed"));
-    let Some(task) = progress.names.logs_argument(*task) else { return retry };
+    let unsent = progress.tally.failures.iter().find_map(|kind| {
+        let job = running.batch.jobs.get(kind.tasks.first()?.job.0 as usize)?;
+        inputs::unsent_hint(running.batch, job, &progress.examples.of(&kind.reason)?)
+    });
+    let hint = unsent.map(|hint| format!("\n  hint: {hint}")).unwrap_or_default();
+    let Some(task) = progress.names.logs_argument(*task) else { return hint + &retry };
     let task = shell::for_paste(&[task.into_bytes()]);
     let task = printable(&String::from_utf8_lossy(&task));
-    format!("\n  show a task's output with: {} {task}{retry}", to_batch(running, "logs"))
+    format!("{hint}\n  show a task's output with: {} {task}{retry}", to_batch(running, "logs"))
 }
 
 /// Returns what a pipe may not have delivered yet.

@@ -5,11 +5,14 @@
 //! - this file: from a batch to its exit code.
 //! - [`begin`]: creates a new batch's directory.
 //! - [`detached`]: detaches a batch, and finishes a download.
-//! - [`judge`]: the exit code and the final messages.
+//! - [`inputs`]: the snapshot of the inputs.
+//! - [`judge`]: the exit code and the final messages. [`leftovers`]: those about kept files and conflicts.
 
 pub(crate) mod begin;
 pub(crate) mod detached;
+pub(crate) mod inputs;
 mod judge;
+mod leftovers;
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -38,6 +41,7 @@ use crate::tell::warnings;
 use crate::{background, bug, report};
 
 use judge::Judged;
+use leftovers::Misplaced;
 
 /// A batch that has its directory, and what the process that runs it knows beside.
 pub(crate) struct Running<'a> {
@@ -77,6 +81,9 @@ impl<'a> Running<'a> {
 
     /// Runs the batch on a runtime of its own, and returns its exit code.
     pub(crate) fn run(self) -> Result<u8, Failure> {
+        if !self.is_resumed && self.detached.is_none() {
+            inputs::take_first(self.batch, self.directory)?;
+        }
         titan_engine::runtime::block_on(self.run_async())
     }
 
@@ -102,6 +109,9 @@ impl<'a> Running<'a> {
             // The leader reports those that are not.
             progress.tally.hosts.iter_mut().for_each(|host| host.state = HostState::Healthy);
         }
+        if self.detached.is_none() {
+            self.install_venv(&ready, &progress, &mut endings).await?;
+        }
         if let Some(placement) = background::handed_to() {
             return detached::start(&self, ready, placement, &progress, &mut endings).await;
         }
@@ -113,6 +123,7 @@ impl<'a> Running<'a> {
         let printer = Printer::new(batch, directory.id(), logs, &progress)?;
         ready.past().failed().for_each(|end| progress.tally.add_missed(end));
         let (is_new, smaller_tasks) = (ready.is_new(), smaller_tasks_hint(&ready));
+        let had_kept_files = ready.past().has_kept_files;
         let mut ended = match &self.detached {
             Some(detached) => {
                 let client = Client::new(&directory.stored());
@@ -136,15 +147,38 @@ impl<'a> Running<'a> {
         {
             return outcome;
         }
+        let misplaced =
+            Misplaced::read(directory, had_kept_files || ended.has_kept_files, std::mem::take(&mut ended.conflicts))
+                .await;
         let judged = Judged::of(&self, (is_new, smaller_tasks), &ended, &progress);
         judged.note(&self, &ended)?;
-        let code = judged.conclude(&self, &ended, &progress);
+        let code = judged.conclude(&self, &ended, &misplaced, &progress);
         if let Some(detached) = &self.detached {
             detached::release(&directory.stored(), detached).await;
         }
         let exit_code = code.as_ref().map_or_else(|failure| failure.code, |code| *code);
         let told = report::at_end(batch, directory, exit_code);
         code.and_then(|code| told.map(|()| code))
+    }
+
+    /// Installs the Python environment, if the batch has one. A new batch is discarded if that fails.
+    async fn install_venv(&self, ready: &Ready<'_>, progress: &Progress, endings: &mut Endings) -> Result<(), Failure> {
+        let report = |line: &str| progress.say(&format!("titan: {line}"));
+        let installed = tokio::select! {
+            biased;
+            installed = ready.install_venv(&report) => installed.map_err(Failure::from),
+            ending = endings.next() => {
+                progress.say("interrupted while installing the Python environment");
+                Err(Failure::silent(crate::signals::exit_code(ending)))
+            }
+        };
+        if installed.is_err() {
+            progress.clear();
+            if !self.is_resumed && ready.is_new() {
+                self.directory.discard();
+            }
+        }
+        installed
     }
 
     /// Opens the files of `--results` and `--joblog`, either new or to be continued.

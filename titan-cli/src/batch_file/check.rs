@@ -120,10 +120,10 @@ fn check_program(entry: &Entry, base: &Path, problems: &mut Problems) {
             Output::new(&path.path(&values, number), path.has_glob()).is_ok_and(|output| output.pattern.covers(place))
         }
     };
-    if is_file && !entry.job.inputs.iter().any(is_given) {
+    if is_file && !entry.job.has_shared_inputs() && !entry.job.inputs.iter().any(is_given) {
         let (shown, name) = (printable(&String::from_utf8_lossy(&program)), &entry.job.name);
         let message = format!("'{shown}' is a local file, but tasks of '{name}' run in scratch directories");
-        problems.add(entry.places.of("command"), message, format!("add it to inputs: \"{shown}\""));
+        problems.add(entry.places.of("command"), message, format!("add it to inputs: \"{shown}\", or set sync = true"));
     }
 }
 
@@ -260,6 +260,8 @@ struct Made {
     folders: HashMap<Vec<u8>, BTreeSet<usize>>,
     /// Output patterns, with the job that makes what they match.
     patterns: Vec<(OutputPattern, usize)>,
+    /// Jobs that download whatever their tasks write.
+    synced: Vec<usize>,
     /// True if all outputs are known: no job has problems, and no array is too long to be looked at as a whole.
     is_all: bool,
     /// Comparisons of patterns with paths that may still be made.
@@ -274,7 +276,8 @@ impl Made {
         let is_all = entries.iter().all(|entry| entry.is_sound);
         let budget = Cell::new(MAX_COMPARISONS);
         let (paths, folders, patterns) = (HashMap::new(), HashMap::new(), Vec::new());
-        let mut made = Self { waits: Waits::of(entries, order), paths, folders, patterns, is_all, budget };
+        let synced = (0..entries.len()).filter(|number| entries[*number].job.sync.is_some()).collect();
+        let mut made = Self { waits: Waits::of(entries, order), paths, folders, patterns, synced, is_all, budget };
         for (number, entry) in entries.iter().enumerate().filter(|(_, entry)| entry.is_sound) {
             for (place, output) in entry.job.outputs.iter().enumerate() {
                 let span = entry.places.outputs.get(place).cloned().unwrap_or_default();
@@ -399,6 +402,15 @@ impl Made {
             }
             // A pattern is looked at when its task is ready.
             None if !self.is_all || input.is_glob || is_here() => Ok(()),
+            // The outputs of a synced job are not declared.
+            None if self
+                .synced
+                .iter()
+                .take(self.afford(self.synced.len()))
+                .any(|maker| self.waits.has(number, *maker)) =>
+            {
+                Ok(())
+            }
             None => Err((format!("'{shown}' does not exist, and no job produces it"), String::new())),
         }
     }

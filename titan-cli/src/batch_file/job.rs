@@ -38,6 +38,13 @@ const JOB: Rules = Rules {
         "env",
         "workdir",
         "setup",
+        "sync",
+        "exclude",
+        "shared_inputs",
+        "venv",
+        "gpus",
+        "checkpoint",
+        "checkpoint_interval",
         "cpus",
         "memory",
         "resources",
@@ -63,6 +70,8 @@ const JOB: Rules = Rules {
         ("input", "inputs"),
         ("output", "outputs"),
         ("cores", "cpus"),
+        ("gpu", "gpus"),
+        ("base", "shared_inputs"),
         ("resource", "resources"),
         ("dir", "workdir"),
         ("options", "params"),
@@ -197,7 +206,7 @@ pub(super) fn read<'t>(
         reader.check_lengths();
     }
     let mut places = reader.places(&JOB);
-    let mut run = reader.run().unwrap_or_default();
+    let run = reader.run().unwrap_or_default();
     let (inputs, outputs) = (reader.inputs(), reader.outputs());
     let stdin = reader.section.string("stdin");
     let stdin = stdin.and_then(|text| reader.parse_path(&text, reader.section.value_span("stdin")));
@@ -205,16 +214,26 @@ pub(super) fn read<'t>(
     let after;
     (after, places.after) = reader.after(&run, &env);
     let (workdir, setup) = (reader.workdir(&shared), reader.setup(&shared));
+    let checkpoint = shared.project.checkpoint.as_ref();
+    let checkpoint = checkpoint.and_then(|text| reader.parse(text, reader.section.value_span("checkpoint")));
+    let request = Request {
+        cpus: shared.cpus.unwrap_or(0),
+        memory_bytes: shared.memory.unwrap_or(0),
+        resources: shared.resources.unwrap_or_default(),
+        wanted: shared.wanted.unwrap_or_default(),
+        ..Request::default()
+    };
+    let mut job = Job { run, request, ..Job::default() };
+    shared.project.apply(checkpoint, &mut job, &mut reader.section);
     let axes = reader.axes.into_iter().map(|axis| axis.set).collect();
     let mut array = Array { axes, is_linked: link, only: None };
     if problems.count() == before
-        && let Err(problem) = run::read_named_files(&mut run, &mut array, anchor)
+        && let Err(problem) = run::read_named_files(&mut job.run, &mut array, anchor)
     {
         problems.add(places.of("params"), problem, "");
     }
     let job = Job {
         name,
-        run,
         values: Values::Array(array),
         inputs,
         outputs,
@@ -223,20 +242,13 @@ pub(super) fn read<'t>(
         workdir,
         setup,
         timeout: shared.timeout,
-        request: Request {
-            cpus: shared.cpus.unwrap_or(0),
-            memory_bytes: shared.memory.unwrap_or(0),
-            resources: shared.resources.unwrap_or_default(),
-            wanted: shared.wanted.unwrap_or_default(),
-            ..Request::default()
-        },
         retries: shared.retries,
         retry_wait: shared.retry_wait,
         priority: shared.priority.unwrap_or(0),
         rerun,
         is_idempotent,
         after,
-        ..Job::default()
+        ..job
     };
     Some(Entry { job, places, is_sound: problems.count() == before })
 }

@@ -5,12 +5,14 @@
 //! - this file: the content of a batch file.
 //! - [`axis`]: arrays and their values.
 //! - [`template`]: `{axis}` in texts.
-//! - [`service`]: one `[[service]]`; [`job`]: one `[[job]]`; [`run`]: what it runs; [`settings`]: the keys that it has in common with `[defaults]`.
+//! - [`service`]: one `[[service]]`; [`job`]: one `[[job]]`; [`run`]: what it runs; [`settings`]: the keys that it has in common with `[defaults]`;
+//!   [`project`]: those for `sync`, `venv`, `gpus` and checkpoints.
 //! - [`check`]: problems between jobs; [`waits`]: which job waits for which; [`requests`]: requests that no host can meet.
 
 mod axis;
 mod check;
 mod job;
+mod project;
 mod requests;
 mod run;
 mod service;

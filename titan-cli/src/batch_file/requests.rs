@@ -42,6 +42,7 @@ impl KnownHost {
             memory_bytes: if is_here { memory_bytes.min(share) } else { memory_bytes },
             resources: host.resources.clone(),
             labels: labels(&host.name, &target, &host.labels),
+            gpus: host.allocated_gpus(),
             loan: None,
         };
         Self { capacity, is_here }
@@ -64,7 +65,13 @@ pub(super) fn check(Entry { job, places, .. }: &Entry, hosts: &[KnownHost], prob
         return;
     }
     let none = Request::default;
-    let alone: [(Range<usize>, Request, String, String); 3] = [
+    let alone: [(Range<usize>, Request, String, String); 4] = [
+        (
+            places.of("gpus"),
+            Request { gpu_thousandths: request.gpu_thousandths, ..none() },
+            "enough GPUs".to_owned(),
+            "request them in the Slurm options, as in --gres=gpu:1".to_owned(),
+        ),
         (
             places.of("cpus"),
             Request { cpus: request.cpus, ..none() },

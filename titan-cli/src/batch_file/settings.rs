@@ -8,6 +8,7 @@ use titan_manager::Condition;
 use toml::Spanned;
 use toml::de::DeValue;
 
+use super::project::ProjectSettings;
 use crate::rules::parse_where;
 
 const DEFAULTS: Rules = Rules {
@@ -24,9 +25,22 @@ const DEFAULTS: Rules = Rules {
         "priority",
         "workdir",
         "setup",
+        "sync",
+        "exclude",
+        "shared_inputs",
+        "venv",
+        "gpus",
+        "checkpoint",
+        "checkpoint_interval",
     ],
     aliases: &[],
-    instead_of: &[("cores", "cpus"), ("resource", "resources"), ("dir", "workdir")],
+    instead_of: &[
+        ("cores", "cpus"),
+        ("gpu", "gpus"),
+        ("base", "shared_inputs"),
+        ("resource", "resources"),
+        ("dir", "workdir"),
+    ],
 };
 
 /// Keys that `[defaults]` and a job have in common.
@@ -43,6 +57,7 @@ pub(super) struct Settings {
     pub(super) priority: Option<i32>,
     pub(super) workdir: Option<String>,
     pub(super) setup: Option<String>,
+    pub(super) project: ProjectSettings,
 }
 
 impl Settings {
@@ -67,6 +82,7 @@ impl Settings {
             retry_wait: section.duration("retry_wait").or(defaults.retry_wait),
             priority: priority(section).or(defaults.priority),
             workdir: section.string("workdir").or_else(|| defaults.workdir.clone()),
+            project: ProjectSettings::of(section, &defaults.project),
             setup: setup.or_else(|| defaults.setup.clone()),
         }
     }

@@ -367,7 +367,7 @@ fn host(name: &str, resources: &[(&str, u32)], labels: &[&str]) -> KnownHost {
     let resources = resources.iter().map(|(name, count)| ((*name).to_owned(), *count)).collect();
     let labels = labels.iter().map(|label| ((*label).to_owned(), String::new()));
     let labels = labels.chain([("name".to_owned(), name.to_owned())]).collect();
-    let capacity = Capacity { slots: 2, cores: 4, memory_bytes: 1 << 30, resources, labels, loan: None };
+    let capacity = Capacity { slots: 2, cores: 4, memory_bytes: 1 << 30, resources, labels, gpus: None, loan: None };
     KnownHost { capacity, is_here: false }
 }
 

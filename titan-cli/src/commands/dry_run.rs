@@ -9,8 +9,11 @@ use titan_config::cluster::slots::Slots;
 use titan_config::pattern::shell;
 use titan_config::text::{counted, printable};
 use titan_config::units::human_size;
-use titan_engine::batch::Batch;
+use titan_engine::batch::{Batch, Job};
+use titan_engine::files::listing::LocalKind;
 use titan_engine::files::{Input, TaskFiles, listing};
+use titan_engine::python::Dependencies;
+use titan_engine::snapshot::list_job;
 use titan_manager::Rerun;
 
 use crate::exit::Failure;
@@ -40,6 +43,28 @@ pub(super) fn show_place(batch: &Batch) {
         };
         to_stderr(&format!("  {}: {slots}{way}", printable(&host.name)));
     }
+}
+
+/// Shows the files that all tasks of a job get. Those of a synced project are listed one by one.
+pub(super) fn show_shared(batch: &Batch, job: &Job) -> Result<(), Failure> {
+    if job.has_venv {
+        to_stderr(&format!("  Python environment: from {}", Dependencies::read(&batch.root)?.main_file()));
+    }
+    match job.has_shared_inputs().then(|| list_job(batch, job, None)) {
+        Some(Ok(shared)) => {
+            let show = |action: &str, place: &[u8]| {
+                to_stderr(&format!("  {action:9} {}", printable(&String::from_utf8_lossy(place))))
+            };
+            let sent = shared.files.iter().filter(|local| job.sync.is_some() && local.kind != LocalKind::Folder);
+            sent.for_each(|local| show("send", &local.place));
+            shared.left_out.iter().for_each(|place| show("leave out", place));
+            let (count, bytes) = listing::total(&shared.files);
+            to_stderr(&format!("  all tasks: {}, {}", counted(count as u64, "file"), human_size(bytes)));
+        }
+        Some(Err(problem)) => to_stderr(&format!("  all tasks: {problem}")),
+        None => {}
+    }
+    Ok(())
 }
 
 /// Prints a task: first a `mkdir` for the folders of its outputs, which a host makes by itself, then the task's line.

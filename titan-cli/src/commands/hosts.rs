@@ -15,13 +15,14 @@ use crate::host_selection::{DEFAULT, HostOptions, HostSelection};
 use crate::json;
 use crate::signals::{Signals, exit_code};
 use crate::tell::print;
+use titan_agent::gpu::detect::{Device, Inventory, Vendor};
 use titan_config::cluster::{Cluster, Host, Reach};
 use titan_config::text::{columns, printable};
 use titan_config::units::{human_duration, human_size};
 use titan_control::client::{Survey, survey};
 use titan_engine::launch::bootstrap::{self, Requirements};
 use titan_engine::launch::gate::jittered;
-use titan_engine::launch::{LaunchError, LaunchErrorKind, Launching, Shell, launcher_for};
+use titan_engine::launch::{LaunchError, LaunchErrorKind, Launching, Shell, launcher_for, script};
 
 /// Check each host's connectivity, latency and resources, without uploading anything
 #[derive(Debug, Args)]
@@ -63,6 +64,10 @@ impl Seen {
     /// Returns whether the host has the agent already, or `None` for this machine, which needs no copy.
     fn cached(&self) -> Option<bool> {
         (!self.is_local).then(|| self.facts.get("cached").is_some_and(|folder| folder != "no"))
+    }
+
+    fn gpus(&self) -> Vec<Device> {
+        Inventory::parse(self.facts.get("gpus").map_or("", String::as_str).split(script::LINE_SEPARATOR)).devices
     }
 }
 
@@ -216,6 +221,11 @@ fn table(looks: &[Answer<Seen>]) -> String {
     let head = ["HOST", "LOGIN", "ROUND TRIP", "SYSTEM", "TARGET", "CORES", "MEMORY", "LOAD", "AGENT"];
     let mut rows = vec![head.map(str::to_owned).to_vec()];
     rows.extend(looks.iter().filter_map(|(name, seen)| Some(row(name, seen.as_ref().ok()?))));
+    let gpus: Vec<String> =
+        looks.iter().filter_map(|(_, seen)| Some(describe_gpus(&seen.as_ref().ok()?.gpus()))).collect();
+    if gpus.iter().any(|gpus| !gpus.is_empty()) {
+        rows.iter_mut().zip(["GPUS".to_owned()].into_iter().chain(gpus)).for_each(|(row, gpus)| row.push(gpus));
+    }
     let mut text = if rows.len() > 1 { aligned(&rows) } else { String::new() };
     for (name, seen) in looks {
         if let Err(error) = seen {
@@ -245,6 +255,28 @@ fn row(name: &str, seen: &Seen) -> Vec<String> {
         fact("load"),
         agent.to_owned(),
     ]
+}
+
+/// Counts the devices of each model, as in `2 x NVIDIA A100 (40 GiB), 1 in use`.
+fn describe_gpus(devices: &[Device]) -> String {
+    let models = devices.chunk_by(|a, b| (&a.name, a.memory_bytes) == (&b.name, b.memory_bytes)).map(|same| {
+        let memory =
+            if same[0].memory_bytes == 0 { String::new() } else { format!(" ({})", human_size(same[0].memory_bytes)) };
+        format!("{} x {}{memory}", same.len(), printable(&same[0].name))
+    });
+    let in_use = devices.iter().filter(|device| device.is_in_use()).count();
+    models.chain((in_use > 0).then(|| format!("{in_use} in use"))).collect::<Vec<_>>().join(", ")
+}
+
+fn gpu_json(device: &Device) -> Value {
+    let vendor = match device.vendor {
+        Vendor::Nvidia => "nvidia",
+        Vendor::Amd => "amd",
+    };
+    json!({
+        "vendor": vendor, "index": device.index, "name": device.name, "memory": device.memory_bytes,
+        "memory_used": device.used_bytes, "in_use": device.is_in_use(),
+    })
 }
 
 fn target(uname: &str) -> String {
@@ -290,6 +322,7 @@ fn host_json((name, seen): &Answer<Seen>) -> Value {
         "cores": number("cores").map(|cores| cores as u64),
         "memory": kib(&seen.facts, "memory_kib"),
         "load": number("load"),
+        "gpus": seen.gpus().iter().map(gpu_json).collect::<Vec<_>>(),
         "agent_cached": seen.cached(),
     })
 }

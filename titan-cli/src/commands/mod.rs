@@ -19,6 +19,7 @@ mod detach;
 mod dry_run;
 mod explore;
 mod export;
+mod fetch;
 mod hosts;
 mod init;
 mod legacy_format;
@@ -60,6 +61,7 @@ pub(crate) enum Command {
     Batches(batches::BatchesArgs),
     Status(status::StatusArgs),
     Logs(logs::LogsArgs),
+    Fetch(fetch::FetchArgs),
     Cancel(cancel::CancelArgs),
     Explore(explore::ExploreArgs),
     Export(export::ExportArgs),
@@ -122,6 +124,7 @@ impl Cli {
             Some(Command::Batches(args)) => batches::run(&args),
             Some(Command::Status(args)) => status::run(&args),
             Some(Command::Logs(args)) => logs::run(&args),
+            Some(Command::Fetch(args)) => fetch::run(&args),
             Some(Command::Cancel(args)) => cancel::run(&args),
             Some(Command::Explore(args)) => explore::run(&args),
             Some(Command::Export(args)) => export::run(&args),

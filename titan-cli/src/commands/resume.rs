@@ -24,6 +24,7 @@ use titan_proto::id::JobId;
 
 use super::legacy_format;
 use crate::batch::Running;
+use crate::batch::inputs::{self, Version};
 use crate::exit::{self, Failure};
 use crate::host_selection::{HostOptions, HostSelection};
 use crate::options::{DetachOption, NoiseOptions, StateArgs};
@@ -39,6 +40,9 @@ pub(crate) struct ResumeArgs {
     /// Also retry failed tasks
     #[arg(long)]
     retry_failed: bool,
+    /// Version of the --sync and --base files to use if they have changed [default: old, or new with --retry-failed]
+    #[arg(long, value_name = "VERSION")]
+    inputs: Option<Version>,
     /// Read the remaining values from FILE (- for stdin), if the batch was interrupted while reading a pipe
     #[arg(short = 'a', long = "arg-file", value_name = "FILE")]
     more: Option<PathBuf>,
@@ -89,9 +93,7 @@ pub(super) fn run(args: &ResumeArgs) -> Result<u8, Failure> {
             format!("attach to download its results: {}", stored.command("attach")),
         ));
     }
-    let HostOptions { cluster, hosts, local, slurm, .. } = &args.place;
-    let has_place = cluster.is_some() || !hosts.is_empty() || local.is_some() || slurm.is_some();
-    let other_place = has_place.then(|| HostSelection::of(&args.place)).transpose()?;
+    let other_place = args.place.selects_hosts().then(|| HostSelection::of(&args.place)).transpose()?;
     let more = args.more.as_deref().map(open_values).transpose()?;
     let Opened { directory, specification, past } = store.open(&stored, &legacy_format::convert)?;
     let counts = past.counts();
@@ -121,6 +123,13 @@ pub(super) fn run(args: &ResumeArgs) -> Result<u8, Failure> {
     report::check(&batch.printing, &batch.folder)?;
     go_on_with_pipe(&batch, &directory, &past, more)?;
     super::run::check(&batch, directory.path())?;
+    // A retry usually follows a fix.
+    inputs::choose(
+        &batch,
+        &directory,
+        &past,
+        args.inputs.unwrap_or(if args.retry_failed { Version::New } else { Version::Old }),
+    )?;
     super::batch::earlier::warn(&batch, batch_dir, Some(directory.id()))?;
     let reuse = super::batch::earlier::reuse(&batch, batch_dir, false)?.resumed();
     let running = Running {

@@ -11,22 +11,22 @@ const SHORTENED: [(&str, &[&str]); 4] = [
         "map",
         &[
             "script",
-            "arg-file",
+            "sync",
+            "venv",
+            "gpus",
             "input",
             "output",
             "base",
             "workdir",
-            "each-host",
             "env",
             "timeout",
-            "halt",
             "keep-order",
             "tag",
         ],
     ),
     ("run", &["json", "quiet", "verbose"]),
     ("batch", &["check", "only", "reuse", "fresh", "json", "quiet", "verbose"]),
-    ("resume", &["retry-failed", "arg-file", "json", "quiet", "verbose"]),
+    ("resume", &["retry-failed", "inputs", "arg-file", "json", "quiet", "verbose"]),
 ];
 
 /// Hides all other options of a command from `-h`. Kernels inherit the shared options of `run`, and show all of their own.

@@ -69,6 +69,11 @@ pub(crate) struct HostOptions {
 }
 
 impl HostOptions {
+    /// Returns true if an option says which hosts to use.
+    pub(crate) fn selects_hosts(&self) -> bool {
+        self.cluster.is_some() || !self.hosts.is_empty() || self.local.is_some() || self.slurm.is_some()
+    }
+
     /// Returns the words that choose the same place, without what is found by itself.
     pub(crate) fn words(&self) -> Vec<String> {
         let cluster =

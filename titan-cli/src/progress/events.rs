@@ -55,6 +55,7 @@ pub(super) fn event(note: &Notification, tally: &Tally) -> Option<String> {
             Report::AttemptFailed { task, host, reason, .. } => {
                 of_task(task, "PENDING", Some(host), None, Some(reason))
             }
+            Report::Requeued { task, host, .. } => of_task(task, "PENDING", Some(host), None, None),
             _ => None,
         },
         Notification::Missed(end) if end.state == Lifecycle::Failed => {
@@ -71,6 +72,7 @@ pub(super) fn event(note: &Notification, tally: &Tally) -> Option<String> {
         | Notification::Blocked { .. }
         | Notification::NoMoreTasks { .. }
         | Notification::Left { .. }
+        | Notification::CheckpointSaved { .. }
         | Notification::Remark { .. }
         | Notification::Said { .. } => None,
     }

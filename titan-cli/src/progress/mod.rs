@@ -44,6 +44,7 @@ pub(crate) use canvas::Room;
 use examples::Examples;
 pub(crate) use screen::Stage;
 use screen::{Screen, View};
+use titan_engine::tally::live::describe_gpu_wait;
 use titan_engine::tally::names::Names;
 use titan_engine::tally::{HostState, Tally};
 pub(crate) use watched::Watched;
@@ -224,6 +225,9 @@ impl Progress {
                     joined.build
                 ))
             }
+            Notification::CheckpointSaved { task } if self.verbose > 0 => {
+                Some(format!("task {}: checkpoint saved", self.names.label(*task)))
+            }
             Notification::NoMoreTasks { reason } => Some(format!("cannot create more tasks: {}", printable(reason))),
             Notification::Left { host, task, names } if self.told.insert(Once::Left) => Some(format!(
                 "task {} on {} left background processes running, which were killed: {} (make the task wait for them, \
@@ -303,7 +307,7 @@ impl Observer for Progress {
         let tally = &self.tally;
         self.stage.tick(|| {
             let counts = manager.counts();
-            let waits = manager.waits();
+            let waits: Vec<String> = describe_gpu_wait(tally, manager).into_iter().chain(manager.waits()).collect();
             let waits = waits.iter().take(MAX_SHOWN_WAITS).map(|wait| format!("; {}", printable(wait)));
             let whereabouts = whereabouts(tally, &counts) + &waits.collect::<String>();
             View { whereabouts, counts, hosts: tally.hosts.clone() }
@@ -316,6 +320,18 @@ impl Observer for Progress {
             self.metrics.iter_mut().for_each(|metrics| metrics.tick(&live));
             live.blocked.into_iter().for_each(|reason| self.note(&Notification::Blocked { reason }));
         }
+    }
+}
+
+/// Shows a message about a batch whose progress is not shown yet.
+pub(crate) fn announce(batch: &Batch, message: &str) {
+    let line = format!("titan: {message}");
+    if !batch.printing.is_quiet {
+        crate::tell::to_stderr(&if batch.printing.progress == ProgressMode::Json {
+            events::message(&line)
+        } else {
+            line
+        });
     }
 }
 

@@ -97,6 +97,10 @@ impl Progress {
                     format!("{host}: cannot run task {number} or other tasks of the same job: {}", printable(reason))
                 })
             }
+            Report::Requeued { task, host, is_preempted } if *is_preempted || self.verbose > 0 => {
+                let why = if *is_preempted { "the allocation is about to expire" } else { "its GPU was taken" };
+                Some(format!("task {} on {}: requeued, because {why}", self.names.label(*task), name(host)))
+            }
             Report::Adopted { task, host, .. } if self.verbose > 0 => {
                 Some(format!("task {} is still running on {}{}", self.names.label(*task), name(host), self.what(*task)))
             }

@@ -39,6 +39,9 @@ pub(crate) struct Summary<'a> {
     pub(crate) has_phases: bool,
     /// True if the batch ran detached, so that the elapsed time is only that of the download.
     pub(crate) is_download: bool,
+    /// The JSON of the files that hosts have kept, and of those that were saved under other names.
+    pub(crate) kept_files: Value,
+    pub(crate) conflicts: Value,
     pub(crate) ended: Instant,
 }
 
@@ -171,6 +174,8 @@ impl Summary<'_> {
                 "hosts": self.progress.tally.present().map(host_json).collect::<Vec<_>>(),
                 "failures": self.progress.tally.failures.iter().map(failure_json).collect::<Vec<_>>(),
                 "outputs": self.outputs,
+                "kept_files": self.kept_files,
+                "conflicts": self.conflicts,
             }),
         )
     }

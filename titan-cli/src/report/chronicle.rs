@@ -45,7 +45,11 @@ impl Chronicle {
                 let most = self.slots.entry(host).or_default();
                 *most = slots.max(*most);
             }
-            Aside::Moved { .. } | Aside::InVain { .. } | Aside::LeftRunning { .. } => {}
+            Aside::Moved { .. }
+            | Aside::InVain { .. }
+            | Aside::LeftRunning { .. }
+            | Aside::KeptFiles { .. }
+            | Aside::Warning { .. } => {}
         }
     }
 

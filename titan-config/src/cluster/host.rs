@@ -26,6 +26,7 @@ pub(super) const RULES: Rules = Rules {
         "slots",
         "memory",
         "resources",
+        "gpus",
         "labels",
         "env",
         "setup",
@@ -44,8 +45,7 @@ pub(super) const RULES: Rules = Rules {
         ("jobs", "slots"),
         ("mem", "memory"),
         ("tags", "labels"),
-        ("gpus", "use resources = { gpu = 1 }"),
-        ("gpu", "use resources = { gpu = 1 }"),
+        ("gpu", "use gpus = [0, 1]"),
         ("module", "setup"),
         ("docker", "use container = \"docker:NAME\""),
         ("podman", "use container = \"podman:NAME\""),
@@ -125,6 +125,7 @@ pub(super) fn read(section: &mut Section<'_, '_>, defaults: &Defaults, trust: Tr
     let own = Defaults::read(section);
     let labels = labels(section);
     let resources = section.counts("resources", 0..=MOST_RESOURCES).unwrap_or_default();
+    let gpus = super::gpus::read(section);
     let agent = section.path("agent");
     let advertise = advertise(section);
     let written_name = section.parsed("name", |name| check_name(name).map(|()| name.to_owned()));
@@ -147,7 +148,7 @@ pub(super) fn read(section: &mut Section<'_, '_>, defaults: &Defaults, trust: Tr
             Trust::refuse(section.problems(), span, &format!("setting '{key}' for the local machine"));
         }
     }
-    let host = Host {
+    let mut host = Host {
         name,
         reach,
         slots: own.slots.or(defaults.slots).map_or(Slots::Cores, Slots::Exactly),
@@ -159,6 +160,7 @@ pub(super) fn read(section: &mut Section<'_, '_>, defaults: &Defaults, trust: Tr
         agent,
         workdir: own.workdir.or_else(|| defaults.workdir.clone()),
     };
+    gpus.into_iter().for_each(|devices| host.set_gpus(devices));
     Some(pool.map_or_else(|| vec![host.clone()], |(asked, nodes)| asked.hosts(&host, nodes)))
 }
 

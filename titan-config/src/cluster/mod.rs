@@ -10,6 +10,7 @@ mod example;
 mod file;
 #[cfg(test)]
 mod fuzz;
+mod gpus;
 mod host;
 pub mod labels;
 mod paths;

@@ -363,7 +363,7 @@ fn the_advice_works_when_it_is_followed() {
             "use [\"gpu\", \"fast\", \"site=lab\"]",
             "labels = [\"gpu\", \"fast\", \"site=lab\"]",
         ),
-        ("gpus = 2", "use resources = { gpu = 1 }", "resources = { gpu = 1 }"),
+        ("gpus = 2", "use [0, 1]", "gpus = [0, 1]"),
         ("memory = 32", "did you mean \"32G\"", "memory = \"32G\""),
         ("memory = 64000", "did you mean \"64000M\"?", "memory = \"64000M\""),
         ("env = { DEBUG = true }", "put the value in quotes", "env = { DEBUG = \"true\" }"),

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
-use std::io;
 use std::time::Duration;
+use std::{fs, io};
 
 use titan_config::Error;
 use titan_engine::driver::follower::{Cursor, Downloaded};
@@ -16,6 +16,7 @@ use titan_engine::state::arrivals::{SpoolError, Writer};
 use titan_engine::state::detached::Detached;
 use titan_engine::state::dir::BatchDir;
 use titan_engine::state::spool::Spool;
+use titan_engine::state::{checkpoints, disk};
 use titan_manager::Record as ManagerRecord;
 use titan_manager::journal::{Entry, Past};
 use titan_proto::id::AttemptId;
@@ -49,10 +50,37 @@ impl Client {
         spool.remove_parts();
         let assembler = Assembler::new(&spool, ready.past());
         let (sender, downloaded) = mpsc::channel(MAX_QUEUED);
-        tokio::select! {
-            ended = ready.download(observer, reporter, downloaded, endings) => ended,
-            Err(error) = self.fetch(&*replicas, assembler, &sender) => Ok(Ended { write_error: Some(error), ..Ended::default() }),
+        let has_checkpoints = ready.batch().has_checkpoints();
+        let ended = tokio::select! {
+            ended = ready.download(observer, reporter, downloaded, endings) => ended?,
+            Err(error) = self.fetch(&*replicas, assembler, &sender) => Ended { write_error: Some(error), ..Ended::default() },
+        };
+        if has_checkpoints && ended.verdict.is_some() && ended.ending.is_none() {
+            match self.replace_checkpoints(&*replicas).await {
+                // The batch stays on its hosts, so another download can try again.
+                Err(problem) if ended.verdict.is_some_and(|verdict| verdict.failed + verdict.cancelled > 0) => {
+                    return Err(Error::of_hosts(format!(
+                        "cannot download the checkpoints of the unfinished tasks: {problem}"
+                    )));
+                }
+                _ => {}
+            }
         }
+        Ok(ended)
+    }
+
+    /// Replaces the checkpoints in the batch directory, which are as old as the handover, with those of the hosts.
+    async fn replace_checkpoints(&self, replicas: &dyn Replicas) -> Result<(), String> {
+        let current = self.batch.path.join(checkpoints::DIRECTORY);
+        let new = current.with_added_extension("new");
+        let _ = fs::remove_dir_all(&new);
+        replicas.checkpoints(&new).await?;
+        let _ = fs::remove_dir_all(&current);
+        let replace = || {
+            disk::sync_files(fs::read_dir(&new)?.flatten().map(|file| file.path()).collect::<Vec<_>>().iter())?;
+            fs::rename(&new, &current)
+        };
+        replace().map_err(|error| error.to_string())
     }
 
     /// Fails only if the spool cannot be written.

@@ -20,12 +20,13 @@ use titan_engine::batch::Values;
 use titan_engine::intake::Intake;
 use titan_engine::request::Request;
 use titan_engine::run::{Options, Ready};
+use titan_engine::snapshot::Snapshot;
 use titan_engine::state::detached::Detached;
-use titan_engine::state::dir::{BatchDir, Opened, spool_of};
+use titan_engine::state::dir::{BatchDir, Opened, SNAPSHOT, spool_of};
 use titan_engine::state::ended::EndMark;
 use titan_engine::state::live::Live;
 use titan_engine::state::specification::{Convert, Specification};
-use titan_engine::state::{Store, journal, lock, mailbox, make_file, make_folders, now_ms, view};
+use titan_engine::state::{Store, checkpoints, journal, lock, mailbox, make_file, make_folders, now_ms, view};
 use titan_engine::tasks::inputs::{self, Inputs};
 use titan_manager::HostId;
 use titan_manager::journal::{Aside, Entry, Journal, Past, Traffic};
@@ -35,7 +36,7 @@ use super::Client;
 use super::daemons::{Daemons, Report};
 use super::placement::Placement;
 use crate::record::ended_attempt;
-use crate::transfer::{PARTIAL_RESULTS, Source};
+use crate::transfer::{PARTIAL_RESULTS, Source, link_tree};
 
 /// Directory, in the batch directory, in which the state is assembled for the upload.
 const OUTGOING: &str = "outgoing";
@@ -272,8 +273,11 @@ impl Handover {
     async fn upload(&mut self, mut sources: Vec<Source>, mut past: Past, report: Report<'_>) -> Result<u64, Error> {
         let mut batch = self.specification.batch.clone();
         batch.apply_updates(&past);
-        let Inputs { files, missing } = inputs::of_unfinished(&batch, &mut past);
+        let Inputs { mut files, missing } = inputs::of_unfinished(&batch, &mut past);
         drop(past);
+        // A file that has been deleted fails only the tasks whose host lacks it.
+        let snapshot = Snapshot::read(&self.batch).unwrap_or_default();
+        files.extend(snapshot.original_files().filter(|path| path.is_file()).map(Path::to_owned));
         // With several jobs, one may create the inputs of another.
         if let (Some(first), 1) = (missing.first(), batch.jobs.len())
             && !std::mem::replace(&mut self.has_reported_missing, true)
@@ -305,6 +309,9 @@ fn assemble_state(batch: &Path, specification: &Specification, outgoing: &Path) 
     specification.write(outgoing)?;
     if batch.join(STDIN).exists() {
         fs::copy(batch.join(STDIN), outgoing.join(STDIN))?;
+    }
+    for name in [SNAPSHOT, checkpoints::DIRECTORY].into_iter().filter(|name| batch.join(name).exists()) {
+        link_tree(&batch.join(name), &outgoing.join(name))?;
     }
     fs::copy(batch.join(journal::FILE), outgoing.join(journal::FILE))?;
     let (mut past, mut ended) = (Past::default(), HashSet::new());

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -283,6 +284,13 @@ impl Replicas for RaftGroup {
                 wire::receive_long(&mut *connection.link.reader).await.map_err(|error| error.to_string())?;
             let journal = wire::receive_long(&mut *connection.link.reader).await.map_err(|error| error.to_string())?;
             Origin::parse(&id, &specification, journal)
+        })
+    }
+
+    fn checkpoints<'a>(&'a self, directory: &'a Path) -> BoxFuture<'a, Result<(), String>> {
+        Box::pin(async move {
+            let (mut connection, _, _) = self.poll().await.map_err(|problem| problem.to_string())?;
+            connection.download(&Call::Checkpoints, directory).await.map_err(|error| error.to_string())
         })
     }
 

@@ -1,6 +1,7 @@
 //! What a client needs of the manager replicas of a detached batch, whichever protocol they speak.
 
 use std::fmt;
+use std::path::Path;
 
 use bytes::Bytes;
 use titan_engine::driver::notification::Notification;
@@ -28,6 +29,11 @@ pub(super) trait Replicas: Send + Sync {
 
     /// Returns the batch as it was handed over.
     fn origin(&self) -> BoxFuture<'_, Result<Origin, String>>;
+
+    /// Downloads the checkpoints of the tasks that have not completed into a new directory.
+    fn checkpoints<'a>(&'a self, _directory: &'a Path) -> BoxFuture<'a, Result<(), String>> {
+        Box::pin(async { Err("the batch was started by a version of Titan without checkpoints".to_owned()) })
+    }
 
     /// Returns the diagnostic log of each replica's host.
     fn diagnostics(&self) -> BoxFuture<'_, Vec<ManagerLog>>;

@@ -48,6 +48,7 @@ impl Client {
         let snapshot = Snapshot { path: self.batch.path.join(format!("snapshot-{}", std::process::id())) };
         let (spool, mut past) = (spool_of(&snapshot.path), Past::default());
         spool.prepare()?;
+        spool.retain_output();
         fs::copy(self.batch.path.join(journal::FILE), snapshot.path.join(journal::FILE))?;
         let system: Arc<dyn System> = Arc::new(Os);
         let journal =

@@ -24,13 +24,14 @@ use titan_engine::tally::live::live;
 use titan_engine::tally::names::Names;
 use titan_engine::tally::{HostState, Tally};
 use titan_manager::journal::Entry;
-use titan_manager::{Counts, End, HostId, Manager, Verdict};
+use titan_manager::{Counts, End, HostId, Manager, Report, Verdict};
 use titan_proto::codec;
 use titan_proto::id::TaskId;
 use titan_raft::{Leadership, Raft};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
+use super::checkpoints::Replicator;
 use super::recovery::{self, Recovered};
 use super::replicated_log::ReplicatedLog;
 use super::transport::ThroughDaemons;
@@ -154,8 +155,15 @@ async fn manage(
     }
     ready.past().failed().for_each(|end| tally.add_missed(end));
     let names = Names::of(&batch, ready.jobs());
-    let mut publisher = Publisher { daemon, work: directory.path(), tally, names, next_report: Instant::now() };
-    let ended = match ready.lead(&mut publisher, requests).await {
+    let checkpoints = &Replicator::new(daemon)?;
+    let mut publisher =
+        Publisher { daemon, work: directory.path(), checkpoints, tally, names, next_report: Instant::now() };
+    let ended = tokio::select! {
+        biased;
+        ended = ready.lead(&mut publisher, requests) => ended,
+        never = checkpoints.run(directory.path()) => match never {},
+    };
+    let ended = match ended {
         Ok(ended) => ended,
         Err(error) => return give_up(error),
     };
@@ -169,6 +177,7 @@ async fn manage(
 struct Publisher<'a> {
     daemon: &'a Daemon,
     work: &'a Path,
+    checkpoints: &'a Replicator<'a>,
     tally: Tally,
     names: Names,
     next_report: Instant,
@@ -177,6 +186,11 @@ struct Publisher<'a> {
 impl Observer for Publisher<'_> {
     fn note(&mut self, notification: &Notification) {
         self.tally.note(notification);
+        match notification {
+            Notification::CheckpointSaved { task } => self.checkpoints.save(self.work, *task),
+            Notification::Manager(Report::Completed { task, .. }) => self.checkpoints.remove(*task),
+            _ => {}
+        }
         // Every host has been reached before, by the handover or by an earlier leader.
         if let Notification::Trouble { host, .. } = notification
             && let state @ HostState::Starting = &mut self.tally.hosts[host.0 as usize].state

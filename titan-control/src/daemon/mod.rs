@@ -7,10 +7,11 @@
 //! - This file: the daemon's state and lifetime. [`server`], [`follow`]: its replies to calls.
 //! - [`leader`]: runs the batch while this replica leads. [`recovery`]: restores the batch from the log.
 //!   [`replicated_log`], [`transport`]: the log and the launchers that the leader gives the driver.
-//! - [`revive`]: restarts the daemons of hosts that have rebooted.
+//! - [`revive`]: restarts the daemons of hosts that have rebooted. [`checkpoints`]: replicates the checkpoints of tasks.
 //! - [`directory`]: its files. [`platform`]: its network. [`process`]: its processes.
 //! - [`legacy`]: reaches and restarts the daemons of Titan 0.2.0.
 
+mod checkpoints;
 mod directory;
 mod follow;
 mod leader;

@@ -13,7 +13,7 @@ use titan_engine::state::{disk, journal, make_folders, specification};
 use titan_raft::Stream;
 use tokio::time::sleep;
 
-use super::{Daemon, follow, leader, recovery};
+use super::{Daemon, checkpoints, follow, leader, recovery};
 use crate::connection::{self, REPLY_TIMEOUT};
 use crate::membership::NodeId;
 use crate::protocol::{AgentStart, Call, Outcome, ReplicaStatus, Reply, Upload};
@@ -93,6 +93,7 @@ async fn answer_calls(daemon: &Arc<Daemon>, caller: Caller, mut stream: Stream) 
             }
             Call::Ping => reply(to, Ok(())).await?,
             Call::KeepAlive => {}
+            Call::Checkpoints => transfer::send(to, &checkpoints::list(&daemon.directory.base())).await?,
         }
     }
 }

@@ -23,7 +23,11 @@ impl Batch {
     /// Returns the jobs whose output files later jobs may need.
     pub fn jobs_feeding_others(&self) -> BTreeSet<JobId> {
         let awaited = self.jobs.iter().flat_map(|job| &job.after).map(|after| after.job);
-        awaited.filter(|job| !self.jobs[job.0 as usize].outputs.is_empty()).collect()
+        awaited.filter(|job| self.jobs[job.0 as usize].returns_files()).collect()
+    }
+
+    pub fn has_checkpoints(&self) -> bool {
+        self.jobs.iter().any(|job| job.checkpoint.is_some())
     }
 
     /// Replaces each service with the last version that the log has of it.

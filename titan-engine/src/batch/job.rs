@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use titan_manager::{Dependency, Request, Rerun};
-use titan_proto::command::Word;
+use titan_proto::command::{WHOLE_GPU, Word};
 use titan_proto::id::JobId;
 
 use super::array::Array;
@@ -15,6 +15,7 @@ use super::service::Service;
 use crate::files::Input;
 use titan_config::as_text;
 use titan_config::pattern::{Pattern, ShellLine};
+use titan_config::text::printable;
 
 /// A job of a batch.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -32,6 +33,15 @@ pub struct Job {
     pub outputs: Vec<Pattern>,
     /// Files that all tasks are given. They are sent to each host once.
     pub base: Vec<Input>,
+    /// The project that all tasks run in. Without `outputs`, every file that they create or change is downloaded.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sync: Option<ProjectSync>,
+    /// Whether tasks run in the project's Python environment.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_venv: bool,
+    /// What one attempt of a task passes on to the next.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub checkpoint: Option<Checkpoint>,
     /// Standard input of each task.
     pub stdin: Stdin,
     /// Environment variables. A later one replaces an earlier one of the same name.
@@ -65,6 +75,66 @@ pub struct Job {
     /// Rules for a service, whose tasks run as long as others need them. None: they run to their end.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub service: Option<Service>,
+}
+
+/// How the batch's directory is sent to tasks.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ProjectSync {
+    /// Patterns in the syntax of `.gitignore`, for files that are not sent.
+    pub exclude: Vec<String>,
+}
+
+/// A file or directory that each attempt of a task gets from the previous one.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Checkpoint {
+    /// Its path in the task directory.
+    pub path: Pattern,
+    /// Time between two saves while the task runs.
+    pub interval: Duration,
+}
+
+impl Checkpoint {
+    const DEFAULT_INTERVAL: Duration = Duration::from_secs(60);
+    const MIN_INTERVAL: Duration = Duration::from_millis(100);
+
+    pub fn new(path: Pattern, interval: Option<Duration>) -> Result<Self, String> {
+        let interval = Self::check_interval(interval.unwrap_or(Self::DEFAULT_INTERVAL))?;
+        let checkpoint = Self { path, interval };
+        if checkpoint.path.names_slot() {
+            return Err("the slot number cannot be part of a checkpoint's path".to_owned());
+        }
+        if !checkpoint.path.has_holes() {
+            checkpoint.place(&[], 1)?;
+        }
+        Ok(checkpoint)
+    }
+
+    pub fn check_interval(interval: Duration) -> Result<Duration, String> {
+        let minimum = titan_config::units::human_duration(Self::MIN_INTERVAL);
+        if interval < Self::MIN_INTERVAL {
+            Err(format!("the checkpoint interval must be at least {minimum}"))
+        } else {
+            Ok(interval)
+        }
+    }
+
+    /// Returns the path for one task. The error says why it is invalid.
+    pub fn place(&self, values: &[Vec<u8>], number: u64) -> Result<Vec<u8>, String> {
+        let text = self.path.text(values, number);
+        let place = Input::new(&text, false).ok().filter(|input| input.anchor == 0).map(|input| input.text);
+        let shown = printable(&String::from_utf8_lossy(&text));
+        place.ok_or_else(|| format!("checkpoint '{shown}' must be a relative path inside the task directory"))
+    }
+}
+
+/// Converts a number of GPUs to thousandths. It must be a fraction of one device, or a whole number.
+pub fn gpu_thousandths(gpus: f64) -> Result<u32, String> {
+    const MAX_GPUS: f64 = 1_024.0;
+    match gpus {
+        _ if (0.001..1.0).contains(&gpus) => Ok((gpus * f64::from(WHOLE_GPU) + 1e-6) as u32),
+        _ if (1.0..=MAX_GPUS).contains(&gpus) && gpus.fract() == 0.0 => Ok(gpus as u32 * WHOLE_GPU),
+        _ => Err(format!("expected a whole number of GPUs up to {MAX_GPUS}, or a fraction of one such as 0.5")),
+    }
 }
 
 /// Work of the tasks of a job.
@@ -214,7 +284,17 @@ impl Workdir {
 impl Job {
     /// True if its tasks declare files.
     pub fn has_files(&self) -> bool {
-        !(self.inputs.is_empty() && self.outputs.is_empty() && self.base.is_empty())
+        !self.inputs.is_empty() || self.returns_files() || self.has_shared_inputs() || self.checkpoint.is_some()
+    }
+
+    /// True if files of its tasks are downloaded.
+    pub fn returns_files(&self) -> bool {
+        !self.outputs.is_empty() || self.sync.is_some()
+    }
+
+    /// True if all its tasks get the same files from the batch's snapshot.
+    pub fn has_shared_inputs(&self) -> bool {
+        !self.base.is_empty() || self.sync.is_some()
     }
 
     /// True if its tasks run a command, and not a kernel.

@@ -29,7 +29,7 @@ use titan_config::cluster::Scheduler;
 
 pub use array::{Array, Set, Span};
 pub use choice::{Choice, Origin};
-pub use job::{InputSpec, Job, Run, Stdin, Values, Workdir};
+pub use job::{Checkpoint, InputSpec, Job, ProjectSync, Run, Stdin, Values, Workdir};
 pub use lists::{Lists, Source, SourceKind};
 pub use service::Service;
 

@@ -1,7 +1,7 @@
 //! Applies the manager's effects that involve agents, and forwards the others to the recorder.
 
 use titan_manager::journal::{Entry, Identity};
-use titan_manager::{Effect, Event, Lifecycle, Record, WorkerId};
+use titan_manager::{Effect, Event, Lifecycle, Record, TaskEnd, WorkerId};
 use titan_proto::files::BlobId;
 use titan_proto::id::{AttemptId, TaskId};
 use titan_proto::message::{Outcome, Part, ResultSummary, ToAgent, ToManager};
@@ -9,6 +9,7 @@ use titan_proto::message::{Outcome, Part, ResultSummary, ToAgent, ToManager};
 use super::Driver;
 use super::messages::WorkerCommand;
 use super::staging::{StagedStart, Start};
+use crate::files::check::OutputCheck;
 
 impl Driver<'_> {
     pub(super) fn apply(&mut self, effect: Effect) {
@@ -26,8 +27,11 @@ impl Driver<'_> {
             // The job stays open in the log, so that `titan resume` looks for the tasks that could not be created.
             Effect::Record(Record::Closed { .. }) if self.recorder.ended.feed_error.is_some() => {}
             effect => {
-                if matches!(&effect, Effect::Deliver(end) if end.state == Lifecycle::Completed && end.has_result) {
+                if let Effect::Deliver(TaskEnd { task, state: Lifecycle::Completed, has_result: true, .. }) = effect {
                     self.unstored = 0;
+                    if self.settings.has_checkpoints {
+                        self.staging.checkpoints().remove(task);
+                    }
                 }
                 if let Some(notification) = self.recorder.apply(effect, None) {
                     self.notify(&notification);
@@ -88,7 +92,7 @@ impl Driver<'_> {
             ToAgent::Adopt { attempt, task, .. } => {
                 self.recorder.sink.begun(attempt, task);
                 let files = self.sources[task.job.0 as usize].files(task.index).unwrap_or_default();
-                let check = self.staging.check(task, files.outputs);
+                let check = OutputCheck::new(&files);
                 self.pass_on(worker, WorkerCommand::Adopt { attempt, task, check });
             }
             message => self.pass_on(worker, WorkerCommand::Send(message)),
@@ -122,8 +126,10 @@ impl Driver<'_> {
         let (identity, files) = (source.identity(task.index), source.files(task.index));
         match source.part(task.index) {
             Part::Command(command) => {
-                let start = Start { worker, is_local, attempt, task, tried, command, files, identity };
-                if let Some(staged) = self.staging.begin(start, source.base()) {
+                let has_shared_inputs = source.has_shared_inputs();
+                let start =
+                    Start { worker, is_local, attempt, task, tried, command, files, has_shared_inputs, identity };
+                if let Some(staged) = self.staging.begin(start) {
                     self.on_ready(staged);
                 }
             }

@@ -7,6 +7,7 @@ use kernels::SinkReport;
 use titan_manager::Verdict;
 
 use crate::ending::Ending;
+use crate::files::Conflict;
 
 /// How a batch ended, and why.
 #[derive(Debug)]
@@ -33,6 +34,10 @@ pub struct Ended {
     pub feed_error: Option<String>,
     /// True if there would have been more tasks.
     pub is_open: bool,
+    /// True if a host has reported that it keeps files.
+    pub has_kept_files: bool,
+    /// Outputs that were saved under other names.
+    pub conflicts: Vec<Conflict>,
     /// Output files that were committed, if the batch succeeded.
     pub files: io::Result<Vec<PathBuf>>,
 }
@@ -51,6 +56,8 @@ impl Default for Ended {
             written: None,
             feed_error: None,
             is_open: false,
+            has_kept_files: false,
+            conflicts: Vec::new(),
             files: Ok(Vec::new()),
         }
     }

@@ -3,9 +3,10 @@
 use std::io;
 
 use titan_agent::descriptors;
-use titan_manager::journal::Traffic;
-use titan_manager::{Event, WorkerId};
-use titan_proto::message::ToManager;
+use titan_config::text::cut;
+use titan_manager::journal::{Aside, Traffic};
+use titan_manager::{Event, HostId, WorkerId};
+use titan_proto::message::{MAX_REASON_CHARS, ToManager};
 use titan_proto::time::Timestamp;
 
 use super::messages::HostEvent;
@@ -17,6 +18,8 @@ use crate::tasks::feed::Fed;
 
 /// After this many consecutive results that cannot be stored, no more tasks start.
 const MAX_UNSTORED: u32 = 3;
+/// Maximum number of warnings from all hosts together.
+const MAX_WARNINGS: u32 = 100;
 
 impl Driver<'_> {
     /// Handles a group of host events with one timestamp. Those that follow the end of the batch are dropped.
@@ -74,6 +77,13 @@ impl Driver<'_> {
                             let host = connected.host;
                             self.notify(&Notification::Left { host, task, names });
                         }
+                        (ToManager::Kept(mut files), Some(&Connected { host, .. })) => {
+                            files.example = cut(&files.example, MAX_REASON_CHARS);
+                            self.recorder.ended.has_kept_files = true;
+                            self.append_asides(vec![Aside::KeptFiles { host, files }]);
+                        }
+                        (ToManager::Warning { text }, Some(&Connected { host, .. })) => self.on_warning(host, &text),
+                        (ToManager::Checkpoint { task, .. }, _) => self.notify(&Notification::CheckpointSaved { task }),
                         (message, _) => self.handle_at(now, Event::Message { worker, message }),
                     }
                 }
@@ -103,6 +113,16 @@ impl Driver<'_> {
                 self.handle_at(now, Event::HostDown { host });
             }
             HostEvent::CannotKeep { error } => self.on_unstored(error),
+        }
+    }
+
+    /// Shows a warning, and logs it for those who attach later.
+    fn on_warning(&mut self, host: HostId, text: &str) {
+        self.warnings += u32::from(self.warnings <= MAX_WARNINGS);
+        if self.warnings <= MAX_WARNINGS {
+            let text = cut(text, MAX_REASON_CHARS);
+            self.notify(&Notification::Remark { host, remark: text.clone() });
+            self.append_asides(vec![Aside::Warning { host, text }]);
         }
     }
 

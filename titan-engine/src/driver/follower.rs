@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use titan_manager::journal::Entry;
+use titan_manager::journal::{Aside, Entry};
 use titan_manager::{Effect, End, Event, Kept, Record, Report, TaskEnd};
 use titan_proto::id::TaskId;
 use tokio::sync::mpsc;
@@ -107,11 +107,14 @@ impl<'a> Follower<'a> {
                     self.recorder.ended.is_cancelled |= verdict.end == End::Cancelled;
                     self.handle(Event::Followed(verdict.end));
                 }
-                Entry::Began { .. }
-                | Entry::Jobs(_)
-                | Entry::Changed { .. }
-                | Entry::CancelRequested
-                | Entry::Aside { .. } => {
+                Entry::Aside { ref aside, .. } => {
+                    self.recorder.ended.has_kept_files |= matches!(aside, Aside::KeptFiles { .. });
+                    if let Aside::Warning { host, text } = aside {
+                        self.recorder.observer.note(&Notification::Remark { host: *host, remark: text.clone() });
+                    }
+                    self.recorder.journal.append([entry], None);
+                }
+                Entry::Began { .. } | Entry::Jobs(_) | Entry::Changed { .. } | Entry::CancelRequested => {
                     self.recorder.journal.append([entry], None);
                 }
                 // The rest describes the leader's own files.

@@ -4,7 +4,9 @@ use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
 
 use sha2::{Digest, Sha256};
+use titan_manager::Capacity;
 use titan_proto::PROTOCOL_VERSION;
+use titan_proto::command::GPU_RESOURCE;
 use titan_proto::frame::Decoder;
 use titan_proto::handshake::{GOODBYE, HandshakeError, Hello, Opening, Role, Surroundings};
 use titan_proto::id::{Epoch, SessionId};
@@ -14,6 +16,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::host::HostTask;
 use crate::launch::{LaunchError, LaunchErrorKind, Link};
+use crate::state::leftovers::kept_key;
 
 /// Time a rejected agent has to exit. It counts towards the start timeout.
 const REJECT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -137,17 +140,21 @@ impl HostTask {
     }
 
     /// Returns the first message to a new worker.
-    pub(super) fn configuration(&self, slots: u32) -> Vec<u8> {
+    pub(super) fn configuration(&self, capacity: &Capacity) -> Vec<u8> {
         let millis = |span: Duration| span.as_millis() as u64;
         let configure = Configure {
             batch: self.common.batch.to_string(),
             host: self.host.name.clone(),
-            slots,
+            slots: capacity.slots,
             heartbeat_ms: millis(self.common.heartbeat),
             lease_ms: millis(self.common.lease),
             ends_with_channel: self.launcher.is_allocated() || self.common.lease.is_zero(),
             cache_bytes: self.common.cache_bytes,
             reports_load: self.common.reports_load,
+            kept_key: kept_key(self.common.secret),
+            time_left_ms: capacity.loan.as_ref().and_then(|allocation| allocation.left).map(millis),
+            declared_gpus: capacity.resources.get(GPU_RESOURCE).copied().or(capacity.gpus),
+            reports_gpus: self.common.reports_gpus,
         };
         titan_proto::codec::encode(&ToAgent::Configure(configure)).expect("a host's name was checked to be short")
     }

@@ -24,6 +24,7 @@ use super::notification::Notification;
 use super::session::{INITIAL_DELAY, SessionEnd};
 use crate::launch::gate::jittered;
 use crate::launch::{LaunchError, Launcher, Launching};
+use crate::state::checkpoints::Checkpoints;
 use crate::state::journal::Journal;
 use crate::state::spool::Spool;
 use crate::system::Network;
@@ -33,6 +34,7 @@ pub(crate) struct Common {
     pub launching: Launching,
     pub spool: Spool,
     pub journal: Journal,
+    pub checkpoints: Checkpoints,
     pub gate: AckGate,
     pub clock: Clock,
     pub events: mpsc::Sender<HostEvent>,
@@ -52,6 +54,8 @@ pub(crate) struct Common {
     pub cache_bytes: u64,
     /// Whether agents report their machine's load.
     pub reports_load: bool,
+    /// Whether agents report their GPUs.
+    pub reports_gpus: bool,
     pub next_worker: AtomicU32,
     /// Resource names of the services' fixed ports. Each host has one of each.
     pub ports: Vec<String>,

@@ -88,6 +88,7 @@ pub(crate) struct Settings {
     pub stop_timeout: Duration,
     /// True if all tasks contribute to one output, so that a result that cannot be stored ends the batch.
     pub has_single_output: bool,
+    pub has_checkpoints: bool,
     pub reuse: Reuse,
 }
 
@@ -154,6 +155,8 @@ pub(crate) struct Driver<'a> {
     handover: Handover,
     /// Number of consecutive results that could not be stored.
     unstored: u32,
+    /// Number of warnings that hosts have sent.
+    warnings: u32,
     /// When a signal or a request first asked the batch to stop.
     stop_requested_at: Option<Instant>,
 }
@@ -186,6 +189,7 @@ impl<'a> Driver<'a> {
             uncommitted: VecDeque::new(),
             handover: Handover::None,
             unstored: 0,
+            warnings: 0,
             stop_requested_at: None,
         }
     }

@@ -54,4 +54,6 @@ pub enum Notification {
     Moved { host: HostId, traffic: Traffic },
     /// A detached batch cannot make progress for this reason.
     Blocked { reason: String },
+    /// A new checkpoint of a task is in the batch directory.
+    CheckpointSaved { task: TaskId },
 }

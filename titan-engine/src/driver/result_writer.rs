@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::io;
 
 use titan_manager::session_state::{Results, StoreError};
-use titan_proto::id::AttemptId;
+use titan_proto::id::{AttemptId, TaskId};
 use titan_proto::message::{Fault, Outcome, ResultSummary};
 
 use crate::files::check::{OutputCheck, Refused};
 use crate::state::arrivals::{SpoolError, Writer};
+use crate::state::checkpoints::{Checkpoints, Incoming};
 use crate::state::journal::Journal;
 use titan_config::paths::named;
 
@@ -21,13 +22,16 @@ pub(crate) struct ResultWriter {
     flushed: u64,
     /// Checks for attempts that have output files.
     checks: BTreeMap<AttemptId, OutputCheck>,
+    checkpoints: Checkpoints,
+    incoming_checkpoints: BTreeMap<AttemptId, Incoming>,
     /// Local storage error that has not been reported yet.
     storage_error: Option<io::Error>,
 }
 
 impl ResultWriter {
-    pub(crate) fn new(spool: Writer, journal: Journal) -> Self {
-        Self { spool, journal, logged: 0, flushed: 0, checks: BTreeMap::new(), storage_error: None }
+    pub(crate) fn new(spool: Writer, journal: Journal, checkpoints: Checkpoints) -> Self {
+        let (checks, incoming_checkpoints) = Default::default();
+        Self { spool, journal, logged: 0, flushed: 0, checks, checkpoints, incoming_checkpoints, storage_error: None }
     }
 
     /// Registers the check for an attempt's result.
@@ -110,5 +114,23 @@ impl Results for ResultWriter {
     fn abandon(&mut self, attempt: AttemptId) {
         self.spool.abandon(attempt);
         self.checks.remove(&attempt);
+        self.incoming_checkpoints.remove(&attempt);
+    }
+
+    fn append_checkpoint(&mut self, attempt: AttemptId, data: &[u8]) {
+        self.incoming_checkpoints.entry(attempt).or_insert_with(|| self.checkpoints.receive(attempt)).append(data);
+    }
+
+    fn finish_checkpoint(
+        &mut self,
+        attempt: AttemptId,
+        task: TaskId,
+        checksum: Option<(u64, u32)>,
+    ) -> Result<bool, String> {
+        let Some((incoming, checksum)) = self.incoming_checkpoints.remove(&attempt).zip(checksum) else {
+            return Ok(false);
+        };
+        let committed = self.checkpoints.commit(incoming, (task, attempt), checksum);
+        committed.map_err(|error| format!("cannot store a checkpoint in the batch directory: {error}"))
     }
 }

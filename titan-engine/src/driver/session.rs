@@ -64,7 +64,7 @@ impl HostTask {
         let slots = capacity.slots;
         let (commands, to_connection) = mpsc::unbounded_channel();
         let mut session = Session::new(common.clock.now(), common.heartbeat);
-        session.send(self.configuration(slots));
+        session.send(self.configuration(&capacity));
         let adopts = hello.session.is_some();
         if let Err(error) = link.writer.write_all(&self.hello(id, 0, adopts).encode()).await {
             return SessionEnd::Unreported(LaunchError::ended(&error.to_string(), ""), id);
@@ -76,6 +76,7 @@ impl HostTask {
             results: ResultWriter::new(
                 common.spool.writer(common.max_result_bytes, max_results_in_flight(slots)),
                 common.journal.clone(),
+                common.checkpoints.clone(),
             ),
             setup: self.host.setup.clone(),
             offers: Offers::default(),
@@ -285,6 +286,7 @@ impl HostTask {
                 .chain(resources.clone())
                 .chain(self.common.ports.iter().map(|port| (port.clone(), 1)))
                 .collect(),
+            gpus: self.host.allocated_gpus(),
             labels: labels(name, &hello.target, own),
             loan: terms.map(|terms| terms.allocation),
         }

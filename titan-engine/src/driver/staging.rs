@@ -2,23 +2,26 @@
 //! hashed off the driver's thread.
 
 use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
+use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use sha2::{Digest, Sha256};
 use titan_manager::WorkerId;
-use titan_proto::command::CommandTask;
+use titan_proto::command::{CHECKPOINT_ARCHIVE, CommandTask};
 use titan_proto::files::{BlobId, FileSet};
 use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::message::{Part, ToAgent};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::spawn_blocking;
 
-use crate::files::check::{Claims, OutputCheck};
+use crate::faults::lock;
+use crate::files::check::OutputCheck;
 use crate::files::contents::{Contents, Listing};
 use crate::files::{Committed, Input, Output, TaskFiles, listing};
+use crate::snapshot::Snapshot;
+use crate::state::checkpoints::Checkpoints;
 
 /// Maximum number of times an attempt's inputs are read while they are being modified.
 const MAX_READS: u32 = 4;
@@ -38,17 +41,18 @@ pub(crate) struct Staging {
 
 struct Shared {
     root: PathBuf,
+    /// The batch directory.
+    directory: PathBuf,
+    /// The shared inputs, or why they cannot be read.
+    snapshot: Result<Snapshot, String>,
+    checkpoints: Checkpoints,
     contents: Contents,
-    claims: Claims,
     committed: Committed,
     /// Limits how many threads read files at once.
     readers: Semaphore,
     /// Inputs shared by all tasks of a job, listed once for local agents and once for remote ones.
-    bases: tokio::sync::Mutex<BTreeMap<(JobId, bool), Listed>>,
+    shared_inputs: Mutex<BTreeMap<(JobId, bool), Arc<Listing>>>,
 }
-
-/// A file listing, or the reason why it failed.
-type Listed = Result<Arc<Listing>, String>;
 
 /// A start that has to be prepared.
 pub(crate) struct Start {
@@ -59,6 +63,7 @@ pub(crate) struct Start {
     pub tried: u32,
     pub command: Box<CommandTask>,
     pub files: Result<TaskFiles, String>,
+    pub has_shared_inputs: bool,
     /// Hash that identifies the task, excluding the contents of its inputs.
     pub identity: Option<BlobId>,
 }
@@ -85,47 +90,59 @@ pub(crate) struct FullStart {
 impl Staging {
     /// Creates the staging for a batch whose paths are relative to `root`, and whose sinks record their output files in
     /// `committed`. With `identifies`, contents are hashed even for agents that read them in place.
-    pub(crate) fn new(root: PathBuf, committed: Committed, identifies: bool) -> Self {
+    pub(crate) fn new(
+        root: PathBuf,
+        directory: PathBuf,
+        (snapshot, checkpoints): (Result<Snapshot, String>, Checkpoints),
+        committed: Committed,
+        identifies: bool,
+    ) -> Self {
         let (done, staged) = mpsc::unbounded_channel();
         let shared = Shared {
             root,
             contents: Contents::new(identifies),
-            claims: Claims::default(),
+            directory,
+            snapshot,
+            checkpoints,
             committed,
             readers: Semaphore::new(titan_agent::machine::cores().max(1) as usize),
-            bases: tokio::sync::Mutex::default(),
+            shared_inputs: Mutex::default(),
         };
         Self { shared: Arc::new(shared), pending: BTreeMap::new(), staged, done }
     }
 
     /// Starts staging. Returns the result immediately if no files have to be read.
-    pub(crate) fn begin(&mut self, start: Start, base: &[Input]) -> Option<StagedStart> {
-        let Start { worker, is_local, attempt, task, tried, mut command, files, identity } = start;
+    pub(crate) fn begin(&mut self, start: Start) -> Option<StagedStart> {
+        let Start { worker, is_local, attempt, task, tried, mut command, files, has_shared_inputs, identity } = start;
         let staged = move |identity, start| StagedStart { worker, attempt, task, identity, start };
-        let files = match files {
+        let files = match files.and_then(|files| self.check_collisions(files)) {
             Ok(files) => files,
             Err(problem) => return Some(staged(identity, Err(problem))),
         };
         command.outputs = files.outputs.iter().map(|output| output.pattern.clone()).collect();
-        let check = self.check(task, files.outputs);
+        let check = OutputCheck::new(&files);
+        let checkpoint = command.checkpoint.as_ref().and_then(|_| self.shared.checkpoints.find(task));
         let full = move |command, sets| {
             let message = ToAgent::Start { attempt, task, tried, part: Part::Command(command) };
             Box::new(FullStart { message, sets, check })
         };
-        if files.inputs.is_empty() && files.of_jobs.is_empty() && base.is_empty() {
+        if files.inputs.is_empty() && files.of_jobs.is_empty() && !has_shared_inputs && checkpoint.is_none() {
             return Some(staged(identity, Ok(full(command, Vec::new()))));
         }
         self.pending.insert(attempt, worker);
-        let (shared, done, base) = (Arc::clone(&self.shared), self.done.clone(), base.to_vec());
+        let (shared, done) = (Arc::clone(&self.shared), self.done.clone());
         tokio::spawn(async move {
             let others = shared.committed.of(&files.of_jobs);
             let inputs = files.inputs.into_iter().chain(others).collect();
             let mut given = Sha256::new();
-            let start = shared.sets((attempt, tried), task.job, is_local, base, inputs).await.map(|sets| {
-                sets.iter().for_each(|(_, listing)| given.update(listing.identity.0));
-                command.inputs = sets.iter().map(|(set, _)| *set).collect();
-                full(command, sets)
-            });
+            let start = shared
+                .sets((attempt, tried), has_shared_inputs.then_some(task.job), is_local, inputs, checkpoint)
+                .await
+                .map(|sets| {
+                    sets.iter().for_each(|(_, listing)| given.update(listing.identity.0));
+                    command.inputs = sets.iter().map(|(set, _)| *set).collect();
+                    full(command, sets)
+                });
             // Sending fails only when the batch is over.
             let identity = identity.map(|of_task| BlobId(given.chain_update(of_task.0).finalize().into()));
             let _ = done.send(staged(identity, start));
@@ -133,9 +150,17 @@ impl Staging {
         None
     }
 
-    /// Returns the check for an attempt's result, if its task has output files.
-    pub(crate) fn check(&self, task: TaskId, outputs: Vec<Output>) -> Option<OutputCheck> {
-        (!outputs.is_empty()).then(|| OutputCheck::new(task, Arc::new(outputs), self.shared.claims.clone()))
+    /// Refuses a task whose output is a file that two other tasks have already collided on.
+    fn check_collisions(&self, files: TaskFiles) -> Result<TaskFiles, String> {
+        let mut named = files.outputs.iter().filter(|output| !output.pattern.is_glob).map(Output::named);
+        match named.find(|path| self.shared.committed.is_contested(path)) {
+            Some(path) => Err(format!("not run, because other tasks have already written output {}", path.display())),
+            None => Ok(files),
+        }
+    }
+
+    pub(crate) fn checkpoints(&self) -> &Checkpoints {
+        &self.shared.checkpoints
     }
 
     /// Waits for the next start that is ready.
@@ -158,28 +183,36 @@ impl Shared {
     async fn sets(
         self: Arc<Self>,
         (attempt, tried): (AttemptId, u32),
-        job: JobId,
+        sharing: Option<JobId>,
         is_local: bool,
-        base: Vec<Input>,
         inputs: Vec<Input>,
+        checkpoint: Option<PathBuf>,
     ) -> Result<Vec<(FileSet, Arc<Listing>)>, String> {
-        let mut sets = Vec::new();
-        if !base.is_empty() {
-            // The lock is held while the files are read: other tasks of the job wait instead of reading them again.
-            let mut bases = self.bases.lock().await;
-            let listed = match bases.entry((job, is_local)) {
-                Entry::Occupied(listed) => listed.into_mut(),
-                Entry::Vacant(place) => place.insert(Arc::clone(&self).read(base, is_local, tried).await),
-            };
-            sets.push((FileSet::Job(job), listed.clone()?));
+        let mut sets = Vec::from_iter(sharing.map(|job| self.shared_inputs(job, is_local)).transpose()?);
+        let mut own = if inputs.is_empty() {
+            Listing::default()
+        } else {
+            Arc::clone(&self).read(inputs, is_local, tried).await?
+        };
+        if let Some(archive) = checkpoint {
+            // It is not part of the task's identity.
+            let (text, place) = (archive.into_os_string().into_vec(), Some(CHECKPOINT_ARCHIVE.to_vec()));
+            let archive = self.read(vec![Input { text, is_glob: false, anchor: 0, place }], is_local, 1).await?;
+            own.entries.extend(archive.entries);
+            own.sources.extend(archive.sources);
         }
-        if !inputs.is_empty() {
-            sets.push((FileSet::Attempt(attempt), self.read(inputs, is_local, tried).await?));
-        }
+        sets.extend((!own.entries.is_empty()).then(|| (FileSet::Attempt(attempt), Arc::new(own))));
         Ok(sets)
     }
 
-    async fn read(self: Arc<Self>, inputs: Vec<Input>, is_local: bool, tried: u32) -> Listed {
+    fn shared_inputs(&self, job: JobId, is_local: bool) -> Result<(FileSet, Arc<Listing>), String> {
+        let snapshot = self.snapshot.as_ref().map_err(String::clone)?;
+        let job = snapshot.first_sharer(job).unwrap_or(job);
+        let list = || Arc::new(snapshot.listing(job, &self.root, &self.directory, is_local));
+        Ok((FileSet::Job(job), Arc::clone(lock(&self.shared_inputs).entry((job, is_local)).or_insert_with(list))))
+    }
+
+    async fn read(self: Arc<Self>, inputs: Vec<Input>, is_local: bool, tried: u32) -> Result<Listing, String> {
         let shared = Arc::clone(&self);
         let _permit = shared.readers.acquire().await;
         let read = move || {
@@ -194,7 +227,7 @@ impl Shared {
                 match self.contents.describe(locals, is_local) {
                     // Files may also have moved while they were read, so they are listed again.
                     Err(_) if reads < MAX_READS => reads += 1,
-                    described => return described.map(Arc::new),
+                    described => return described,
                 }
             }
         };

@@ -113,6 +113,7 @@ impl Timeline {
             Report::HostLacks { task, host, .. } | Report::SetupFailed { task, host, .. } => {
                 self.end(now, *task, *host, None, Why::Failed)
             }
+            Report::Requeued { task, host, .. } => self.end(now, *task, *host, None, Why::Stopped),
             Report::Lost { host, .. } => {
                 let lost: Vec<TaskId> =
                     self.running.keys().filter(|(_, at)| at == host).map(|(task, _)| *task).collect();

@@ -55,7 +55,7 @@ impl<'a> Services<'a> {
 fn digest_of_files(batch: &Batch, service: &Job, tasks: &dyn JobTasks) -> BlobId {
     let replicas = if let Values::Array(replicas) = &service.values { replicas.count() as u32 } else { 0 };
     let files = (0..replicas).filter_map(|index| tasks.files(index).ok());
-    let inputs: Vec<Input> = files.flat_map(|files| files.inputs).chain(tasks.base().to_vec()).collect();
+    let inputs: Vec<Input> = files.flat_map(|files| files.inputs).collect();
     let mut hash = Sha256::new();
     for file in listing::list(&batch.root, &inputs).unwrap_or_default() {
         hash.update([&file.place[..], b"\0"].concat());

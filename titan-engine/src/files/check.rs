@@ -1,17 +1,10 @@
 //! Checks that a host sends only what its task declared. A host is trusted with nothing: whatever it says, only
-//! declared paths below the task's own folder are taken, and no path from two tasks.
-
-use std::collections::BTreeMap;
-use std::os::unix::ffi::OsStrExt;
-use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+//! declared paths below the task's own folder are taken.
 
 use titan_proto::capture::{Channel, Splitter};
-use titan_proto::files::{Content, Entry, EntryKind, EntryReader};
-use titan_proto::id::TaskId;
+use titan_proto::files::{Content, Entry, EntryKind, EntryReader, OutputPattern};
 
-use super::{Output, shown};
-use crate::faults::lock;
+use super::{Output, TaskFiles, shown};
 use titan_config::units::human_size;
 
 /// Most files that one task may leave, since each takes some memory here.
@@ -19,20 +12,6 @@ const MAX_FILES: usize = 2_000_000;
 
 /// Most bytes of these files' paths: a long path for each file would take gigabytes.
 const MAX_PATHS_BYTES: usize = 512 << 20;
-
-/// Task that each output belongs to. Clones share the claims.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct Claims(Arc<Mutex<BTreeMap<PathBuf, TaskId>>>);
-
-impl Claims {
-    /// Gives a path to a task. Fails with the task that the path belongs to already.
-    pub(crate) fn claim(&self, target: PathBuf, task: TaskId) -> Result<(), TaskId> {
-        match *lock(&self.0).entry(target).or_insert(task) {
-            owner if owner == task => Ok(()),
-            owner => Err(owner),
-        }
-    }
-}
 
 /// Reason why an attempt's files aren't taken.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -46,15 +25,13 @@ pub(crate) enum Refused {
 /// Checks the stream of one attempt.
 #[derive(Debug)]
 pub(crate) struct OutputCheck {
-    task: TaskId,
-    outputs: Arc<Vec<Output>>,
-    claims: Claims,
+    outputs: Vec<Output>,
     splitter: Splitter,
     reader: EntryReader,
     /// Bytes of the last file that are still to come.
     left: u64,
-    /// Places of the files that came. They are claimed when the stream is complete.
-    targets: Vec<PathBuf>,
+    /// Number of files that came.
+    files: usize,
     /// Bytes of their paths.
     paths_bytes: usize,
     /// For each declared output, whether it has come.
@@ -64,21 +41,21 @@ pub(crate) struct OutputCheck {
 }
 
 impl OutputCheck {
-    pub(crate) fn new(task: TaskId, outputs: Arc<Vec<Output>>, claims: Claims) -> Self {
-        let seen = vec![false; outputs.len()];
+    /// Returns `None` if the task has no output files.
+    pub(crate) fn new(files: &TaskFiles) -> Option<Self> {
+        // An output of a synced task is not sent if it is unchanged.
+        let (outputs, seen) = (files.outputs.clone(), vec![files.is_synced; files.outputs.len()]);
         let (splitter, reader) = (Splitter::default(), EntryReader::default());
-        Self {
-            task,
+        (!outputs.is_empty()).then_some(Self {
             outputs,
-            claims,
             splitter,
             reader,
             left: 0,
-            targets: Vec::new(),
+            files: 0,
             paths_bytes: 0,
             seen,
             problem: None,
-        }
+        })
     }
 
     /// Checks the next bytes of the stream.
@@ -111,13 +88,7 @@ impl OutputCheck {
                 let missing = shown(&self.outputs[missing].pattern.text);
                 Err(Refused::OfHost(format!("the host did not send output {missing}")))
             }
-            None => self.targets.into_iter().try_for_each(|target| {
-                self.claims.claim(target.clone(), self.task).map_err(|owner| {
-                    let (shown, number) = (shown(target.as_os_str().as_bytes()), u64::from(owner.index) + 1);
-                    let whose = if owner.job == self.task.job { "" } else { " of another job" };
-                    Refused::OfTask(format!("output {shown} was already written by task {number}{whose}"))
-                })
-            }),
+            None => Ok(()),
         }
     }
 
@@ -134,20 +105,20 @@ impl OutputCheck {
             Channel::Entry => {
                 let entries = self.reader.push(bytes).map_err(|error| Refused::OfHost(error.to_string()))?;
                 entries.iter().try_for_each(|entry| {
-                    let target = self.admit(entry).map_err(Refused::OfHost)?;
-                    self.note(entry, target)
+                    self.admit(entry).map_err(Refused::OfHost)?;
+                    self.note(entry)
                 })
             }
         }
     }
 
-    fn note(&mut self, entry: &Entry, target: PathBuf) -> Result<(), Refused> {
+    fn note(&mut self, entry: &Entry) -> Result<(), Refused> {
         if entry.kind == EntryKind::Folder {
             return Ok(());
         }
-        self.paths_bytes += target.as_os_str().len();
-        self.targets.push(target);
-        if self.targets.len() > MAX_FILES || self.paths_bytes > MAX_PATHS_BYTES {
+        self.paths_bytes += entry.place.len();
+        self.files += 1;
+        if self.files > MAX_FILES || self.paths_bytes > MAX_PATHS_BYTES {
             let most = human_size(MAX_PATHS_BYTES as u64);
             return Err(Refused::OfTask(format!(
                 "the task's outputs exceed a limit: there are more than {MAX_FILES} files, or the combined length of \
@@ -157,33 +128,34 @@ impl OutputCheck {
         Ok(())
     }
 
-    /// Checks an entry, and returns where it goes.
-    fn admit(&mut self, entry: &Entry) -> Result<PathBuf, String> {
+    /// Checks an entry.
+    fn admit(&mut self, entry: &Entry) -> Result<(), String> {
         if self.left > 0 {
             return Err("the host sent an incomplete file".to_owned());
         }
         if let Some(problem) = entry.problem() {
             return Err(problem);
         }
-        let covers = |output: &&Output| output.pattern.covers(&entry.place);
-        let Some(output) = self.outputs.iter().find(covers) else {
+        // A hook in the repository would run on the local machine.
+        let is_in_repository = entry.place.split(|byte| *byte == b'/').any(|name| name.eq_ignore_ascii_case(b".git"));
+        let is_refused = |output: &Output| is_in_repository && output.pattern == OutputPattern::everything();
+        if !self.outputs.iter().any(|output| output.pattern.covers(&entry.place) && !is_refused(output)) {
             return Err(format!(
                 "the host sent {}, which is not among the task's declared outputs",
                 shown(&entry.place)
             ));
-        };
-        let target = output.target(&entry.place);
+        }
         match &entry.kind {
-            EntryKind::File { bytes, content: Content::Follows } => self.left = *bytes,
+            EntryKind::File { bytes, content: Content::Follows | Content::FollowsUnchanged } => self.left = *bytes,
             EntryKind::File { .. } => {
                 return Err(format!("the host sent {} without its contents", shown(&entry.place)));
             }
             EntryKind::Folder | EntryKind::Link { .. } => {}
         }
-        for (seen, output) in self.seen.iter_mut().zip(&*self.outputs) {
+        for (seen, output) in self.seen.iter_mut().zip(&self.outputs) {
             *seen |= output.pattern.covers(&entry.place);
         }
-        Ok(target)
+        Ok(())
     }
 }
 
@@ -194,7 +166,6 @@ mod fuzz;
 mod tests {
     use titan_proto::capture::header;
     use titan_proto::files::encode_entry;
-    use titan_proto::id::JobId;
 
     use super::*;
 
@@ -211,13 +182,10 @@ mod tests {
         record(Channel::Entry, &encode_entry(&entry).unwrap())
     }
 
-    fn task(index: u32) -> TaskId {
-        TaskId { job: JobId(0), index }
-    }
-
-    fn check(outputs: &[&str], claims: &Claims, index: u32, stream: &[Vec<u8>]) -> Result<(), Refused> {
+    fn check(outputs: &[&str], stream: &[Vec<u8>]) -> Result<(), Refused> {
+        let is_synced = outputs == ["**"];
         let outputs = outputs.iter().map(|text| Output::new(text.as_bytes(), text.contains('*')).unwrap()).collect();
-        let mut check = OutputCheck::new(task(index), Arc::new(outputs), claims.clone());
+        let mut check = OutputCheck::new(&TaskFiles { outputs, is_synced, ..TaskFiles::default() }).unwrap();
         stream.concat().chunks(3).for_each(|piece| check.push(piece));
         check.finish()
     }
@@ -226,7 +194,7 @@ mod tests {
     fn declared_outputs_are_taken() {
         let stream =
             [record(Channel::Stdout, b"hi"), file("out/a", 2), record(Channel::Content, b"ab"), file("x.png", 0)];
-        assert_eq!(check(&["out", "*.png"], &Claims::default(), 0, &stream), Ok(()));
+        assert_eq!(check(&["out", "*.png"], &stream), Ok(()));
     }
 
     #[test]
@@ -247,18 +215,14 @@ mod tests {
             (vec![record(Channel::Entry, &[255; 9])], "the list of the task's outputs is malformed"),
             (vec![], "the host did not send output out"),
         ] {
-            assert_eq!(check(&["out"], &Claims::default(), 0, &stream), Err(Refused::OfHost(expected.to_owned())));
+            assert_eq!(check(&["out"], &stream), Err(Refused::OfHost(expected.to_owned())));
         }
     }
 
     #[test]
-    fn no_path_is_taken_from_two_tasks_but_twice_from_one() {
-        let claims = Claims::default();
-        assert_eq!(check(&["a"], &claims, 0, &[file("a", 0)]), Ok(()));
-        assert_eq!(check(&["a"], &claims, 0, &[file("a", 0)]), Ok(()));
-        assert_eq!(
-            check(&["a"], &claims, 1, &[file("a", 0)]),
-            Err(Refused::OfTask("output a was already written by task 1".to_owned()))
-        );
+    fn a_synced_task_may_send_nothing_or_anything_outside_the_repository() {
+        assert_eq!(check(&["**"], &[]), Ok(()));
+        assert_eq!(check(&["**"], &[file(".hidden/deep/a", 0), file("!b", 0)]), Ok(()));
+        assert!(matches!(check(&["**"], &[file("sub/.git/hooks/pre-commit", 0)]), Err(Refused::OfHost(_))));
     }
 }

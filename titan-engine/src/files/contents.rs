@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::unix::fs::FileExt;
-use std::path::{Path, PathBuf};
-use std::sync::Mutex;
+use std::path::Path;
+use std::sync::{Arc, Mutex};
 
 use sha2::{Digest, Sha256};
 use titan_proto::files::{BlobId, Content, Entry, EntryKind};
@@ -29,8 +29,12 @@ pub(crate) struct Listing {
 /// Place of a content, and the state of its file when the hash was made.
 #[derive(Debug, Clone)]
 pub(crate) struct HashedFile {
-    path: PathBuf,
-    stamp: Stamp,
+    pub(crate) path: Arc<Path>,
+    /// Position and length of the content in the file.
+    pub(crate) offset: u64,
+    pub(crate) bytes: u64,
+    /// `None` if only the agent finds out whether the content has changed, by its hash.
+    pub(crate) stamp: Option<Stamp>,
 }
 
 /// Hashes of files that were read. They count as long as the files don't change.
@@ -49,49 +53,72 @@ impl Contents {
     /// Describes files for an agent. `is_here`: the agent is on this machine, and reads files where they are. An error
     /// is a sentence.
     pub(crate) fn describe(&self, locals: Vec<Local>, is_here: bool) -> Result<Listing, String> {
-        let mut listing = Listing::default();
-        let mut identity = Sha256::new();
+        let mut listing = ListingBuilder::default();
         for Local { place, path, mode, mtime_ns, kind } in locals {
-            let kind = match kind {
-                LocalKind::Folder => EntryKind::Folder,
-                LocalKind::Link { target } => EntryKind::Link { target },
+            let (kind, blob) = match kind {
+                LocalKind::Folder => (EntryKind::Folder, None),
+                LocalKind::Link { target } => (EntryKind::Link { target }, None),
                 LocalKind::File { stamp } if is_here => {
-                    if self.identifies {
-                        identity.update(self.blob(&path, stamp)?.0);
-                    }
+                    let blob = self.identifies.then(|| self.blob(&path, stamp)).transpose()?;
                     let here = std::os::unix::ffi::OsStringExt::into_vec(path.into_os_string());
-                    EntryKind::File { bytes: stamp.bytes, content: Content::Here(here) }
+                    (EntryKind::File { bytes: stamp.bytes, content: Content::Here(here) }, blob)
                 }
                 LocalKind::File { stamp } => {
                     let blob = self.blob(&path, stamp)?;
-                    identity.update(blob.0);
-                    listing.sources.push((blob, HashedFile { path, stamp }));
-                    EntryKind::File { bytes: stamp.bytes, content: Content::Blob(blob) }
+                    listing.offer(
+                        blob,
+                        HashedFile { path: path.into(), offset: 0, bytes: stamp.bytes, stamp: Some(stamp) },
+                    );
+                    (EntryKind::File { bytes: stamp.bytes, content: Content::Blob(blob) }, Some(blob))
                 }
             };
-            if let EntryKind::Link { target } = &kind {
-                identity.update(target);
-            }
-            identity.update((place.len() as u64).to_le_bytes());
-            identity.update(&place);
-            identity.update((mode & 0o111).to_le_bytes());
-            listing.entries.push(Entry { place, mode, mtime_ns, kind });
+            listing.add(Entry { place, mode, mtime_ns, kind }, blob);
         }
-        listing.identity = BlobId(identity.finalize().into());
-        Ok(listing)
+        Ok(listing.finish())
     }
 
     fn blob(&self, path: &Path, stamp: Stamp) -> Result<BlobId, String> {
         if let Some(blob) = lock(&self.known).get(&stamp) {
             return Ok(*blob);
         }
-        let (blob, bytes) = digest(open(path, stamp)?).map_err(|error| cannot(path, &error))?;
-        if bytes != stamp.bytes {
-            return Err(changed(path));
-        }
+        let blob = hash_unchanged(path, stamp)?;
         lock(&self.known).insert(stamp, blob);
         Ok(blob)
     }
+}
+
+/// Collects the entries of a [`Listing`], in order.
+#[derive(Default)]
+pub(crate) struct ListingBuilder {
+    listing: Listing,
+    identity: Sha256,
+}
+
+impl ListingBuilder {
+    pub(crate) fn add(&mut self, entry: Entry, blob: Option<BlobId>) {
+        blob.inspect(|blob| self.identity.update(blob.0));
+        if let EntryKind::Link { target } = &entry.kind {
+            self.identity.update(target);
+        }
+        self.identity.update((entry.place.len() as u64).to_le_bytes());
+        self.identity.update(&entry.place);
+        self.identity.update((entry.mode & 0o111).to_le_bytes());
+        self.listing.entries.push(entry);
+    }
+
+    pub(crate) fn offer(&mut self, blob: BlobId, source: HashedFile) {
+        self.listing.sources.push((blob, source));
+    }
+
+    pub(crate) fn finish(self) -> Listing {
+        Listing { identity: BlobId(self.identity.finalize().into()), ..self.listing }
+    }
+}
+
+/// Hashes a file, which must still be as it was listed.
+pub(crate) fn hash_unchanged(path: &Path, stamp: Stamp) -> Result<BlobId, String> {
+    let (blob, bytes) = digest(open(path, Some(stamp))?).map_err(|error| cannot(path, &error))?;
+    if bytes == stamp.bytes { Ok(blob) } else { Err(changed(path)) }
 }
 
 /// Returns the hash of a file's present content.
@@ -101,7 +128,8 @@ pub(crate) fn hash_of(path: &Path) -> io::Result<BlobId> {
 
 /// Returns the hash of a file's content, and its length in bytes.
 fn digest(mut file: File) -> io::Result<(BlobId, u64)> {
-    let (mut hash, mut bytes, mut buffer) = (Sha256::new(), 0, vec![0; READ_BYTES]);
+    let buffer_bytes = file.metadata()?.len().clamp(1 << 10, READ_BYTES as u64);
+    let (mut hash, mut bytes, mut buffer) = (Sha256::new(), 0, vec![0; buffer_bytes as usize]);
     loop {
         match file.read(&mut buffer) {
             Ok(0) => return Ok((BlobId(hash.finalize().into()), bytes)),
@@ -119,28 +147,28 @@ fn changed(path: &Path) -> String {
     format!("input '{}' changed during the upload", printable(&path.to_string_lossy()))
 }
 
-fn cannot(path: &Path, error: &io::Error) -> String {
+pub(crate) fn cannot(path: &Path, error: &io::Error) -> String {
     format!("cannot read input '{}': {error}", printable(&path.to_string_lossy()))
 }
 
 /// Opens a file, which must still be as it was.
-fn open(path: &Path, stamp: Stamp) -> Result<File, String> {
+fn open(path: &Path, stamp: Option<Stamp>) -> Result<File, String> {
     let file = File::open(path).map_err(|error| cannot(path, &error))?;
     let data = file.metadata().map_err(|error| cannot(path, &error))?;
-    if Stamp::of(&data) == stamp { Ok(file) } else { Err(changed(path)) }
+    if stamp.is_none_or(|stamp| Stamp::of(&data) == stamp) { Ok(file) } else { Err(changed(path)) }
 }
 
 impl HashedFile {
     /// Reads a piece of the content. This blocks. Fails with a sentence if the file is gone, or isn't as it was.
     pub(crate) fn read(&self, offset: u64, bytes: u64) -> Result<Vec<u8>, String> {
         let file = open(&self.path, self.stamp)?;
-        let is_within = offset.checked_add(bytes).is_some_and(|end| end <= self.stamp.bytes);
+        let is_within = offset.checked_add(bytes).is_some_and(|end| end <= self.bytes);
         let bytes = usize::try_from(bytes)
             .ok()
             .filter(|_| is_within)
             .ok_or("the agent requested data past the end of an input file")?;
         let mut piece = vec![0; bytes];
-        file.read_exact_at(&mut piece, offset).map_err(|error| match error.kind() {
+        file.read_exact_at(&mut piece, self.offset + offset).map_err(|error| match error.kind() {
             io::ErrorKind::UnexpectedEof => changed(&self.path),
             _ => cannot(&self.path, &error),
         })?;

@@ -6,17 +6,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fs::{self, Metadata};
 use std::io;
-use std::os::unix::ffi::OsStrExt;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::Duration;
 
-use titan_proto::files::{has_glob, stays_inside, without_escapes};
+use serde::{Deserialize, Serialize};
+use titan_agent::files::archive::inner_target;
+use titan_proto::files::{has_glob, parents, stays_inside, without_escapes};
 
 use super::{Input, shown};
-use titan_config::paths::at;
-use titan_config::paths::is_temporary;
+use titan_config::paths::{at, folder_of, is_temporary};
 
 /// A file, folder or link that is to be in a task's folder.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -38,12 +39,50 @@ pub enum LocalKind {
 }
 
 /// State of a file, which tells whether it is still as it was.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Stamp {
     device: u64,
     inode: u64,
     pub bytes: u64,
-    changed_ns: i64,
+    pub(crate) changed_ns: i64,
+}
+
+/// What happens to a symlink that points outside the listed files.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum OuterLinks {
+    Refuse,
+    /// It is sent with an absolute target, which may exist on the host too.
+    Keep,
+}
+
+impl Local {
+    /// Describes a path without following it. Returns `None` for a special file.
+    pub(super) fn new(place: Vec<u8>, path: PathBuf, metadata: &Metadata) -> io::Result<Option<Self>> {
+        let kind = if metadata.is_dir() {
+            LocalKind::Folder
+        } else if metadata.is_symlink() {
+            let target = fs::read_link(&path)?;
+            let root =
+                path.ancestors().nth(parents(&place).count() + 1).filter(|_| path.ends_with(OsStr::from_bytes(&place)));
+            let target = match root.and_then(|root| inner_target(root, &place, &target)) {
+                Some(inner) => inner,
+                None if stays_inside(&place, target.as_os_str().as_bytes()) => target.into_os_string().into_vec(),
+                None => folder_of(&path).join(target).into_os_string().into_vec(),
+            };
+            LocalKind::Link { target }
+        } else if metadata.is_file() {
+            LocalKind::File { stamp: Stamp::of(metadata) }
+        } else {
+            return Ok(None);
+        };
+        let mtime_ns = nanos(metadata.mtime(), metadata.mtime_nsec());
+        Ok(Some(Self { place, path, mode: metadata.mode() & 0o7777, mtime_ns, kind }))
+    }
+
+    /// Returns true for a symlink whose target is not among the files that are sent.
+    pub fn is_outer_link(&self) -> bool {
+        matches!(&self.kind, LocalKind::Link { target } if !stays_inside(&self.place, target))
+    }
 }
 
 impl Stamp {
@@ -80,7 +119,12 @@ impl From<String> for Problem {
 /// Returns everything that these inputs name, each place once, in the order of the places: a folder before what is in it.
 /// Fails with a sentence if something isn't there, or can't be sent.
 pub fn list(root: &Path, inputs: &[Input]) -> Result<Vec<Local>, String> {
-    look_again(|| list_once(root, inputs)).map_err(|problem| problem.told)
+    look_again(|| list_once(root, inputs, OuterLinks::Refuse)).map_err(|problem| problem.told)
+}
+
+/// Does what [`list`] does for the inputs that all tasks share, where a symlink may point anywhere.
+pub fn list_shared(root: &Path, inputs: &[Input]) -> Result<Vec<Local>, String> {
+    look_again(|| list_once(root, inputs, OuterLinks::Keep)).map_err(|problem| problem.told)
 }
 
 /// Does what [`list`] does in a place where others write all the time. Only what is there now and was there `span` ago
@@ -110,7 +154,7 @@ pub(crate) fn named_paths(root: &Path, inputs: &[Input]) -> Result<Vec<PathBuf>,
     Ok(inputs.iter().map(of_input).collect::<Result<Vec<_>, String>>()?.into_iter().flatten().collect())
 }
 
-fn list_once(root: &Path, inputs: &[Input]) -> Result<Vec<Local>, Problem> {
+fn list_once(root: &Path, inputs: &[Input], links: OuterLinks) -> Result<Vec<Local>, Problem> {
     let mut found = BTreeMap::new();
     for input in inputs {
         for text in paths(root, input)? {
@@ -118,7 +162,7 @@ fn list_once(root: &Path, inputs: &[Input]) -> Result<Vec<Local>, Problem> {
             // A link that a person names stands for what it leads to.
             let path = fs::canonicalize(at(root, OsStr::from_bytes(&text)));
             let path = path.map_err(|error| missing(&text, &error, input.is_glob))?;
-            add(&path, &text, place, input.is_glob, &mut found)?;
+            add(&path, &text, place, (input.is_glob, links), &mut found)?;
         }
     }
     Ok(found.into_values().collect())
@@ -218,39 +262,31 @@ fn add(
     path: &Path,
     text: &[u8],
     place: Vec<u8>,
-    was_found: bool,
+    (was_found, links): (bool, OuterLinks),
     found: &mut BTreeMap<Vec<u8>, Local>,
 ) -> Result<(), Problem> {
     let missing = |error: io::Error| missing(text, &error, was_found);
     let data = fs::symlink_metadata(path).map_err(missing)?;
-    let mtime_ns = nanos(data.mtime(), data.mtime_nsec());
-    let kind = if data.is_dir() {
-        LocalKind::Folder
-    } else if data.is_symlink() {
-        let target = fs::read_link(path).map_err(missing)?.as_os_str().as_bytes().to_vec();
-        if !stays_inside(&place, &target) {
-            let (link, target) = (shown(text), shown(&target));
-            return Err(
-                format!("input '{link}' is a symlink to '{target}', which is outside the uploaded files").into()
-            );
-        }
-        LocalKind::Link { target }
-    } else if data.is_file() {
-        LocalKind::File { stamp: Stamp::of(&data) }
-    } else {
+    let Some(local) = Local::new(place, path.to_owned(), &data).map_err(missing)? else {
         return Err(format!("input '{}' is not a regular file, directory or symlink", shown(text)).into());
     };
-    if kind == LocalKind::Folder {
+    if links == OuterLinks::Refuse && local.is_outer_link() {
+        let (link, target) = (shown(text), shown(fs::read_link(path).map_err(missing)?.as_os_str().as_bytes()));
+        return Err(format!("input '{link}' is a symlink to '{target}', which is outside the uploaded files").into());
+    }
+    if local.kind == LocalKind::Folder {
         for entry in fs::read_dir(path).map_err(missing)? {
             let name = entry.map_err(missing)?.file_name();
-            let below = |of: &[u8]| [of, b"/", name.as_bytes()].concat();
+            let below =
+                |of: &[u8]| if of.is_empty() { name.as_bytes().to_vec() } else { [of, b"/", name.as_bytes()].concat() };
             if !is_temporary(name.as_bytes()) {
-                add(&path.join(&name), &below(text), below(&place), true, found)?;
+                add(&path.join(&name), &below(text), below(&local.place), (true, links), found)?;
             }
         }
     }
-    let local = Local { place: place.clone(), path: path.to_owned(), mode: data.mode() & 0o7777, mtime_ns, kind };
-    found.insert(place, local);
+    if !local.place.is_empty() {
+        found.insert(local.place.clone(), local);
+    }
     Ok(())
 }
 

@@ -3,25 +3,26 @@
 //! # Layout
 //! - this file: the inputs and outputs that a task declares.
 //! - [`listing`]: expands declared inputs into files, directories and links.
+//! - [`project`]: lists a project directory for `--sync`.
+//! - `committed`: the outputs that are in place, and which task wrote each.
 //! - `contents`: hashes files and reads chunks of them.
 //! - `check`: checks that a host sends only the declared outputs.
 
 pub(crate) mod check;
+mod committed;
 pub(crate) mod contents;
 pub mod listing;
+pub mod project;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
 
 use serde::{Deserialize, Serialize};
-use titan_manager::journal::{Past, PlacedContent, PlacedFile};
 use titan_proto::files::{OutputPattern, is_inside, without_escapes};
 use titan_proto::id::JobId;
 
-use crate::faults::lock;
+pub use committed::{Committed, Conflict};
 use titan_config::as_text;
 use titan_config::text::printable;
 
@@ -37,6 +38,8 @@ pub struct TaskFiles {
     pub inputs: Vec<Input>,
     /// Files that the task leaves.
     pub outputs: Vec<Output>,
+    /// True if only the outputs that the task has created or changed are downloaded, and no local edit is overwritten.
+    pub is_synced: bool,
 }
 
 /// A declared input: a path, or a pattern of paths.
@@ -71,6 +74,16 @@ impl Input {
         Ok(Self { anchor: text.len() - place.len(), text, is_glob, place: None })
     }
 
+    /// Makes an input for all tasks. Unlike others, it may stand for the whole task directory: `.` or `DIR/./`.
+    pub fn shared(text: &[u8], is_glob: bool) -> Result<Self, String> {
+        let (directory, place) = split(text);
+        if text.is_empty() || !place.is_empty() {
+            return Self::new(text, is_glob);
+        }
+        let text = if directory.is_empty() { b".".to_vec() } else { directory.to_vec() };
+        Ok(Self { anchor: text.len(), text, is_glob: false, place: None })
+    }
+
     /// Makes an input of a file, wherever it is. If it is outside of the batch's folder, its place in the task's folder
     /// is its last name. Fails if the text names no file.
     pub fn from_anywhere(text: &[u8]) -> Result<Self, String> {
@@ -90,54 +103,6 @@ impl Input {
     }
 }
 
-/// Files and folders that are in their places, by the job that made them.
-type ByJob = BTreeMap<JobId, BTreeSet<Made>>;
-
-/// A path. The first `anchor` bytes come before its place in a task's folder.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct Made {
-    path: Vec<u8>,
-    anchor: usize,
-    is_folder: bool,
-}
-
-/// Files that the tasks of each job have left, once they are in place. Clones share the list.
-#[derive(Debug, Clone, Default)]
-pub struct Committed(Arc<Mutex<ByJob>>);
-
-impl Committed {
-    /// Returns the files that earlier titans have put in place.
-    pub(crate) fn of_past(past: &Past) -> Self {
-        let committed = Self::default();
-        past.placed().for_each(|(task, files)| committed.add(task.job, files));
-        committed
-    }
-
-    /// Notes files that are in place.
-    pub fn add(&self, job: JobId, files: &[PlacedFile]) {
-        let made = |PlacedFile { path, anchor, content }: &PlacedFile| Made {
-            path: path.clone(),
-            anchor: *anchor as usize,
-            is_folder: *content == PlacedContent::Folder,
-        };
-        lock(&self.0).entry(job).or_default().extend(files.iter().map(made));
-    }
-
-    pub fn files(&self) -> Vec<PathBuf> {
-        let noted = lock(&self.0);
-        let files = noted.values().flatten().filter(|made| !made.is_folder);
-        files.map(|made| PathBuf::from(OsStr::from_bytes(&made.path))).collect()
-    }
-
-    /// Returns all files of these jobs, as inputs.
-    pub fn of(&self, jobs: &[JobId]) -> Vec<Input> {
-        let noted = lock(&self.0);
-        let of_jobs = jobs.iter().filter_map(|job| noted.get(job)).flatten();
-        let input = |made: &Made| Input { text: made.path.clone(), is_glob: false, anchor: made.anchor, place: None };
-        of_jobs.map(input).collect()
-    }
-}
-
 impl Output {
     /// Makes a declared output. Fails with a sentence if its place would be outside of the task's folder.
     pub fn new(text: &[u8], is_glob: bool) -> Result<Self, String> {
@@ -146,6 +111,11 @@ impl Output {
         let folder = if is_glob { without_escapes(folder) } else { folder.to_vec() };
         let folder = PathBuf::from(OsStr::from_bytes(&folder));
         Ok(Self { pattern: OutputPattern { text: place, is_glob }, folder })
+    }
+
+    /// Returns the output of a synced job that declares none.
+    pub fn everything() -> Self {
+        Self { pattern: OutputPattern::everything(), folder: PathBuf::new() }
     }
 
     /// Returns the part of the path here that a person has written: all of it, or what comes before a pattern.
@@ -198,6 +168,11 @@ fn check_place(text: &[u8], place: &[u8]) -> Result<(), String> {
     let climbs = place.split(|byte| *byte == b'/').any(|name| name == b"..") && !place.starts_with(b"../");
     Err(match text {
         b"" => "the path is empty".to_owned(),
+        _ if place.is_empty() => {
+            format!(
+                "'{shown}' is the whole directory: name the files in it, or use --sync to upload and download a project"
+            )
+        }
         _ if climbs => format!("'{shown}': the path must not contain '..'"),
         _ if has_anchor(text) => {
             format!("'{shown}': the part after '/./' must be a relative path that stays inside the directory before it")

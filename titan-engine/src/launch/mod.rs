@@ -10,6 +10,7 @@
 //!   [`login`]: collects them.
 //! - [`control`]: the directory for ssh control sockets, and the process that kills ssh if titan dies.
 //! - [`locale`]: the part of this user's environment that tasks have everywhere.
+//! - [`helper`]: requests to a host outside a session.
 //! - [`gate`]: limits the logins to one sshd at once.
 
 pub mod binaries;
@@ -21,6 +22,7 @@ mod control;
 #[cfg(test)]
 mod fuzz;
 pub mod gate;
+pub(crate) mod helper;
 pub mod local;
 pub(crate) mod locale;
 mod login;

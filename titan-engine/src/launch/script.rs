@@ -115,6 +115,9 @@ titan_start; }}
     )
 }
 
+/// Separates the lines of a fact that has several.
+pub const LINE_SEPARATOR: char = '|';
+
 /// Returns a script that looks around without changing anything. It prints one line `fact NAME VALUE` for each fact,
 /// then `end`.
 pub fn probe(marker: &str, binaries: &[Binary]) -> String {
@@ -127,6 +130,8 @@ say fact system "$(. /etc/os-release 2>/dev/null; echo "${{PRETTY_NAME:-}}")"
 say fact cores "$(nproc 2>/dev/null || grep -c ^processor /proc/cpuinfo)"
 while read k v w; do [ "$k" = MemTotal: ] && say fact memory_kib "$v"; done </proc/meminfo
 read v w </proc/loadavg && say fact load "$v"
+g=$({gpus} | tr '\n' '{LINE_SEPARATOR}')
+[ -z "$g" ] || say fact gpus "$g"
 find_cached
 say fact cached "${{d:-no}}"
 say end
@@ -134,6 +139,7 @@ say end
 {functions}
 titan_probe; }}
 "#,
+        gpus = format_args!(" {}", titan_agent::gpu::detect::SCRIPT),
         prologue = prologue(marker, binaries).replace("say target \"$t\"; exit 0", "h=none; n=0"),
         functions = functions(),
     )
@@ -147,11 +153,7 @@ pub fn forget(hash: &str) -> String {
 /// Returns a script that lists all folders that titan keeps on a host: `fact cacheN KIB PATH` for each, then `end`.
 /// With `removes` it also deletes what titan has put there, and nothing else.
 pub fn clean(marker: &str, removes: bool) -> String {
-    let (remove, look) = if removes {
-        (r#"rm -rf "$d/blobs" "$d"/agent-* "$d"/.agent-* 2>/dev/null; rmdir "$d" 2>/dev/null"#, LOOK_FOR_AGENTS)
-    } else {
-        (":", "")
-    };
+    let (remove, look) = if removes { (REMOVE_CACHE, LOOK_FOR_AGENTS) } else { (":", "") };
     format!(
         r#"{{ titan_clean() {{
 {prologue}
@@ -176,6 +178,11 @@ titan_clean; }}
     )
     .replace("CANDIDATES", CANDIDATES)
 }
+
+/// Tasks may have left directories that are not writable.
+const REMOVE_CACHE: &str = r#"chmod -R u+rwX "$d/kept" "$d/projects" 2>/dev/null
+rm -rf "$d/blobs" "$d/kept" "$d/projects" "$d/venvs" "$d/hashes" "$d/locks" "$d"/agent-* "$d"/.agent-* 2>/dev/null
+rmdir "$d" 2>/dev/null"#;
 
 /// Skips a directory from which an agent is running, since its tasks may need the cached files. Also skips it while a host
 /// daemon of Titan 0.2.0 has a batch, since that can only be restarted from its cached executable.

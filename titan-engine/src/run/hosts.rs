@@ -19,6 +19,7 @@ use crate::driver::clock::Clock;
 use crate::driver::host::{Common, HostTask};
 use crate::driver::messages::HostEvent;
 use crate::launch::Launching;
+use crate::state::checkpoints::Checkpoints;
 use crate::state::journal::Recovery;
 use crate::tasks::spec::{ReadyJob, ReadyTasks};
 use titan_config::Error;
@@ -65,6 +66,7 @@ impl Ready<'_> {
         &self,
         clock: Clock,
         config: &titan_manager::Config,
+        checkpoints: Checkpoints,
         events: mpsc::Sender<HostEvent>,
     ) -> Result<Hosts, Error> {
         let (pause, stop) = (watch::Sender::new(false), watch::Sender::new(false));
@@ -74,6 +76,7 @@ impl Ready<'_> {
             launching: self.launching()?,
             gate: AckGate { committed: journal.committed(), is_paused: pause.subscribe() },
             journal,
+            checkpoints,
             spool: self.directory.spool(),
             clock,
             events,
@@ -89,6 +92,7 @@ impl Ready<'_> {
             max_result_bytes: self.max_result_bytes(),
             cache_bytes: CACHE_BYTES,
             reports_load: config.max_load.is_some() || config.min_free_memory_bytes.is_some(),
+            reports_gpus: self.batch.jobs.iter().any(|job| job.request.gpu_thousandths > 0),
             next_worker: AtomicU32::new(0),
             ports: self.batch.jobs.iter().filter_map(|job| job.service.as_ref()).flat_map(fixed_ports).collect(),
         });

@@ -22,6 +22,7 @@ use titan_config::values::combine::Rows;
 use titan_manager::journal::{Entry, JobName, Past};
 use titan_manager::{Config, End, Event, HostId, Manager, Record};
 use titan_proto::id::{Epoch, JobId, TaskId};
+use titan_proto::message::Work;
 use tokio::sync::mpsc;
 
 use crate::batch::{Batch, Lists, Run, Values};
@@ -34,11 +35,14 @@ use crate::ending::Endings;
 use crate::files::Committed;
 use crate::intake::Intake;
 use crate::launch::{Direct, Transport};
+use crate::python;
 use crate::request::{Call, Requester};
 use crate::reuse::Reuse;
 use crate::sinks::deferred::NoReporter;
 use crate::sinks::outputs::Outputs;
 use crate::sinks::{Reporter, SinkThread};
+use crate::snapshot::Snapshot;
+use crate::state::checkpoints::Checkpoints;
 use crate::state::dir::BatchDir;
 use crate::state::{mailbox, now_ms};
 use crate::tasks::feed::{self, Fed, Remaining};
@@ -48,6 +52,8 @@ use jobs::{check_jobs, plan_of};
 
 /// Time beyond SIGKILL to wait for the outcomes of tasks that were told to stop.
 const STOP_MARGIN: Duration = Duration::from_secs(1);
+/// Additional time for stopped tasks to send their checkpoints.
+const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(120);
 /// Maximum number of messages about new tasks that wait for the driver.
 const MAX_FED: usize = 256;
 
@@ -95,6 +101,8 @@ pub struct Ready<'a> {
     sources: Vec<(JobId, Remaining)>,
     /// Number of tasks, if it is known before they are read.
     total: Option<u64>,
+    /// The shared inputs, or why they cannot be read. That fails only the tasks that need them.
+    snapshot: Result<Snapshot, String>,
     options: Options,
 }
 
@@ -107,6 +115,12 @@ impl<'a> Ready<'a> {
         directory.reopen_without_result(&mut past);
         directory.reopen_users(&mut past, batch, &emptied);
         let mut ready = Self::restore(batch, directory, past, options)?;
+        ready.snapshot = Snapshot::open(batch, directory.path());
+        for (job, ready_job) in batch.jobs.iter().zip(&mut ready.jobs) {
+            if let (true, Work::Command(command)) = (job.has_venv, &mut ready_job.spec.work) {
+                command.venv = ready.snapshot.as_ref().map_err(Error::asked)?.venv;
+            }
+        }
         for (job, id) in batch.jobs.iter().zip((0..).map(JobId)) {
             let (source, of_job) = match &job.values {
                 Values::Lists(lists) => ready.remaining(lists, id)?,
@@ -156,6 +170,7 @@ impl<'a> Ready<'a> {
             jobs,
             sources: Vec::new(),
             total: Some(0),
+            snapshot: Ok(Snapshot::default()),
             options,
         })
     }
@@ -163,6 +178,10 @@ impl<'a> Ready<'a> {
     /// Returns the names of all hosts that the batch has ever had.
     pub fn hosts(&self) -> &Arc<[String]> {
         &self.hosts
+    }
+
+    pub fn batch(&self) -> &'a Batch {
+        self.batch
     }
 
     pub fn jobs(&self) -> &[ReadyJob] {
@@ -182,6 +201,14 @@ impl<'a> Ready<'a> {
     /// Returns true if no manager has worked on the batch before.
     pub fn is_new(&self) -> bool {
         self.past.epoch == Epoch::default()
+    }
+
+    /// Installs the batch's Python environment on all hosts that lack it. `report` receives messages for the user.
+    pub async fn install_venv(&self, report: &dyn Fn(&str)) -> Result<(), Error> {
+        match self.snapshot.as_ref().ok().and_then(|snapshot| snapshot.venv) {
+            Some(key) => python::install(self.batch, key, self.directory, report).await,
+            None => Ok(()),
+        }
     }
 
     /// Runs the batch in this process and delivers its results. Requests arrive through the directory's mailbox.
@@ -261,6 +288,10 @@ impl<'a> Ready<'a> {
         Ok(journal.commit().await?)
     }
 
+    fn job_names(&self) -> Vec<JobName> {
+        self.jobs.iter().map(|job| JobName { name: job.spec.name.clone(), group: job.spec.group }).collect()
+    }
+
     fn restore_tasks(&mut self) {
         for (job, _) in &self.sources {
             if let ReadyJob { spec, tasks: ReadyTasks::Command(tasks) } = &mut self.jobs[job.0 as usize] {
@@ -295,7 +326,7 @@ impl<'a> Ready<'a> {
             epoch: Epoch(previous.0 + 1),
             boot: self.directory.boot(),
             hosts: self.hosts.to_vec(),
-            jobs: self.jobs.iter().map(|job| JobName { name: job.spec.name.clone(), group: job.spec.group }).collect(),
+            jobs: self.job_names(),
             plan,
             retries_failed: self.options.retries_failed,
             at_ms: now_ms(),
@@ -326,16 +357,20 @@ impl<'a> Ready<'a> {
             self.jobs.iter().map(|job| (job.spec.clone(), job.tasks.for_driver())).unzip();
         let services = Services::restore(self.batch, self.directory, &self.past, &sources);
         let identifies = specs.iter().zip(&sources).any(|(spec, tasks)| spec.tasks > 0 && tasks.identity(0).is_some());
-        let staging = Staging::new(self.batch.root.clone(), committed, identifies);
+        let checkpoints = Checkpoints::new(self.directory.path());
+        let inputs = (std::mem::replace(&mut self.snapshot, Ok(Snapshot::default())), checkpoints.clone());
+        let staging =
+            Staging::new(self.batch.root.clone(), self.directory.path().to_owned(), inputs, committed, identifies);
         let (config, is_cancelled) = (self.manager_config(), self.past.is_cancel_requested);
         let manager = Manager::resumed(config.clone(), std::mem::take(&mut self.past));
         let recorder = Recorder::new(manager, self.directory, sink, observer);
         let (host_events, events) = mpsc::channel(MAX_HOST_EVENTS);
-        let hosts = self.host_tasks(recorder.clock(), &config, host_events)?;
+        let hosts = self.host_tasks(recorder.clock(), &config, checkpoints, host_events)?;
         let settings = Settings {
             tick: self.scheduler.tick,
             stop_timeout: self.stop_timeout(),
             has_single_output: self.batch.jobs.iter().any(|job| matches!(job.run, Run::Kernel(_))),
+            has_checkpoints: self.batch.has_checkpoints(),
             reuse: self.options.reuse,
         };
         drop(self.jobs);
@@ -346,7 +381,8 @@ impl<'a> Ready<'a> {
     /// Returns the maximum time that stopping the batch takes. Services stop one after another, after all other tasks.
     fn stop_timeout(&self) -> Duration {
         let services = self.batch.jobs.iter().filter_map(|job| job.service.as_ref());
-        self.batch.rules.kill_after + STOP_MARGIN + services.map(|service| service.stop_within).sum::<Duration>()
+        let margin = if self.batch.has_checkpoints() { CHECKPOINT_TIMEOUT } else { STOP_MARGIN };
+        self.batch.rules.kill_after + margin + services.map(|service| service.stop_within).sum::<Duration>()
     }
 
     /// Opens the lists of a job, unless the log has all values. Also returns the number of tasks, if it is known.
@@ -366,6 +402,7 @@ impl<'a> Ready<'a> {
 
 /// Gives a kernel's outputs their final names if the batch ran to completion.
 fn commit_outputs(mut ended: Ended, outputs: Option<Outputs>, committed: &Committed) -> Ended {
+    ended.conflicts = committed.conflicts();
     let is_done = ended.verdict.is_some_and(|verdict| verdict.end == End::Done);
     if ended.written.is_some() && is_done && ended.ending.is_none() {
         ended.files = outputs.map_or(Ok(Vec::new()), |outputs| outputs.commit());

@@ -25,7 +25,8 @@ impl Ready<'_> {
         committed: &Committed,
         reporter: Box<dyn Reporter>,
     ) -> io::Result<(SinkThread, Option<Outputs>)> {
-        let (outputs, outlet) = (self.outputs(&*reporter)?, self.outlet(committed));
+        let began_ms = self.directory.stored().heading.map(|heading| heading.began_ms);
+        let (outputs, outlet) = (self.outputs(&*reporter)?, Outlet { began_ms, ..self.outlet(committed) });
         let sinks = self.job_ids().map(|job| self.sink(job, &outlet, outputs.as_ref())).collect::<io::Result<_>>()?;
         Ok((SinkThread::start(sinks, reporter, self.directory)?, outputs))
     }
@@ -40,7 +41,7 @@ impl Ready<'_> {
         }
         // An earlier leader wrote these files on its own host.
         for task in self.past.completed().filter(|task| feeding.contains(&task.job) && spool.has(*task)) {
-            outputs[task.job.0 as usize].as_mut().map_or(Ok(()), |sink| sink.commit(task))?;
+            outputs[task.job.0 as usize].as_mut().map_or(Ok(()), |sink| sink.commit(task).map(drop))?;
         }
         Ok(outputs.into_iter().map(|outputs| Box::new(Deferred { outputs, spool: spool.clone() }) as _).collect())
     }
@@ -68,6 +69,8 @@ impl Ready<'_> {
             keeps_order: self.batch.printing.keeps_order,
             reuse: self.options.reuse.clone(),
             committed: committed.clone(),
+            job_names: self.job_names().into(),
+            began_ms: None,
         }
     }
 

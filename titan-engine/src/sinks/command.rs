@@ -3,27 +3,30 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ffi::OsStr;
-use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fs, io};
 
 use kernels::SinkReport;
-use titan_manager::journal::{Entry, Past, PlacedContent, PlacedFile};
+use titan_manager::journal::{Entry, JobName, Past, PlacedContent, PlacedFile};
 use titan_manager::{Lifecycle, TaskEnd};
 use titan_proto::id::{AttemptId, JobId, TaskId};
 
+use super::conflicts::Conflicts;
 use super::record::TaskRecord;
 use super::{JobSink, Reporter};
-use crate::files::Committed;
+use crate::files::{Committed, Output};
 use crate::reuse::Reuse;
 use crate::sinks::commit::{self, Committer};
-use crate::state::dir::BatchDir;
+use crate::state::dir::{BatchDir, UNDELIVERED};
 use crate::state::journal::Journal;
 use crate::state::kept::KeptOutput;
-use crate::state::spool::Spool;
+use crate::state::spool::{Spool, StoredResult};
+use crate::state::{make_folders, write_file};
 use crate::tasks::JobTasks;
+use titan_config::text::printable;
 
 /// State that the sinks of all jobs of a batch have in common.
 pub(crate) struct Outlet<'a> {
@@ -40,6 +43,9 @@ pub(crate) struct Outlet<'a> {
     pub(crate) reuse: Reuse,
     /// Outputs that are in place, noted for other jobs and the summary.
     pub(crate) committed: Committed,
+    pub(crate) job_names: Arc<[JobName]>,
+    /// When the batch started, if local edits since then are to be protected.
+    pub(crate) began_ms: Option<u64>,
 }
 
 /// Puts files in their places and has tasks reported.
@@ -48,6 +54,8 @@ pub(crate) struct CommandSink {
     tasks: Arc<dyn JobTasks>,
     spool: Spool,
     committer: Committer,
+    /// Directory for results whose files cannot be written.
+    undelivered: PathBuf,
     committed: Committed,
     /// Files in place of tasks that have completed, but whose end the sink hasn't heard yet.
     in_place: BTreeMap<u32, Vec<PathBuf>>,
@@ -93,11 +101,15 @@ impl CommandSink {
         for task in left.into_iter().filter(|task| task.job == job && told_before.contains(&task.index)) {
             kept.retire(task, None, true);
         }
+        let (committed, batch) = (outlet.committed.clone(), outlet.directory.id().to_string());
+        let conflicts =
+            Conflicts { committed, batch, job_names: Arc::clone(&outlet.job_names), began_ms: outlet.began_ms };
         Ok(Self {
+            undelivered: outlet.directory.path().join(UNDELIVERED),
             hosts: Arc::clone(outlet.hosts),
             tasks,
             spool,
-            committer: Committer::new(outlet.root.clone(), outlet.directory, number),
+            committer: Committer::new(outlet.root.clone(), outlet.directory, number, conflicts),
             committed: outlet.committed.clone(),
             in_place: placed.map(|(task, files)| (task.index, paths(files))).collect(),
             keeps_order: outlet.keeps_order,
@@ -146,26 +158,50 @@ impl CommandSink {
         }
     }
 
-    /// Puts the files that a task has left in their places.
-    fn put_in_place(&mut self, task: TaskId) -> io::Result<Vec<PlacedFile>> {
-        let Some(mut result) = self.spool.open(task)? else { return Ok(Vec::new()) };
-        let outputs = self.tasks.files(task.index).map(|files| files.outputs).unwrap_or_default();
-        self.committer.commit(task, &mut result, &outputs)
+    /// Keeps a result whose files cannot be written, for `titan fetch`. A link needs no disk space.
+    fn keep_undelivered(&self, task: TaskId) -> io::Result<()> {
+        let path = self.undelivered.join(task.to_string());
+        make_folders(&self.undelivered)?;
+        let _ = fs::remove_file(&path);
+        match self.spool.open(task)? {
+            Some(StoredResult::Small(result)) => write_file(&path, result.get_ref()),
+            Some(StoredResult::Long(_)) => fs::hard_link(self.spool.path(task), path),
+            None => Ok(()),
+        }
+    }
+
+    /// Puts the files that a task has left in their places. Also returns its collision with another task, if that fails it.
+    fn put_in_place(&mut self, task: TaskId) -> io::Result<(Vec<PlacedFile>, Option<String>)> {
+        let Some(mut result) = self.spool.open(task)? else { return Ok((Vec::new(), None)) };
+        let files = self.tasks.files(task.index).unwrap_or_default();
+        let committed = self.committer.commit(task, &mut result, &files);
+        let (placed, conflicts) = committed.inspect_err(|_| drop(self.keep_undelivered(task)))?;
+        let _ = fs::remove_file(self.undelivered.join(task.to_string()));
+        self.committed.add_conflicts(&conflicts);
+        // The tasks of a synced job have not promised to write different files.
+        let declared = conflicts.iter().filter(|_| files.outputs != [Output::everything()]);
+        let collision =
+            declared.filter_map(|conflict| Some((&conflict.path, conflict.other?))).next().map(|(path, other)| {
+                let whose = if other.job == task.job { "" } else { " of another job" };
+                let (path, number) = (printable(&path.to_string_lossy()), u64::from(other.index) + 1);
+                format!("output {path} was already written by task {number}{whose}")
+            });
+        Ok((placed, collision))
     }
 }
 
 impl JobSink for CommandSink {
-    fn commit(&mut self, task: TaskId) -> io::Result<()> {
-        let files = match self.reuse.files_of(task) {
+    fn commit(&mut self, task: TaskId) -> io::Result<Option<String>> {
+        let (files, collision) = match self.reuse.files_of(task) {
             Some(files) => {
                 commit::note(&self.journal, task, &files);
-                Arc::unwrap_or_clone(files)
+                (Arc::unwrap_or_clone(files), None)
             }
             None => self.put_in_place(task)?,
         };
-        self.committed.add(task.job, &files);
+        self.committed.add(task, &files);
         self.in_place.insert(task.index, paths(&files));
-        Ok(())
+        Ok(collision)
     }
 
     fn ended(&mut self, end: TaskEnd, at_ms: u64, reporter: &mut dyn Reporter) -> io::Result<()> {
@@ -255,6 +291,8 @@ mod tests {
             keeps_order: true,
             reuse: Reuse::default(),
             committed: Committed::default(),
+            job_names: Arc::from([]),
+            began_ms: None,
         };
         let tasks = Arc::new(Noted::default());
         let mut sink = CommandSink::new(&outlet, 0, tasks.clone()).unwrap();

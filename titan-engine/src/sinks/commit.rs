@@ -14,10 +14,11 @@ use sha2::{Digest, Sha256};
 use titan_manager::journal::entry::MAX_ENTRY_FILES;
 use titan_manager::journal::{Entry as Noted, PlacedContent, PlacedFile};
 use titan_proto::capture::Channel;
-use titan_proto::files::{BlobId, Entry, EntryKind, EntryReader};
+use titan_proto::files::{BlobId, Content, Entry, EntryKind, EntryReader};
 use titan_proto::id::TaskId;
 
-use crate::files::Output;
+use super::conflicts::{Conflicts, Resolution};
+use crate::files::{Conflict, Output, TaskFiles};
 use crate::state::dir::BatchDir;
 use crate::state::disk::{sync_files, sync_folders_of};
 use crate::state::journal::Journal;
@@ -40,6 +41,7 @@ pub(crate) struct Committer {
     /// The folder that places are relative to.
     root: PathBuf,
     batch: String,
+    conflicts: Conflicts,
     temporaries: Temporaries,
     journal: Journal,
     /// Number that tells this committer from others of the same batch.
@@ -83,6 +85,8 @@ struct Pending {
     entry: Entry,
     /// Hash of a file's content, when it has been written.
     blob: Option<BlobId>,
+    /// True if the file that is already at the target stays.
+    is_skipped: bool,
 }
 
 impl Pending {
@@ -91,21 +95,28 @@ impl Pending {
         self.blob.and(self.temporary.as_ref())
     }
 
+    fn content(&self) -> PlacedContent {
+        match (&self.entry.kind, self.blob) {
+            (EntryKind::File { content: Content::FollowsUnchanged, .. }, Some(blob)) => {
+                PlacedContent::UnchangedInput(blob)
+            }
+            (_, Some(blob)) => PlacedContent::File(blob),
+            (EntryKind::Folder, None) => PlacedContent::Folder,
+            (_, None) => PlacedContent::Link,
+        }
+    }
+
     fn into_placed(self) -> PlacedFile {
-        let content = match (&self.temporary, self.blob) {
-            (None, _) => PlacedContent::Folder,
-            (Some(_), None) => PlacedContent::Link,
-            (Some(_), Some(blob)) => PlacedContent::File(blob),
-        };
+        let content = self.content();
         placed(self.target, self.entry.place.len(), content)
     }
 }
 
 impl Committer {
-    pub(crate) fn new(root: PathBuf, directory: &BatchDir, number: usize) -> Self {
+    pub(crate) fn new(root: PathBuf, directory: &BatchDir, number: usize, conflicts: Conflicts) -> Self {
         let (batch, temporaries, journal) =
             (directory.id().to_string(), directory.temporaries(), directory.journal().clone());
-        Self { root, batch, temporaries, journal, number, used: 0, made: Vec::new() }
+        Self { root, batch, conflicts, temporaries, journal, number, used: 0, made: Vec::new() }
     }
 
     /// Puts the files that a task left in their places, and returns them. If they can't be written, files that were
@@ -114,14 +125,18 @@ impl Committer {
         &mut self,
         task: TaskId,
         result: &mut impl Read,
-        outputs: &[Output],
-    ) -> io::Result<Vec<PlacedFile>> {
-        let mut pending = Vec::new();
+        files: &TaskFiles,
+    ) -> io::Result<(Vec<PlacedFile>, Vec<Conflict>)> {
+        let (mut pending, mut conflicts) = (Vec::new(), Vec::new());
         self.made.clear();
-        let unpacked = self.unpack(result, outputs, &mut pending);
+        let unpacked = self.unpack(result, &files.outputs, &mut pending);
         let put_all = |()| {
             sync_files(&pending.iter().filter_map(Pending::written).cloned().collect::<Vec<_>>())?;
-            pending.iter().try_for_each(|file| self.put(file).map_err(|error| named(&file.target, &error)))?;
+            for file in &mut pending {
+                // This comes right before the rename, so that an edit made meanwhile is seen.
+                conflicts.extend(self.resolve((task, files.is_synced), file));
+                self.put(file).map_err(|error| named(&file.target, &error))?;
+            }
             // The innermost folders come first, since what is put into a folder changes its time.
             pending.iter().rev().try_for_each(|file| self.end(file).map_err(|error| named(&file.target, &error)))?;
             sync_folders_of(&pending.iter().map(|file| at(&self.root, &file.target)).collect::<Vec<_>>())
@@ -142,7 +157,22 @@ impl Committer {
         let is_placed = |file: &Pending| file.temporary.is_some() || !holds_others.contains(&file.target);
         let placed: Vec<PlacedFile> = pending.into_iter().filter(is_placed).map(Pending::into_placed).collect();
         note(&self.journal, task, &placed);
-        Ok(placed)
+        Ok((placed, conflicts))
+    }
+
+    fn resolve(&self, task: (TaskId, bool), file: &mut Pending) -> Option<Conflict> {
+        file.temporary.as_ref()?;
+        match self.conflicts.resolve(&self.root, task, &file.target, &file.entry, file.content()) {
+            Resolution::Write => {}
+            Resolution::Skip => file.is_skipped = true,
+            Resolution::Rename(conflict) => {
+                let anchor = file.target.as_os_str().len().saturating_sub(file.entry.place.len());
+                file.entry.place = conflict.saved_as.as_os_str().as_bytes()[anchor..].to_vec();
+                file.target.clone_from(&conflict.saved_as);
+                return Some(conflict);
+            }
+        }
+        None
     }
 
     fn unpack(&mut self, result: &mut impl Read, outputs: &[Output], pending: &mut Vec<Pending>) -> io::Result<()> {
@@ -184,7 +214,7 @@ impl Committer {
                     "a file or symlink with that name already exists",
                 ));
             }
-            return Ok((None, Pending { temporary: None, target, named, entry, blob: None }));
+            return Ok((None, Pending { temporary: None, target, named, entry, blob: None, is_skipped: false }));
         }
         make_folders(&at(&self.root, &named), folder_of(&place), &mut self.made)?;
         if place.is_dir() && !place.is_symlink() {
@@ -198,15 +228,15 @@ impl Committer {
         })?;
         let open = |file| OpenFile { file: BufWriter::new(file), hash: Sha256::new(), target: target.clone() };
         let file = file.map(open);
-        Ok((file, Pending { temporary: Some(temporary), target, named, entry, blob: None }))
+        Ok((file, Pending { temporary: Some(temporary), target, named, entry, blob: None, is_skipped: false }))
     }
 
-    fn put(&mut self, Pending { temporary, target, named, .. }: &Pending) -> io::Result<()> {
+    fn put(&mut self, Pending { temporary, target, named, is_skipped, .. }: &Pending) -> io::Result<()> {
         let (place, named) = (at(&self.root, target), at(&self.root, named));
         let Some(temporary) = temporary else { return make_folders(&named, &place, &mut self.made) };
         // The folders are checked again, since what was put in place before this may be a link.
         make_folders(&named, folder_of(&place), &mut self.made)?;
-        fs::rename(temporary, &place)?;
+        if *is_skipped { fs::remove_file(temporary) } else { fs::rename(temporary, &place) }?;
         self.temporaries.forget(temporary);
         Ok(())
     }
@@ -297,7 +327,7 @@ fn make_folders(named: &Path, folder: &Path, made: &mut Vec<PathBuf>) -> io::Res
 #[cfg(test)]
 mod tests {
     use titan_proto::capture::header;
-    use titan_proto::files::{Content, encode_entry};
+    use titan_proto::files::encode_entry;
     use titan_proto::id::JobId;
 
     use super::*;
@@ -334,10 +364,10 @@ mod tests {
     fn what_got_its_place_is_noted_with_its_content() {
         let folder = tempfile::tempdir().unwrap();
         let directory = any_batch(&folder.path().join("batches"));
-        let mut committer = Committer::new(folder.path().to_owned(), &directory, 0);
-        let outputs = [Output::new(b"out/*", true).unwrap()];
+        let mut committer = Committer::new(folder.path().to_owned(), &directory, 0, Conflicts::default());
+        let outputs = TaskFiles { outputs: vec![Output::new(b"out/*", true).unwrap()], ..TaskFiles::default() };
         let mut result = result_of(folder.path(), &[file("out/a", b"one"), file("out/b", b"")]);
-        let placed = committer.commit(TASK, &mut result, &outputs).unwrap();
+        let (placed, _) = committer.commit(TASK, &mut result, &outputs).unwrap();
         assert_eq!(placed.len(), 2);
         let [Noted::Placed { task, files }] = &noted(&directory)[..] else { panic!("{:?}", noted(&directory)) };
         assert_eq!((*task, files), (TASK, &placed));
@@ -350,9 +380,9 @@ mod tests {
     fn doing_it_again_gives_the_same_files() {
         let folder = tempfile::tempdir().unwrap();
         let directory = any_batch(&folder.path().join("batches"));
-        let outputs = [Output::new(b"out/*", true).unwrap()];
+        let outputs = TaskFiles { outputs: vec![Output::new(b"out/*", true).unwrap()], ..TaskFiles::default() };
         for number in 0..2 {
-            let mut committer = Committer::new(folder.path().to_owned(), &directory, number);
+            let mut committer = Committer::new(folder.path().to_owned(), &directory, number, Conflicts::default());
             let mut result = result_of(folder.path(), &[file("out/a", b"one")]);
             committer.commit(TASK, &mut result, &outputs).unwrap();
         }
@@ -367,9 +397,12 @@ mod tests {
         let (root, elsewhere) = (folder.path().join("root"), folder.path().join("elsewhere"));
         fs::create_dir_all(&elsewhere).unwrap();
         fs::create_dir_all(&root).unwrap();
-        let mut committer = Committer::new(root.clone(), &directory, 0);
+        let mut committer = Committer::new(root.clone(), &directory, 0, Conflicts::default());
         let mut commit = |pattern: &str, records: &[Vec<u8>]| {
-            let outputs = [Output::new(pattern.as_bytes(), pattern.contains('*')).unwrap()];
+            let outputs = TaskFiles {
+                outputs: vec![Output::new(pattern.as_bytes(), pattern.contains('*')).unwrap()],
+                ..TaskFiles::default()
+            };
             committer.commit(TASK, &mut result_of(folder.path(), records), &outputs)
         };
         let link = Entry {
@@ -397,9 +430,9 @@ mod tests {
     fn what_cannot_get_its_place_is_noted_nowhere_and_leaves_nothing() {
         let folder = tempfile::tempdir().unwrap();
         let directory = any_batch(&folder.path().join("batches"));
-        let mut committer = Committer::new(folder.path().to_owned(), &directory, 0);
+        let mut committer = Committer::new(folder.path().to_owned(), &directory, 0, Conflicts::default());
         fs::create_dir_all(folder.path().join("out/b")).unwrap();
-        let outputs = [Output::new(b"out/*", true).unwrap()];
+        let outputs = TaskFiles { outputs: vec![Output::new(b"out/*", true).unwrap()], ..TaskFiles::default() };
         let mut result = result_of(folder.path(), &[file("out/a", b"one"), file("out/b", b"two")]);
         assert!(committer.commit(TASK, &mut result, &outputs).is_err());
         assert_eq!(noted(&directory), []);

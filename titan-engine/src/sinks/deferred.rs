@@ -17,8 +17,8 @@ pub(crate) struct Deferred {
 }
 
 impl JobSink for Deferred {
-    fn commit(&mut self, task: TaskId) -> io::Result<()> {
-        self.outputs.as_mut().map_or(Ok(()), |sink| sink.commit(task))
+    fn commit(&mut self, task: TaskId) -> io::Result<Option<String>> {
+        self.outputs.as_mut().map_or(Ok(None), |sink| sink.commit(task))
     }
 
     fn ended(&mut self, end: TaskEnd, _at_ms: u64, _reporter: &mut dyn Reporter) -> io::Result<()> {

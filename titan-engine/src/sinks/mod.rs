@@ -3,7 +3,8 @@
 //!
 //! # Layout
 //! - this file: the thread, and the traits of sinks and reporters.
-//! - `command`: the sink of a command's tasks; `commit`: moves their output files into place.
+//! - `command`: the sink of a command's tasks; `commit`: moves their output files into place;
+//!   `conflicts`: decides what happens if a file is already there.
 //! - `kernel`: the combined output of a kernel's tasks; `runs`: the outputs of an array of kernel runs.
 //! - `parts`: passes results to a program.
 //! - `deferred`: leaves results for `titan attach`.
@@ -12,6 +13,7 @@
 
 pub(crate) mod command;
 pub(crate) mod commit;
+mod conflicts;
 pub(crate) mod deferred;
 pub(crate) mod kernel;
 pub mod outputs;
@@ -72,9 +74,9 @@ pub trait Reporter: Send {
 /// Place where the results of one job go.
 pub(crate) trait JobSink: Send {
     /// Puts the files that a task has left in their places. Only for jobs that commit; `ended` follows. An error fails that task, and the
-    /// others go on.
-    fn commit(&mut self, _task: TaskId) -> io::Result<()> {
-        Ok(())
+    /// others go on. So does a collision with another task, whose description is returned.
+    fn commit(&mut self, _task: TaskId) -> io::Result<Option<String>> {
+        Ok(None)
     }
 
     /// Takes a task that has ended at that time, in ms since 1970. An error ends the batch.
@@ -237,8 +239,10 @@ async fn write(
                 }
                 Announcement::Poll => reporter.look(spool)?,
                 Announcement::Commit(task) => {
-                    let error = sinks[task.job.0 as usize].commit(task).err();
-                    let problem = error.as_ref().map(|error| format!("cannot write output {error}"));
+                    let (problem, error) = match sinks[task.job.0 as usize].commit(task) {
+                        Ok(collision) => (collision, None),
+                        Err(error) => (Some(format!("cannot write output {error}")), Some(error)),
+                    };
                     let is_full = error.as_ref().is_some_and(|error| takes_nothing(error.kind()));
                     unwritten = unwritten.or(error);
                     let _ = told.send(SinkEvent::Committed { task, problem, is_full });

@@ -158,7 +158,7 @@ impl RunsSink {
 
     /// Takes over the output of a task's run from an earlier batch, which has made it already.
     fn take_over(&mut self, task: TaskId, files: &[PlacedFile]) {
-        self.committed.add(self.job, files);
+        self.committed.add(task, files);
         commit::note(&self.journal, task, files);
         self.in_place.insert(task.index / self.runs.group());
     }
@@ -188,8 +188,8 @@ impl RunsSink {
             let place = path.strip_prefix(&folder).unwrap_or(&path).as_os_str().len();
             files.push(placed(path.strip_prefix(&self.root).unwrap_or(&path).to_owned(), place, content));
         }
-        self.committed.add(self.job, &files);
         let last = self.tasks_of(run).last().expect("a run has a task");
+        self.committed.add(last, &files);
         commit::note(&self.journal, last, &files);
         Ok(())
     }
@@ -197,7 +197,7 @@ impl RunsSink {
 
 impl JobSink for RunsSink {
     /// Adds a task to its run. The last task puts the run's output in its place.
-    fn commit(&mut self, task: TaskId) -> io::Result<()> {
+    fn commit(&mut self, task: TaskId) -> io::Result<Option<String>> {
         let group = self.runs.group();
         let (number, index) = (task.index / group, task.index % group);
         let mut run = self.take_run(number);
@@ -210,7 +210,7 @@ impl JobSink for RunsSink {
         };
         self.told.insert(task.index);
         self.runs_under_way.insert(number, run);
-        added
+        added.map(|()| None)
     }
 
     fn ended(&mut self, end: TaskEnd, _at_ms: u64, _reporter: &mut dyn Reporter) -> io::Result<()> {

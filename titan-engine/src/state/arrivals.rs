@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, OpenOptions};
-use std::io::{self, Read, Write};
+use std::io::{self, Cursor, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 
@@ -187,8 +187,13 @@ impl Writer {
 
     /// Drops what came of an attempt that doesn't count.
     pub fn abandon(&mut self, attempt: AttemptId) {
-        if self.parts.remove(&attempt).is_some_and(|part| part.file.is_some()) {
+        let Some(part) = self.parts.remove(&attempt) else { return };
+        if part.file.is_some() {
             self.spool.discard(attempt);
+        }
+        // This has the bytes that were not written to the file yet.
+        if !part.small.is_empty() {
+            self.spool.retain_discarded(attempt, StoredResult::Small(Cursor::new(part.small)));
         }
     }
 }
@@ -217,10 +222,8 @@ impl Part {
 
 impl Drop for Writer {
     fn drop(&mut self) {
-        for (attempt, part) in &self.parts {
-            if part.file.is_some() {
-                self.spool.discard(*attempt);
-            }
+        while let Some(attempt) = self.parts.keys().next().copied() {
+            self.abandon(attempt);
         }
     }
 }

@@ -33,6 +33,11 @@ pub(super) const SPOOL: &str = "spool";
 /// Folder in a batch's directory for small results, and for what tasks have printed, in case somebody asks later.
 pub const KEPT: &str = "kept";
 
+/// Subdirectory with the snapshot of the shared inputs.
+pub const SNAPSHOT: &str = "snapshot";
+/// Subdirectory with the results whose files could not be written to their destinations, named by task.
+pub const UNDELIVERED: &str = "undelivered";
+
 /// A batch's directory, whose lock is held until it is dropped.
 #[derive(Debug)]
 pub struct BatchDir {
@@ -168,6 +173,9 @@ impl BatchDir {
         let directory = Self::new(system, id.clone(), path, specification.secret, journal, lock);
         let directory = directory.map_err(|error| cannot(&error))?;
         directory.stays.store(true, Ordering::Relaxed);
+        if specification.batch.jobs.iter().any(Job::is_command) {
+            directory.spool.retain_output();
+        }
         directory.spool.load(past.holders()).map_err(|error| cannot(&error))?;
         directory.check_results(&mut past).map_err(|error| cannot(&error))?;
         if path.join(UNSURE).exists() {
@@ -344,6 +352,13 @@ impl BatchDir {
         if is_final {
             EndMark { state, verdict, exit_code, at_ms }.write(&self.path)?;
             self.spool.conclude();
+            // Failed tasks may still be retried.
+            if state != BatchState::Failed {
+                let _ = fs::remove_dir_all(self.path.join(SNAPSHOT));
+            }
+            if state == BatchState::Completed {
+                let _ = fs::remove_dir_all(self.path.join(super::checkpoints::DIRECTORY));
+            }
             let _ = fs::remove_file(self.path.join(UNSURE));
             // A batch that was halted may be resumed, and needs its input again.
             if !matches!(verdict.end, End::Halted(_)) {

@@ -4,11 +4,12 @@
 use std::fs::{self, File};
 use std::io::{self, Cursor, Write};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use titan_proto::capture::header;
 use titan_proto::id::{AttemptId, TaskId};
 
-use super::dir::KEPT;
+use super::dir::{KEPT, spool_of};
 use super::packs::{self, MAX_SMALL_BYTES};
 use super::spool::{Spool, StoredResult};
 use super::{make_file, make_folders};
@@ -18,6 +19,8 @@ use crate::state::spool::each_written;
 const MAX_TASK_BYTES: u64 = 1 << 20;
 /// Most bytes that are kept of a job.
 const MAX_BYTES: u64 = 64 << 20;
+
+const DISCARDED_PREFIX: &str = "attempt-";
 
 /// The kept output of one job.
 #[derive(Debug)]
@@ -32,7 +35,7 @@ impl KeptOutput {
     pub fn new(batch: &Path, spool: Spool) -> io::Result<Self> {
         let folder = batch.join(KEPT);
         make_folders(&folder)?;
-        spool.packs().retains_output = true;
+        spool.retain_output();
         Ok(Self { folder, spool, bytes: 0 })
     }
 
@@ -58,12 +61,7 @@ impl KeptOutput {
 
     /// Keeps what a task wrote to stdout and stderr, up to the limit. Returns the number of bytes that are kept.
     fn keep_written(&self, from: &Path, to: &Path, attempt: Option<AttemptId>) -> io::Result<u64> {
-        let mut written = Vec::new();
-        each_written(StoredResult::Long(File::open(from)?), |channel, bytes| {
-            written.extend_from_slice(&header(channel, bytes.len() as u32));
-            written.extend_from_slice(bytes);
-            Ok((written.len() as u64) < MAX_TASK_BYTES)
-        })?;
+        let written = printed(StoredResult::Long(File::open(from)?))?;
         match attempt {
             _ if written.is_empty() => {}
             Some(attempt) if written.len() <= MAX_SMALL_BYTES => self.spool.packs().add_kept(attempt, &written)?,
@@ -71,6 +69,42 @@ impl KeptOutput {
         }
         Ok(written.len() as u64)
     }
+}
+
+/// Returns the records of stdout and stderr in a result, up to the limit.
+fn printed(result: StoredResult) -> io::Result<Vec<u8>> {
+    let mut printed = Vec::new();
+    each_written(result, |channel, bytes| {
+        printed.extend_from_slice(&header(channel, bytes.len() as u32));
+        printed.extend_from_slice(bytes);
+        Ok((printed.len() as u64) < MAX_TASK_BYTES)
+    })?;
+    Ok(printed)
+}
+
+/// Retains what an attempt has printed whose result does not count: it was retried, interrupted or lost. `total_bytes` counts
+/// all such output.
+pub(super) fn retain_discarded(
+    directory: &Path,
+    attempt: AttemptId,
+    result: StoredResult,
+    total_bytes: &AtomicU64,
+) -> io::Result<()> {
+    const MIN_FILE_BYTES: u64 = 4 << 10;
+    let printed = printed(result)?;
+    if !printed.is_empty()
+        && total_bytes.fetch_add(MIN_FILE_BYTES.max(printed.len() as u64), Ordering::Relaxed) < MAX_BYTES
+    {
+        make_folders(directory)?;
+        make_file(&directory.join(format!("{DISCARDED_PREFIX}{attempt}")))?.write_all(&printed)?;
+    }
+    Ok(())
+}
+
+/// Opens the output of an attempt whose result does not count, or has not arrived in full.
+pub fn open_discarded(batch: &Path, attempt: AttemptId) -> Option<StoredResult> {
+    let retained = File::open(batch.join(KEPT).join(format!("{DISCARDED_PREFIX}{attempt}")));
+    retained.or_else(|_| File::open(spool_of(batch).part(attempt))).ok().map(StoredResult::Long)
 }
 
 /// Opens the kept output of a task, as records. `attempt` is the one that brought the task to its end.

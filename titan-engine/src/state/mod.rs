@@ -7,6 +7,7 @@
 //! - [`spool`]: results that await their sink; [`arrivals`]: incoming results; `packs`: files of small results;
 //!   `steady`: files with incremental writeback.
 //! - [`kept`]: retained task output; [`logs`]: service logs.
+//! - [`checkpoints`]: the latest checkpoint of each task; [`leftovers`]: files that hosts keep.
 //! - [`owner`]: who runs a batch; [`mailbox`]: requests to a local owner; [`detached`]: the hosts that own a batch.
 //! - [`live`]: progress of a running batch; [`ended`]: the marker of a finished one; [`view`]: the status of either.
 //! - [`traffic`]: bytes exchanged with each host.
@@ -14,6 +15,7 @@
 //! - `prune`: removes old batches.
 
 pub mod arrivals;
+pub mod checkpoints;
 pub mod detached;
 pub mod dir;
 pub mod disk;
@@ -22,6 +24,7 @@ pub mod ended;
 mod fuzz;
 pub mod journal;
 pub mod kept;
+pub mod leftovers;
 pub mod live;
 pub mod lock;
 pub mod logs;
@@ -290,7 +293,7 @@ pub fn write_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
 }
 
 /// Replaces a file atomically, even if several processes do so at once. It is not synced.
-fn replace_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
+pub(crate) fn replace_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let temporary = path.with_added_extension(format!("{}.new", std::process::id()));
     let replaced = write_file(&temporary, bytes).and_then(|()| fs::rename(&temporary, path));
     replaced.inspect_err(|_| drop(fs::remove_file(&temporary)))

@@ -10,6 +10,7 @@ use std::fs::{self, File};
 use std::io::{self, Cursor, Read, Seek, SeekFrom};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use titan_proto::capture::{Channel, Splitter};
@@ -17,8 +18,8 @@ use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::message::ResultSummary;
 
 use super::arrivals::Writer;
-use super::make_folders;
 use super::packs::{MAX_SMALL_BYTES, Packs};
+use super::{kept, make_folders};
 use crate::faults::lock;
 use titan_config::paths::named;
 
@@ -37,6 +38,8 @@ const PART: &str = ".part";
 pub struct Spool {
     pub(crate) folder: PathBuf,
     packs: Arc<Mutex<Packs>>,
+    /// The directory for retained output, and how much of it belongs to discarded attempts.
+    retained: Arc<(PathBuf, AtomicU64)>,
 }
 
 /// A result, to be read from its beginning.
@@ -70,7 +73,23 @@ impl Spool {
     /// Makes a spool in `folder`, which has to be there before anything is written. Small results go to `packs`, which
     /// is made for them.
     pub fn new(folder: PathBuf, packs: PathBuf) -> Self {
-        Self { folder, packs: Arc::new(Mutex::new(Packs::new(packs))) }
+        Self {
+            folder,
+            retained: Arc::new((packs.clone(), AtomicU64::new(0))),
+            packs: Arc::new(Mutex::new(Packs::new(packs))),
+        }
+    }
+
+    /// Retains what commands print from now on, for `titan logs`.
+    pub fn retain_output(&self) {
+        self.packs().retains_output = true;
+    }
+
+    /// Retains the printed part of a result that is about to be deleted. A failure is ignored, since the result does not count.
+    pub(super) fn retain_discarded(&self, attempt: AttemptId, result: StoredResult) {
+        if self.packs().retains_output {
+            let _ = kept::retain_discarded(&self.retained.0, attempt, result, &self.retained.1);
+        }
     }
 
     /// Finds the small results that an earlier titan has left. `holders` says which attempt's result a task has.
@@ -174,7 +193,12 @@ impl Spool {
     /// Deletes what attempts of an earlier titan have sent and nobody has checked.
     pub fn remove_parts(&self) {
         for entry in fs::read_dir(&self.folder).into_iter().flatten().flatten() {
-            if entry.file_name().to_string_lossy().ends_with(PART) {
+            if let Some(attempt) =
+                entry.file_name().to_str().and_then(|name| AttemptId::parse(name.strip_suffix(PART)?))
+            {
+                File::open(entry.path())
+                    .into_iter()
+                    .for_each(|file| self.retain_discarded(attempt, StoredResult::Long(file)));
                 let _ = fs::remove_file(entry.path());
             }
         }
@@ -182,12 +206,8 @@ impl Spool {
 
     /// Returns the tasks whose results have files of their own here.
     pub fn long_results(&self) -> Vec<TaskId> {
-        let task = |name: &str| {
-            let (job, index) = name.split_once('.')?;
-            Some(TaskId { job: JobId(job.parse().ok()?), index: index.parse().ok()? })
-        };
         let entries = fs::read_dir(&self.folder).into_iter().flatten().flatten();
-        entries.filter_map(|entry| task(entry.file_name().to_str()?)).collect()
+        entries.filter_map(|entry| TaskId::parse(entry.file_name().to_str()?)).collect()
     }
 
     /// Returns the file that has a task's result. If the result isn't here, this is the file that it may have been in.
@@ -205,12 +225,16 @@ impl Spool {
 
     /// Deletes all that isn't to be kept, since the batch is over for good.
     pub(super) fn conclude(&self) {
+        self.remove_parts();
         self.packs().conclude();
         let _ = fs::remove_dir_all(&self.folder);
     }
 
     /// Deletes an attempt's result, or what is there of it.
     pub fn discard(&self, attempt: AttemptId) {
+        if self.packs().retains_output {
+            self.open_part(attempt).into_iter().flatten().for_each(|result| self.retain_discarded(attempt, result));
+        }
         if !self.packs().discard(attempt) {
             let _ = fs::remove_file(self.part(attempt));
         }

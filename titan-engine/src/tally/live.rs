@@ -56,6 +56,13 @@ fn describe(tally: &Tally, LeaseWait { hosts, tasks, remaining }: &LeaseWait) ->
     )
 }
 
+/// Names the processes that occupy GPUs for which tasks wait.
+pub fn describe_gpu_wait(tally: &Tally, manager: &Manager) -> Option<String> {
+    let hosts: Vec<String> =
+        manager.gpu_waits().iter().map(|(host, reason)| format!("on {}, {reason}", tally.name(*host))).collect();
+    (!hosts.is_empty()).then(|| format!("tasks are waiting for a free GPU: {}", hosts.join("; ")))
+}
+
 /// Collects everything that is known at this moment.
 pub fn live(tally: &Tally, manager: &Manager, label: impl Fn(TaskId) -> String) -> Live {
     let counts = manager.counts();
@@ -88,7 +95,9 @@ pub fn live(tally: &Tally, manager: &Manager, label: impl Fn(TaskId) -> String) 
         count: kind.tasks.len() as u64,
         tasks: kind.tasks.iter().take(MAX_FAILED).map(|task| label(*task)).collect(),
     });
-    let blocked = manager.lease_wait().map(|wait| describe(tally, &wait));
+    let (lease_wait, gpu_wait) =
+        (manager.lease_wait().map(|wait| describe(tally, &wait)), describe_gpu_wait(tally, manager));
+    let blocked = lease_wait.clone().or(gpu_wait.clone().filter(|_| counts.running == 0));
     Live {
         total: counts.total,
         is_growing: counts.is_growing,
@@ -106,7 +115,7 @@ pub fn live(tally: &Tally, manager: &Manager, label: impl Fn(TaskId) -> String) 
         workers,
         services: services(tally, manager, label),
         logs: Vec::new(),
-        waits: blocked.iter().cloned().chain(manager.waits()).collect(),
+        waits: lease_wait.into_iter().chain(gpu_wait).chain(manager.waits()).collect(),
         blocked,
         group: None,
         failures: failures.collect(),

@@ -262,6 +262,7 @@ impl Tally {
             | Notification::Blocked { .. }
             | Notification::NoMoreTasks { .. }
             | Notification::Left { .. }
+            | Notification::CheckpointSaved { .. }
             | Notification::Remark { .. }
             | Notification::Said { .. } => {}
         }
@@ -292,7 +293,9 @@ impl Tally {
                 self.host(*host).trouble = Some((reason, None));
                 self.host(*host).is_too_small = true;
             }
-            Report::HostLacks { task, host, .. } => self.stop_running(*task, Some(*host)),
+            Report::HostLacks { task, host, .. } | Report::Requeued { task, host, .. } => {
+                self.stop_running(*task, Some(*host))
+            }
             Report::HostFault { host } => self.host(*host).faults += 1,
             Report::Quarantined { host, faults, reason, .. } => {
                 self.host(*host).is_quarantined = true;

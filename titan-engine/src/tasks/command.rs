@@ -4,7 +4,7 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::PathBuf;
 
-use titan_proto::command::{CommandTask, Secret, Word};
+use titan_proto::command::{Checkpoint, CommandTask, Secret, Word};
 use titan_proto::files::BlobId;
 use titan_proto::id::JobId;
 use titan_proto::message::Part;
@@ -122,6 +122,11 @@ impl JobTasks for CommandTasks {
             stdin: self.stdin(values, number),
             inputs: Vec::new(),
             outputs: Vec::new(),
+            // An invalid path fails the task when its files are listed.
+            checkpoint: self.job.checkpoint.as_ref().and_then(|checkpoint| {
+                let interval_ms = u64::try_from(checkpoint.interval.as_millis()).unwrap_or(u64::MAX);
+                Some(Checkpoint { path: checkpoint.place(values, number).ok()?, interval_ms })
+            }),
         }))
     }
 
@@ -149,8 +154,8 @@ impl JobTasks for CommandTasks {
         &self.follows
     }
 
-    fn base(&self) -> &[Input] {
-        &self.job.base
+    fn has_shared_inputs(&self) -> bool {
+        self.job.has_shared_inputs()
     }
 
     fn values(&self, index: u32) -> Vec<Vec<u8>> {
@@ -190,7 +195,8 @@ pub fn command_line(job: &Job, values: &[Vec<u8>], number: u64) -> Vec<u8> {
 /// Returns the files of a task, without those that all tasks are given. A task that runs in a folder of its own is also given its stdin.
 /// Fails with a sentence if a value makes an invalid path.
 pub fn files(job: &Job, values: &[Vec<u8>], number: u64, in_scratch: bool) -> Result<TaskFiles, String> {
-    let mut files = TaskFiles::default();
+    let mut files = TaskFiles { is_synced: job.sync.is_some(), ..TaskFiles::default() };
+    job.checkpoint.iter().try_for_each(|checkpoint| checkpoint.place(values, number).map(drop))?;
     for input in &job.inputs {
         match input {
             InputSpec::OfJob(other) => files.of_jobs.push(*other),
@@ -212,6 +218,9 @@ pub fn files(job: &Job, values: &[Vec<u8>], number: u64, in_scratch: bool) -> Re
     }
     for output in &job.outputs {
         files.outputs.push(Output::new(&output.path(values, number), output.has_glob())?);
+    }
+    if files.is_synced && files.outputs.is_empty() {
+        files.outputs.push(Output::everything());
     }
     Ok(files)
 }

@@ -18,7 +18,7 @@ pub struct Inputs {
     pub missing: BTreeSet<PathBuf>,
 }
 
-/// Returns the files that the unfinished tasks of a batch need. All of their values must be in the log.
+/// Returns the files that the unfinished tasks of a batch need, besides its snapshot. All of their values must be in the log.
 pub fn of_unfinished(batch: &Batch, past: &mut Past) -> Inputs {
     let made = Committed::of_past(past);
     let mut needed = Needed::new(&batch.root, &made);
@@ -68,7 +68,7 @@ impl<'a> Needed<'a> {
         }
         let of_task = command::files(job, values, u64::from(index) + 1, job.has_files()).unwrap_or_default();
         let of_jobs = self.made.of(&of_task.of_jobs);
-        for input in of_task.inputs.iter().chain(&job.base).chain(&of_jobs) {
+        for input in of_task.inputs.iter().chain(&of_jobs) {
             let paths = listing::named_paths(self.root, std::slice::from_ref(input)).unwrap_or_default();
             for path in paths {
                 let set = if path.exists() { &mut self.inputs.files } else { &mut self.inputs.missing };

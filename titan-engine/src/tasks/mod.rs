@@ -25,7 +25,7 @@ use titan_proto::files::BlobId;
 use titan_proto::id::JobId;
 use titan_proto::message::Part;
 
-use crate::files::{Input, TaskFiles};
+use crate::files::TaskFiles;
 
 /// Work of the tasks of one job.
 pub trait JobTasks: Send + Sync {
@@ -49,9 +49,9 @@ pub trait JobTasks: Send + Sync {
         &[]
     }
 
-    /// Returns the inputs that all tasks of the job are given. They never change.
-    fn base(&self) -> &[Input] {
-        &[]
+    /// Returns true if the tasks get files from the batch's snapshot.
+    fn has_shared_inputs(&self) -> bool {
+        false
     }
 
     /// Returns the values of a task that is under way.

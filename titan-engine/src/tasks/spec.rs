@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use kernels::{Plan, Request};
 use titan_manager::{Condition, JobSpec, Rerun, Serves};
-use titan_proto::command::{self, CommandJob, Secret};
+use titan_proto::command::{self, CommandJob, ProjectId, SETUP_DIRECTORY, Secret, VENV_DIRECTORY};
+use titan_proto::files::OutputPattern;
 use titan_proto::id::JobId;
 use titan_proto::message::Work;
 
@@ -20,8 +21,10 @@ use super::{JobTasks, Numbered, identity_of};
 use crate::batch::job::KernelRun;
 use crate::batch::service::fixed_ports;
 use crate::batch::{Batch, InputSpec, Job, Run, Stdin, Values, Workdir};
+use crate::files::Input;
 use titan_config::Error;
 use titan_config::cluster::Scheduler;
+use titan_config::paths::FILES_OF_OTHERS;
 
 /// Default number of retries for a kernel's task.
 pub(super) const KERNEL_RETRIES: u32 = 2;
@@ -103,7 +106,7 @@ fn spec(job: &Job, scheduler: &Scheduler, work: Work, tasks: u32, retries: u32) 
         rerun: job.rerun.unwrap_or(Rerun::Anytime),
         priority: job.priority,
         after: job.after.clone(),
-        commits: !job.outputs.is_empty(),
+        commits: job.returns_files(),
         ..JobSpec::new(&job.name, work, tasks)
     }
 }
@@ -111,7 +114,10 @@ fn spec(job: &Job, scheduler: &Scheduler, work: Work, tasks: u32, retries: u32) 
 fn command_job(batch: &Batch, job: &Job, scheduler: &Scheduler, directory: &Path) -> ReadyJob {
     let workdir = workdir(batch, job);
     let in_scratch = workdir == command::Workdir::Scratch;
-    let is_hermetic = in_scratch && !job.outputs.is_empty();
+    let is_hermetic = in_scratch && job.returns_files();
+    // A second attempt would take a GPU from others, compete for the checkpoint, or repeat undeclared side effects.
+    let may_speculate =
+        job.request.gpu_thousandths == 0 && job.checkpoint.is_none() && (job.sync.is_none() || !job.outputs.is_empty());
     let (values, tasks) = match &job.values {
         Values::Array(array) => (TaskValues::Array(array.clone()), Some(array.count() as u32)),
         Values::OnHost(host) => (TaskValues::OnHost(host.clone()), Some(1)),
@@ -130,7 +136,12 @@ fn command_job(batch: &Batch, job: &Job, scheduler: &Scheduler, directory: &Path
             .filter(|variable| !variable.value.has_holes())
             .map(|variable| (variable.name.clone(), Secret(variable.value.whole(&[], 1))))
             .collect(),
-        setup: job.setup.clone().map(Secret),
+        setup: setup(job).map(Secret),
+        setup_has_inputs: setup_has_inputs(job),
+        project: job.sync.as_ref().map(|_| project_id(&batch.root)),
+        // The snapshot has it.
+        venv: None,
+        gpu_thousandths: job.request.gpu_thousandths,
         workdir,
         timeout_ms: timeout_ms(job),
         kill_after_ms: millis(job.service.as_ref().map_or(batch.rules.kill_after, |service| service.stop_within)),
@@ -145,7 +156,7 @@ fn command_job(batch: &Batch, job: &Job, scheduler: &Scheduler, directory: &Path
     let mut spec = JobSpec {
         closed: tasks.is_some(),
         rerun: job.rerun.unwrap_or(if is_hermetic || job.is_idempotent { Rerun::Anytime } else { Rerun::Lost }),
-        speculates: is_hermetic || !job.is_idempotent,
+        speculates: may_speculate && (is_hermetic || !job.is_idempotent),
         ..spec(job, scheduler, Work::Command(command), tasks.unwrap_or(0), 0)
     };
     if let Some(service) = &job.service {
@@ -175,6 +186,41 @@ fn command_job(batch: &Batch, job: &Job, scheduler: &Scheduler, directory: &Path
         kept_stdin: directory.join("stdin"),
     };
     ReadyJob { spec, tasks: ReadyTasks::Command(Arc::new(tasks)) }
+}
+
+/// Returns the job's setup, after the lines that activate its Python environment and enter its copy of the shared inputs.
+fn setup(job: &Job) -> Option<Vec<u8>> {
+    let activate =
+        format!("unset PYTHONHOME; export VIRTUAL_ENV=\"${VENV_DIRECTORY}\" PATH=\"${VENV_DIRECTORY}/bin:$PATH\"; ");
+    let enter = format!("cd \"${SETUP_DIRECTORY}\" || exit; ");
+    let prefix = [job.has_venv.then_some(activate), setup_has_inputs(job).then_some(enter)]
+        .into_iter()
+        .flatten()
+        .collect::<String>();
+    (job.has_venv || job.setup.is_some())
+        .then(|| [prefix.as_bytes(), job.setup.as_deref().unwrap_or_default()].concat())
+}
+
+/// Returns true if the setup runs in a copy of the shared inputs. A script that names none of a job's `base` paths runs in the
+/// host's working directory, where scripts for earlier releases expect to be.
+fn setup_has_inputs(job: &Job) -> bool {
+    let Some(setup) = &job.setup else { return false };
+    let is_named = |input: &Input| {
+        let pattern = OutputPattern { text: input.own_place().to_vec(), is_glob: input.is_glob };
+        let words = setup.split(|byte| byte.is_ascii_whitespace() || b"\"'`;&|<>()=:".contains(byte));
+        let mut paths = words.map(|word| word.strip_prefix(b"$PWD/").or(word.strip_prefix(b"./")).unwrap_or(word));
+        let has_blank =
+            pattern.text.contains(&b' ') && setup.windows(pattern.text.len()).any(|part| part == pattern.text);
+        pattern.text.is_empty() || has_blank || paths.any(|path| pattern.covers(path))
+    };
+    job.sync.is_some() || job.base.iter().any(is_named)
+}
+
+/// Identifies a project by its local path. The leader of a detached batch has that path below its own directory.
+fn project_id(root: &Path) -> ProjectId {
+    let copies = root.ancestors().find(|above| above.file_name().is_some_and(|name| name == FILES_OF_OTHERS));
+    let path = root.strip_prefix(copies.unwrap_or(Path::new("/"))).unwrap_or(root);
+    ProjectId(u64::from_le_bytes(*identity_of(&path.as_os_str().as_bytes()).0.first_chunk().expect("a hash is longer")))
 }
 
 /// Returns the names of the services that a job needs.

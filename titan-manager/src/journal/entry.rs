@@ -5,6 +5,7 @@ use std::ops::AddAssign;
 use serde::{Deserialize, Serialize};
 use titan_proto::files::BlobId;
 use titan_proto::id::{AttemptId, Epoch, JobId, TaskId};
+use titan_proto::message::KeptFiles;
 
 use crate::effect::{Record, Verdict};
 use crate::event::HostId;
@@ -131,6 +132,10 @@ pub enum Aside {
     InVain { task: TaskId, attempt: AttemptId, host: HostId, ran_ms: u64, why: Why },
     /// An attempt had run for `ran_ms` when titan was killed. It may have gone on, and then other entries tell of its end.
     LeftRunning { task: TaskId, attempt: AttemptId, host: HostId, ran_ms: u64 },
+    /// A host keeps files of an attempt, for `titan fetch`.
+    KeptFiles { host: HostId, files: KeptFiles },
+    /// A host has sent a warning for the user.
+    Warning { host: HostId, text: String },
 }
 
 /// Reason why an attempt ran in vain.
@@ -233,4 +238,6 @@ pub enum PlacedContent {
     Link,
     /// A folder.
     Folder,
+    /// A file of that content, which the task was given and has not changed. Another task's version replaces it.
+    UnchangedInput(BlobId),
 }

@@ -7,7 +7,7 @@ use titan_proto::files::BlobId;
 use titan_proto::id::{AttemptId, Epoch, JobId, TaskId};
 use titan_proto::message::ResultSummary;
 
-use super::entry::{Boot, Entry, JobName, PlacedFile};
+use super::entry::{Aside, Boot, Entry, JobName, PlacedFile};
 use crate::effect::{End, Kept, Record, TaskEnd, Verdict};
 use crate::event::HostId;
 use crate::manager::Counts;
@@ -41,6 +41,8 @@ pub struct Past {
     pub changed: BTreeMap<JobId, Vec<u8>>,
     /// True if the user has ever asked to cancel the batch.
     pub is_cancel_requested: bool,
+    /// True if a host has reported that it keeps files.
+    pub has_kept_files: bool,
     /// The latest digest of each service's input files.
     pub service_files: BTreeMap<JobId, BlobId>,
     /// The latest rolling update of each service.
@@ -200,6 +202,7 @@ impl Past {
             }
             Entry::CancelRequested => self.is_cancel_requested = true,
             Entry::ServiceFiles { job, digest } => drop(self.service_files.insert(job, digest)),
+            Entry::Aside { aside: Aside::KeptFiles { .. }, .. } => self.has_kept_files = true,
             Entry::Identified { .. } | Entry::Jobs(_) | Entry::Aside { .. } => {}
             Entry::Reopened { task } => self.reopen(task),
             Entry::Placed { task, files } => self.placed.entry(task).or_default().extend(files),

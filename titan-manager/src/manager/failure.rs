@@ -24,14 +24,16 @@ impl Manager {
             Fault::Task | Fault::Inputs => !self.is_in_addition(task, attempt),
             // The failure counts as a try if the task can't go elsewhere.
             Fault::Machine => !self.may_go_elsewhere(task, host),
-            Fault::Host | Fault::Setup => false,
+            Fault::Host | Fault::Setup | Fault::Busy | Fault::Preempted => false,
         };
         // The setup of a job fails for each of its tasks, but that is only one fault of the host.
         let is_known = fault == Fault::Setup && self.job(task.job).unusable.contains_key(&host);
         self.detach(task, attempt);
         let (report, end) = match fault {
             _ if is_its_own => self.count_failure(tried, reason),
-            Fault::Task | Fault::Machine | Fault::Inputs => self.send_elsewhere(tried, reason),
+            Fault::Task | Fault::Machine | Fault::Inputs | Fault::Busy | Fault::Preempted => {
+                self.send_elsewhere(tried, reason)
+            }
             Fault::Host => self.exclude(tried, reason),
             Fault::Setup => self.exclude_from_job(tried, reason),
         };

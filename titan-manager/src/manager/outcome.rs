@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use titan_proto::command::ProcessEnd;
 use titan_proto::id::{AttemptId, JobId, TaskId};
-use titan_proto::message::{Fault, Outcome, ResultSummary, ToAgent, ToManager};
+use titan_proto::message::{Fault, GpuStatus, MAX_REASON_CHARS, Outcome, ResultSummary, ToAgent, ToManager};
 
 use super::Manager;
 use crate::effect::{Effect, Kept, Record, Report, TaskEnd};
@@ -32,7 +32,20 @@ impl Manager {
             ToManager::Recalled { attempt } => self.on_recalled(worker, attempt),
             ToManager::AlreadyStarted { attempt } => self.on_already_started(worker, attempt),
             // The driver itself handles files, and what people are told.
-            ToManager::Want { .. } | ToManager::Holds { .. } | ToManager::Left { .. } | ToManager::Wrote { .. } => {}
+            ToManager::Want { .. }
+            | ToManager::Holds { .. }
+            | ToManager::Left { .. }
+            | ToManager::Wrote { .. }
+            | ToManager::Kept(_)
+            | ToManager::Checkpoint { .. }
+            | ToManager::Warning { .. } => {}
+            ToManager::Gpus(GpuStatus { total, occupied, reason }) => {
+                let reason = reason.chars().take(MAX_REASON_CHARS).collect();
+                self.workers.change(worker, |worker| {
+                    (worker.capacity.gpus, worker.occupied_gpus) = (Some(total), (occupied, reason))
+                });
+                self.recheck = true;
+            }
             ToManager::Ready { attempt, endpoint } => self.on_ready(worker, attempt, endpoint),
             ToManager::Room { tasks, reason } => self.on_room(worker, tasks, reason),
             ToManager::Load { load_hundredths, free_memory_bytes } => {
@@ -113,6 +126,11 @@ impl Manager {
             // A replica is stopped only when nothing needs it, or when another one takes its place.
             let was_stopped = self.is_stopping() || phase == Phase::Stopping || self.is_service(task.job);
             let tried = Tried { task, attempt, host, process };
+            if let Outcome::Failed { fault: Fault::Preempted, .. } = outcome {
+                // Any other task would be preempted there too.
+                let now = self.now;
+                self.workers.change(worker, |worker| worker.until = worker.until.map(|until| until.min(now)));
+            }
             if was_leaving && !self.is_retired(task.job) {
                 // The exit status of a replica that was told to make way is not a failure of the service.
                 self.give_back(tried);
@@ -143,6 +161,14 @@ impl Manager {
             Outcome::Completed(_) if is_replaced => self.give_back(tried),
             Outcome::Completed(summary) => self.on_success(tried, summary),
             Outcome::Failed { fault: Fault::Inputs, .. } if self.may_look_again(tried.task) => self.give_back(tried),
+            Outcome::Failed { fault: fault @ (Fault::Busy | Fault::Preempted), .. } => {
+                let (Tried { task, attempt, host, .. }, is_preempted) = (tried, fault == Fault::Preempted);
+                if !is_preempted {
+                    self.never_began(task, attempt);
+                }
+                self.effects.push(Effect::Report(Report::Requeued { task, host, is_preempted }));
+                self.give_back(tried);
+            }
             Outcome::Failed { reason, fault, result } => {
                 self.on_attempt_failed(tried, fault, &reason, result.is_some());
             }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use titan_proto::command::WHOLE_GPU;
 use titan_proto::id::TaskId;
 use titan_proto::message::MAX_REASON_CHARS;
 
@@ -104,9 +105,14 @@ fn cores(count: u32) -> String {
     format!("{count} {}", if count == 1 { "core" } else { "cores" })
 }
 
+fn gpus(count: f64) -> String {
+    format!("{count} {}", if count > 0.0 && count <= 1.0 { "GPU" } else { "GPUs" })
+}
+
 pub(super) fn what_is_asked(request: &Request) -> String {
     let cpus = (request.cpus > 0).then(|| cores(request.cpus));
     let memory = (request.memory_bytes > 0).then(|| format!("{} of memory", memory(request.memory_bytes)));
+    let gpus = (request.gpu_thousandths > 0).then(|| gpus(f64::from(request.gpu_thousandths) / f64::from(WHOLE_GPU)));
     let resources = request.resources.iter().map(|(name, number)| match name.starts_with("port ") {
         true => name.clone(),
         false => format!("{name}={number}"),
@@ -115,7 +121,7 @@ pub(super) fn what_is_asked(request: &Request) -> String {
         let conditions: Vec<String> = request.wanted.iter().map(condition).collect();
         format!("where {}", conditions.join(","))
     });
-    cpus.into_iter().chain(memory).chain(resources).chain(wanted).collect::<Vec<_>>().join(", ")
+    cpus.into_iter().chain(memory).chain(gpus).chain(resources).chain(wanted).collect::<Vec<_>>().join(", ")
 }
 
 fn labels_of(capacity: &Capacity) -> String {
@@ -129,7 +135,8 @@ fn labels_of(capacity: &Capacity) -> String {
 fn what_it_has(capacity: &Capacity, request: &Request) -> String {
     let first = [cores(capacity.most_cores()), format!("{} of memory", memory(capacity.memory_bytes))];
     let resources = request.resources.keys().map(|name| format!("{name}={}", capacity.of(name)));
-    first.into_iter().chain(resources).collect::<Vec<_>>().join(", ")
+    let gpus = (request.gpu_thousandths > 0).then(|| gpus(capacity.gpus.unwrap_or(0).into()));
+    first.into_iter().chain(gpus).chain(resources).collect::<Vec<_>>().join(", ")
 }
 
 fn condition(condition: &Condition) -> String {

@@ -151,6 +151,18 @@ impl Manager {
         waits
     }
 
+    /// Returns the hosts on which other processes occupy GPUs that a waiting task could use, each with a description of them.
+    pub fn gpu_waits(&self) -> Vec<(HostId, &str)> {
+        let mut waiting = self.queue.heads().take(MOST_LOOKED_AT);
+        let Some(task) = waiting.find(|task| self.job(task.job).spec.request.gpu_thousandths > 0) else {
+            return Vec::new();
+        };
+        let occupied =
+            self.workers.values().filter(|worker| worker.occupied_gpus.0 > 0 && self.could_take(task, worker));
+        let full = occupied.filter(|worker| !worker.has_free_gpus(&self.job(task.job).spec.request));
+        full.map(|worker| (worker.host, worker.occupied_gpus.1.as_str())).take(MOST_NAMED).collect()
+    }
+
     fn waits_for_jobs(&self) -> Vec<String> {
         let mut waits = Vec::new();
         let jobs = self.jobs[self.over..].iter().zip(self.over as u32..).take(MOST_LOOKED_AT);

@@ -12,8 +12,8 @@ use titan_config::Error;
 use titan_config::cluster::Cluster;
 use titan_config::pattern::language::Language;
 use titan_config::pattern::{Pattern, ShellLine};
-use titan_engine::batch::job::Variable;
-use titan_engine::batch::{InputSpec, Job, Run, Values, Workdir};
+use titan_engine::batch::job::{Variable, gpu_thousandths};
+use titan_engine::batch::{Checkpoint, InputSpec, Job, Run, Values, Workdir};
 use titan_engine::files::Input;
 
 /// The replacement strings of a program's commands, whose values aren't known yet.
@@ -28,6 +28,8 @@ const LANGUAGE: Language<'static> = Language { whole: b"{}", names: &[], values:
 pub struct Command {
     job: Job,
     words: Vec<Pattern>,
+    checkpoint: Option<Pattern>,
+    checkpoint_interval: Option<Duration>,
     store: Option<PathBuf>,
     problem: Option<Error>,
 }
@@ -36,7 +38,8 @@ impl Command {
     /// Creates a command that runs `program` without a shell.
     pub fn new(program: impl AsRef<OsStr>) -> Self {
         let job = Job { name: program_name(), values: Values::Given, workdir: Workdir::OfHost, ..Job::default() };
-        Self { job, words: Vec::new(), store: None, problem: None }.arg(program)
+        Self { job, words: Vec::new(), checkpoint: None, checkpoint_interval: None, store: None, problem: None }
+            .arg(program)
     }
 
     /// Creates a command that runs `line` with `sh`. Each value is quoted to suit the position of its placeholder.
@@ -91,8 +94,62 @@ impl Command {
     /// Declares a file or directory as an input shared by all tasks. It is uploaded once per host.
     #[must_use]
     pub fn base(mut self, path: impl AsRef<Path>) -> Self {
-        match Input::new(path.as_ref().as_os_str().as_bytes(), false) {
+        match Input::shared(path.as_ref().as_os_str().as_bytes(), false) {
             Ok(input) => self.job.base.push(input),
+            Err(problem) => self.refuse(Error::asked(problem)),
+        }
+        self
+    }
+
+    /// Runs each task in a copy of the current directory, like `titan map --sync`. The files that it creates or changes
+    /// are downloaded, unless [`Command::output`] names the ones to download.
+    #[must_use]
+    pub fn sync(mut self) -> Self {
+        self.job.sync.get_or_insert_default();
+        self
+    }
+
+    /// Leaves out the files that match a `.gitignore` pattern. Implies [`Command::sync`].
+    #[must_use]
+    pub fn exclude(mut self, pattern: impl Into<String>) -> Self {
+        self.job.sync.get_or_insert_default().exclude.push(pattern.into());
+        self
+    }
+
+    /// Runs tasks in the Python environment of the current directory's `uv.lock`, `pyproject.toml` or
+    /// `requirements.txt`. Requires uv on the local machine.
+    #[must_use]
+    pub fn venv(mut self) -> Self {
+        self.job.has_venv = true;
+        self
+    }
+
+    /// Sets a shell script that runs once per host before the first task. Tasks inherit its environment.
+    #[must_use]
+    pub fn setup(mut self, script: impl AsRef<OsStr>) -> Self {
+        self.job.setup = Some(script.as_ref().as_bytes().to_vec());
+        self
+    }
+
+    /// Declares a file or directory that the next attempt of a task gets from the previous one, on any host.
+    #[must_use]
+    pub fn checkpoint(mut self, path: impl AsRef<OsStr>) -> Self {
+        self.checkpoint = Some(pattern(path.as_ref()));
+        self
+    }
+
+    /// Sets the time between two saves of the checkpoint while a task runs. The default is one minute.
+    #[must_use]
+    pub fn checkpoint_interval(mut self, interval: Duration) -> Self {
+        self.checkpoint_interval = Some(interval);
+        self
+    }
+
+    /// Reserves free GPUs for each task: a whole number, or a fraction such as 0.5 for tasks that share a device.
+    #[must_use]
+    pub fn gpus(mut self, gpus: impl Into<f64>) -> Self {
+        match gpu_thousandths(gpus.into()) {
+            Ok(thousandths) => self.job.request.gpu_thousandths = thousandths,
             Err(problem) => self.refuse(Error::asked(problem)),
         }
         self
@@ -171,6 +228,8 @@ impl Command {
         if let Some(problem) = self.problem {
             return Err(problem);
         }
+        let checkpoint = self.checkpoint.map(|path| Checkpoint::new(path, self.checkpoint_interval));
+        self.job.checkpoint = checkpoint.transpose().map_err(Error::asked)?;
         if !self.words.is_empty() {
             if !self.words.iter().any(Pattern::has_holes) {
                 self.words.push(pattern(OsStr::new("{}")));

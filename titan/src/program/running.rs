@@ -14,12 +14,14 @@ use titan_config::cluster::Cluster;
 use titan_engine::batch::Batch;
 use titan_engine::driver;
 use titan_engine::ending::{Ending, Endings};
+use titan_engine::fetch::Fetch;
 use titan_engine::run::{Options, Ready};
 use titan_engine::sinks::Reporter;
+use titan_engine::snapshot::{self, Snapshot};
 use titan_engine::state::dir::{BatchDir, Conclusion};
 use titan_engine::state::ended::BatchState;
 use titan_engine::state::specification::{Heading, Specification};
-use titan_engine::state::{Store, now_ms};
+use titan_engine::state::{Store, Stored, now_ms};
 
 /// Files that the batch has left as a whole, or why it couldn't go on.
 pub(super) type Files = Result<Vec<PathBuf>, Error>;
@@ -29,6 +31,8 @@ pub(super) type Files = Result<Vec<PathBuf>, Error>;
 pub(super) struct Running {
     endings: UnboundedSender<Ending>,
     hosts: Hosts,
+    /// What it takes to find the files that hosts have kept.
+    origin: (Stored, u64, Cluster),
 }
 
 /// Makes a batch without jobs, which begins in the current folder.
@@ -60,17 +64,40 @@ impl Running {
             Some(_) => store.create_ephemeral(secret, state)?,
             None => store.create(&specification, state)?,
         };
+        let batch = &specification.batch;
+        // The program may change its files as soon as this returns. A missing shared input fails the tasks instead.
+        if let Some(Err(problem)) =
+            Snapshot::is_needed(batch).then(|| snapshot::take(batch, directory.path(), &mut |_, _| ()))
+            && batch.jobs.iter().any(|job| job.sync.is_some() || job.has_venv)
+        {
+            directory.discard();
+            return Err(Error::asked(problem));
+        }
+        let origin = (directory.stored(), secret, batch.cluster.clone());
         let (endings, asked) = Endings::channel();
         let hosts = Hosts::default();
         let seen = hosts.clone();
         let run = move || ended(run(&specification.batch, directory, options, (reporter, seen), asked));
         thread::Builder::new().name("batch".to_owned()).spawn(run)?;
-        Ok(Self { endings, hosts })
+        Ok(Self { endings, hosts, origin })
     }
 
     /// Returns the hosts as they are at the moment.
     pub(super) fn hosts(&self) -> Vec<HostState> {
         self.hosts.states()
+    }
+
+    /// Downloads the files that hosts have kept, and returns their directories.
+    pub(super) fn fetch(&self, destination: &Path) -> Result<Vec<PathBuf>, Error> {
+        let (batch, secret, cluster) = &self.origin;
+        let fetch = Fetch { batch, secret: *secret, cluster, tasks: None, destination };
+        // The caller's thread may belong to an async runtime.
+        let outcome = thread::scope(|scope| scope.spawn(|| titan_engine::runtime::block_on(fetch.run())).join());
+        let outcome = outcome.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+        match outcome.problems.is_empty() {
+            true => Ok(outcome.fetched.into_iter().map(|task| task.directory).collect()),
+            false => Err(Error::of_hosts(outcome.problems.join("; "))),
+        }
     }
 
     /// Ends the batch for good.
@@ -90,8 +117,15 @@ fn run(
     let leaves_trace = options.asking.is_none();
     let ready = Ready::new(batch, &directory, Past::default(), options)?;
     hosts.name(ready.hosts());
-    let run = ready.run(&mut hosts, reporter, &mut endings);
-    let ended = titan_engine::runtime::block_on(run)?;
+    let ended = titan_engine::runtime::block_on(async {
+        let installed = tokio::select! {
+            biased;
+            installed = ready.install_venv(&|_| ()) => installed,
+            _ = endings.next() => Err(Error::asked("the batch was cancelled")),
+        };
+        installed.inspect_err(|_| directory.discard())?;
+        ready.run(&mut hosts, reporter, &mut endings).await
+    })?;
     if leaves_trace {
         conclude(&directory, &ended)?;
     }

@@ -116,6 +116,15 @@ impl Tasks {
             self.open += 1;
         }
     }
+
+    /// Downloads the files that finished tasks have written and that were not downloaded, like `titan fetch`. Returns
+    /// the new subdirectories of `directory`, one per task.
+    ///
+    /// # Errors
+    /// Fails if a host cannot be reached or a file cannot be written. The other files are still downloaded.
+    pub fn fetch(&self, directory: impl AsRef<Path>) -> Result<Vec<PathBuf>, Error> {
+        self.running.fetch(directory.as_ref())
+    }
 }
 
 impl Iterator for Tasks {

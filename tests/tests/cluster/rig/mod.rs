@@ -17,6 +17,7 @@ mod logins;
 mod loopback;
 mod manual;
 mod map;
+mod project;
 mod quorum;
 mod run;
 mod services;

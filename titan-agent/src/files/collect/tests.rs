@@ -14,18 +14,7 @@ fn glob(text: &str) -> OutputPattern {
 
 /// Returns the paths of the outputs that are sent, or the sentence of the failure.
 fn collected(folder: &Path, outputs: &[OutputPattern]) -> Result<Vec<String>, String> {
-    let mut places = Vec::new();
-    let taken = collect(folder, outputs, &mut |piece| {
-        if let Piece::Entry(entry) = piece {
-            places.push(String::from_utf8(entry.place.clone()).unwrap());
-        }
-        true
-    });
-    match taken {
-        Ok(()) => Ok(places),
-        Err(Problem::Failed(reason)) => Err(reason),
-        Err(Problem::Stopped) => Err("stopped".to_owned()),
-    }
+    Ok(find(folder, outputs)?.places.into_iter().map(|place| String::from_utf8(place).unwrap()).collect())
 }
 
 fn folder() -> tempfile::TempDir {
@@ -58,14 +47,17 @@ fn an_output_that_isnt_there_is_named() {
 }
 
 #[test]
-fn links_that_leave_the_folder_are_refused() {
+fn symlinks_that_leave_the_directory_are_skipped() {
     let folder = folder();
     let path = folder.path();
     symlink("a.png", path.join("out/inside")).unwrap();
     assert_eq!(collected(path, &[plain("out/inside")]).unwrap(), ["out/inside"]);
     symlink("../../secret", path.join("out/outside")).unwrap();
-    assert!(
-        collected(path, &[plain("out")]).unwrap_err().contains("points to '../../secret', outside the task directory")
+    let found = find(path, &[plain("out")]).unwrap();
+    assert!(found.places.contains(&b"out/a.png"[..]) && !found.places.contains(&b"out/outside"[..]));
+    assert_eq!(
+        found.skipped,
+        ["skipped output out/outside: it is a symlink to ../../secret, outside the task directory"]
     );
     symlink("/", path.join("root")).unwrap();
     assert!(
@@ -86,42 +78,6 @@ fn what_is_no_file_is_refused() {
     let _socket = std::os::unix::net::UnixListener::bind(folder.path().join("socket")).unwrap();
     assert_eq!(
         collected(folder.path(), &[plain("socket")]).unwrap_err(),
-        "output socket: the path is not a regular file, a directory or a symlink"
+        "skipped output socket: it is not a regular file, a directory or a symlink"
     );
-}
-
-#[test]
-fn names_need_not_be_text() {
-    let folder = tempfile::tempdir().unwrap();
-    let name = b"a\xff \n*".to_vec();
-    fs::write(folder.path().join(path(&name)), b"x").unwrap();
-    let mut places = Vec::new();
-    let output = OutputPattern { text: name.clone(), is_glob: false };
-    collect(folder.path(), &[output], &mut |piece| {
-        if let Piece::Entry(entry) = piece {
-            places.push(entry.place.clone());
-        }
-        true
-    })
-    .unwrap();
-    assert_eq!(places, [name]);
-}
-
-#[test]
-fn what_the_mask_has_taken_is_told_as_asked_for_and_what_a_program_chose_as_it_is() {
-    assert_eq!(mask_in("Name:\tx\nUmask:\t0027\nState:\tR\n"), Some(0o027));
-    assert_eq!(mask_in("Name:\tx\n"), None);
-    for (mode, mask, asked) in [
-        (0o644, 0o022, 0o666),
-        (0o755, 0o022, 0o777),
-        (0o600, 0o077, 0o666),
-        (0o700, 0o077, 0o777),
-        (0o600, 0o022, 0o600),
-        (0o751, 0o022, 0o751),
-        (0o640, 0o027, 0o666),
-        (0o4755, 0o022, 0o4755),
-        (0o666, 0, 0o666),
-    ] {
-        assert_eq!(asked_mode(mode, mask), asked, "{mode:o} with {mask:o}");
-    }
 }

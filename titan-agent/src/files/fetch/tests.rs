@@ -83,7 +83,7 @@ fn a_content_that_changed_fails_those_that_need_it_and_nobody_else() {
     let mut host = Host::new();
     host.stage(1, &[b"one"]);
     host.stage(2, &[b"two"]);
-    assert_eq!(staged(&host.send(0, b"ONE")), [(1, Err("an input file changed during the upload".to_owned()))]);
+    assert_eq!(staged(&host.send(0, b"ONE")), [(1, Err("input 'f' was modified after Titan had read it".to_owned()))]);
     assert_eq!(staged(&host.send(1, b"two")), [(2, Ok(()))]);
 }
 

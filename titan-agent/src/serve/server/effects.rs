@@ -2,6 +2,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use titan_proto::id::AttemptId;
@@ -34,6 +35,7 @@ impl Server {
             Effect::Drop { attempt } => {
                 self.unadopted.remove(&attempt);
                 self.handed.remove(&attempt);
+                self.scratch.take_sent(attempt).into_iter().for_each(|sent| self.order(Order::Delete(sent)));
             }
             Effect::Start { attempt, task, tried, part, waits } => {
                 let staged = self.staged.remove(&attempt).unwrap_or_default();
@@ -70,7 +72,7 @@ impl Server {
     }
 
     fn configure(&mut self, configure: Configure) -> Result<(), String> {
-        let Configure { batch, host, slots, heartbeat_ms, cache_bytes, reports_load, .. } = configure;
+        let Configure { slots, heartbeat_ms, cache_bytes, reports_load, declared_gpus, reports_gpus, .. } = configure;
         self.session.set_heartbeat(Duration::from_millis(heartbeat_ms.max(1)));
         self.reports_load = reports_load;
         if reports_load {
@@ -82,13 +84,23 @@ impl Server {
             poster.post(Happening::Files(told));
         };
         let scratch = [&*self.scratch.path].into_iter().chain(self.scratch.spare()).map(Path::to_owned).collect();
-        let files = files::start(host.clone(), cache_bytes, scratch, tell);
+        let files = files::start(configure.host.clone(), cache_bytes, scratch, tell);
         self.files = Some(files.map_err(|error| format!("cannot start a thread: {error}"))?);
         match &mut self.executors {
             // Attempts of an earlier manager go on.
-            Some(executors) => executors.set_slots(slots),
+            Some(executors) => {
+                executors.set_slots(slots);
+                executors.here.session.fetch_add(1, Ordering::Relaxed);
+                self.gpus.iter().for_each(|status| self.session.send(encode(&ToManager::Gpus(status.clone()))));
+            }
             None => {
-                let here = Here::new(batch, host, slots, Arc::clone(&self.scratch));
+                let here = Here::new(configure, Arc::clone(&self.scratch));
+                here.gpus().declare(declared_gpus);
+                if reports_gpus {
+                    let poster = self.poster.clone();
+                    let report = move |status| poster.post(Happening::Gpus(status));
+                    here.gpus().monitor(report).map_err(|error| format!("cannot start a thread: {error}"))?;
+                }
                 let listener = Arc::new(self.poster.clone());
                 self.executors = Some(Executors::new(here, slots, Arc::clone(&self.budget), listener));
             }

@@ -22,7 +22,7 @@ const SHORT_GATHERING_SPAN: Duration = Duration::from_millis(1);
 
 /// Executors of both kinds, once a manager has said how many slots there are. Each attempt belongs to one of them.
 pub(super) struct Executors {
-    here: Arc<Here>,
+    pub(super) here: Arc<Here>,
     slots: u32,
     room: Room,
     pub(super) pool: Pool,

@@ -10,7 +10,7 @@ use titan_engine::tasks::command::{command_line, files};
 use titan_engine::tasks::kernels::KernelRuns;
 use titan_engine::tasks::spec::{ReadyJob, ReadyTasks};
 
-use crate::commands::dry_run::{MAX_LOOKED_AT, print_task, show_inputs, show_place, when_again};
+use crate::commands::dry_run::{MAX_LOOKED_AT, print_task, show_inputs, show_place, show_shared, when_again};
 use crate::exit::{self, Failure};
 use crate::tell::{print, to_stderr};
 
@@ -23,6 +23,7 @@ pub(super) fn dry_run(batch: &Batch) -> Result<u8, Failure> {
         let waits = if waits.is_empty() { String::new() } else { format!(", after {}", waits.join(", ")) };
         let tasks = counted(u64::from(count), "task");
         to_stderr(&format!("  {}: {tasks}{waits}; {}", job.name, when_again(ready.spec.rerun)));
+        show_shared(batch, job)?;
         for index in 0..count {
             match &ready.tasks {
                 ReadyTasks::Kernels(runs) => show_run(runs, index)?,

@@ -47,6 +47,9 @@ pub(crate) struct LogsArgs {
     /// Keep printing new events or output until the batch finishes
     #[arg(short, long)]
     follow: bool,
+    /// Show the output of every attempt of the task, not only of the last one
+    #[arg(long, requires = "task", conflicts_with = "follow")]
+    all_attempts: bool,
     /// Show the diagnostic log of each manager replica of a detached batch
     #[arg(long, conflicts_with_all = ["task", "follow"])]
     managers: bool,
@@ -322,10 +325,12 @@ async fn written(args: &LogsArgs, mut source: Source, word: &str) -> Result<u8, 
     if let Some(logs) = logs_of(&source.seen().path, &past, word, task) {
         return tell_logs(args, source, logs, signals).await;
     }
+    let mut has_printed = args.all_attempts && tell_discarded(&source, task, usize::MAX, args.json)?;
     let mut sources: BTreeMap<String, Tail> = BTreeMap::new();
     loop {
         let (is_running, batch) = (source.is_running(), source.seen());
-        let open = open(&source, task, counted_attempt(&batch, task)?);
+        let counted = counted_attempt(&batch, task)?;
+        let open = open(&source, task, counted);
         let is_over = open.is_over;
         if let Some((name, file)) = open.file {
             // The output of an attempt may move to another file when the task ends, and hosts tell of it in a new file each time. What was
@@ -337,7 +342,8 @@ async fn written(args: &LogsArgs, mut source: Source, word: &str) -> Result<u8, 
             sources.entry(name).or_insert_with(begin).tell(args.json, task)?;
         }
         if !args.follow || is_over || !is_running {
-            if sources.is_empty() {
+            has_printed |= !sources.is_empty();
+            if !has_printed && (counted.is_some() || !tell_discarded(&source, task, 1, args.json)?) {
                 explain_nothing(&batch, &past, task);
             }
             return Ok(exit::SUCCESS);
@@ -346,6 +352,38 @@ async fn written(args: &LogsArgs, mut source: Source, word: &str) -> Result<u8, 
             return Ok(exit::SUCCESS);
         }
     }
+}
+
+/// Prints the output of the last attempts that were retried, interrupted or lost. Returns false if there is none.
+fn tell_discarded(source: &Source, task: TaskId, max_attempts: usize, json: bool) -> Result<bool, Failure> {
+    let (batch, mut names, mut ended) = (source.seen(), Names::default(), None);
+    view::read(&batch.path, |entry| {
+        names.take(&entry);
+        match entry {
+            Entry::Manager { record: Record::Ended { end, .. }, .. } if end.task == task => {
+                ended = end.attempt.filter(|_| end.has_result)
+            }
+            Entry::Reopened { task: reopened } if reopened == task => ended = None,
+            _ => {}
+        }
+    })?;
+    let running = Live::read(&batch.path).filter(|_| source.is_running()).unwrap_or_default().workers;
+    let is_running = |attempt: &AttemptId| {
+        running.iter().flat_map(|worker| &worker.running).any(|it| it.attempt == attempt.to_string())
+    };
+    let attempts =
+        names.given.iter().filter(|(attempt, (of, _))| *of == task && Some(**attempt) != ended && !is_running(attempt));
+    let open = |attempt| {
+        kept::open_discarded(&batch.path, attempt).or_else(|| kept::open_discarded(&source.batch.path, attempt))
+    };
+    let outputs: Vec<_> = attempts.filter_map(|(attempt, (_, host))| Some((attempt, *host, open(*attempt)?))).collect();
+    let (has_output, skipped) = (!outputs.is_empty(), outputs.len().saturating_sub(max_attempts));
+    for (attempt, host, file) in outputs.into_iter().skip(skipped) {
+        let host = printable(&names.host(host).unwrap_or_default());
+        crate::tell::to_stderr(&format!("titan: output of attempt {attempt} on {host}, which did not complete:"));
+        Tail { file, splitter: Splitter::default(), told: [0, 0], to_skip: [0, 0] }.tell(json, task)?;
+    }
+    Ok(has_output)
 }
 
 /// Returns the logs that are meant, if the task is a replica of a service: the log of one replica, or of all.
@@ -476,7 +514,7 @@ fn cannot_read(error: &io::Error) -> Failure {
 }
 
 /// Finds the task that is meant by `17`, `JOB` or `JOB:17`.
-fn find_task(past: &Past, word: &str) -> Result<TaskId, Failure> {
+pub(super) fn find_task(past: &Past, word: &str) -> Result<TaskId, Failure> {
     let is_number = word.bytes().all(|byte| byte.is_ascii_digit());
     let (job, number) = match word.rsplit_once(':') {
         Some((job, number)) => (Some(job), number),

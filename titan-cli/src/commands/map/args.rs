@@ -11,7 +11,9 @@ use titan_manager::{Halt, LoadLimit};
 use super::gnu::GnuOptions;
 use crate::exit;
 use crate::options::CommonOptions;
-use crate::rules::{Wanted, parse_halt, parse_load, parse_resource, parse_where};
+use crate::rules::{
+    Wanted, parse_checkpoint_interval, parse_gpus, parse_halt, parse_load, parse_resource, parse_where,
+};
 
 /// Run a command once per value, in parallel across hosts
 #[derive(Debug, Args)]
@@ -51,6 +53,7 @@ Examples:
   titan map -i {} -o {}.gz gzip {} ::: *.log            # upload each file, download the result
   seq 100 | titan map --base sim.sh ./sim.sh --seed {}  # read values from stdin
   titan map -S host1,host2 --each-host uptime           # run once on each host
+  titan map --sync --venv python train.py ::: 0.1 0.01  # run a Python project
 
   # Parameter sweep on two hosts: run a local script for each combination of file and rate
   titan map -S host1,host2 --base sim.sh -i {1} -o out/{1/.}-{2}.txt \\
@@ -121,6 +124,13 @@ pub(crate) struct ValueOptions {
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Files")]
 pub(crate) struct FileOptions {
+    /// Run each task in a copy of the current directory, and download the files that it creates or changes. Files that
+    /// match .gitignore or .titanignore are not sent
+    #[arg(long)]
+    pub(crate) sync: bool,
+    /// Do not send the files that match this pattern with --sync; the syntax is that of .gitignore
+    #[arg(long, value_name = "PATTERN", requires = "sync")]
+    pub(crate) exclude: Vec<String>,
     /// File, directory or glob to upload for each task. Each file keeps its relative path, but DIR/./PATH is uploaded
     /// as PATH
     #[arg(short = 'i', long = "input", aliases = ["transferfile", "tf"], value_name = "PATTERN")]
@@ -134,7 +144,13 @@ pub(crate) struct FileOptions {
     /// File or directory that all tasks need; uploaded once per host
     #[arg(long, aliases = ["basefile", "bf"], value_name = "FILE")]
     pub(crate) base: Vec<OsString>,
-    /// Allow a value or program to be a local file that is not declared as an input
+    /// File or directory that the next attempt of a task gets from the previous one, on any host
+    #[arg(long, value_name = "PATH")]
+    pub(crate) checkpoint: Option<OsString>,
+    /// Time between two saves of the checkpoint while a task runs [default: 1m]
+    #[arg(long, value_name = "TIME", value_parser = parse_checkpoint_interval, requires = "checkpoint")]
+    pub(crate) checkpoint_interval: Option<Duration>,
+    /// Allow a value or program to be a local file that is not declared as an input, and several tasks to declare the same output
     #[arg(long)]
     pub(crate) no_stage_check: bool,
 }
@@ -155,6 +171,9 @@ pub(crate) struct ProcessOptions {
     /// Shell (sh) script to run once per host before the first task; tasks inherit its environment
     #[arg(long, value_name = "SCRIPT")]
     pub(crate) setup: Option<OsString>,
+    /// Run tasks in the Python environment of uv.lock, pyproject.toml or requirements.txt; requires uv on this machine
+    #[arg(long)]
+    pub(crate) venv: bool,
     /// Local file to use as each task's stdin (- for Titan's stdin) [default: /dev/null]
     #[arg(long, value_name = "FILE")]
     pub(crate) stdin: Option<OsString>,
@@ -190,7 +209,10 @@ pub(crate) struct ProcessOptions {
     /// Memory to reserve per task; a task that exceeds it is killed
     #[arg(long, value_name = "SIZE", value_parser = parse_memory, allow_hyphen_values = true)]
     pub(crate) memory: Option<u64>,
-    /// Amount of a named host resource to reserve per task, such as gpu=1
+    /// Number of free GPUs to reserve per task; a fraction such as 0.5 lets several tasks share one
+    #[arg(long, value_name = "N", value_parser = parse_gpus, allow_negative_numbers = true)]
+    pub(crate) gpus: Option<u32>,
+    /// Amount of a named host resource to reserve per task, such as license=1
     #[arg(long = "resource", value_name = "NAME=N", value_parser = parse_resource)]
     pub(crate) resources: Vec<(String, u32)>,
     /// Run only on hosts that match all of these labels, such as audio,!slow,os=linux

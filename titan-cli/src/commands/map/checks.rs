@@ -8,10 +8,11 @@ use super::gnu;
 use crate::exit::{self, Failure};
 use crate::output::results;
 use titan_config::cluster::{Cluster, Reach};
-use titan_config::text::printable;
-use titan_engine::batch::Batch;
+use titan_config::text::{counted, printable};
 use titan_engine::batch::job::Variable;
+use titan_engine::batch::{Batch, Job};
 use titan_engine::launch::child::is_program;
+use titan_proto::command::WHOLE_GPU;
 
 /// Checks whether the options go together.
 pub(super) fn check(args: &MapArgs) -> Result<(), Failure> {
@@ -91,4 +92,16 @@ pub(super) fn workdir(folder: &OsStr, batch: &Batch) -> Result<(), Failure> {
         return Err(Failure::hinted(exit::USAGE, problem, "create the directory first"));
     }
     Ok(())
+}
+
+/// Refuses a request for GPUs if all hosts are Slurm nodes that would be allocated with too few.
+pub(super) fn gpus(cluster: &Cluster, job: &Job) -> Result<(), Failure> {
+    let wanted = job.request.gpu_thousandths.div_ceil(WHOLE_GPU);
+    if cluster.hosts.is_empty()
+        || cluster.hosts.iter().any(|host| host.allocated_gpus().is_none_or(|gpus| gpus >= wanted))
+    {
+        return Ok(());
+    }
+    let problem = format!("each task needs {}, but the Slurm options request fewer", counted(wanted.into(), "GPU"));
+    Err(Failure::hinted(exit::USAGE, problem, format!("add --gres=gpu:{wanted} to the Slurm options")))
 }

@@ -11,13 +11,14 @@ use titan_engine::tasks::spec::ReadyJob;
 use titan_manager::Rerun;
 
 use super::logged::Done;
-use crate::commands::dry_run::{MAX_LOOKED_AT, print_task, show_inputs, show_place, when_again};
+use crate::commands::dry_run::{MAX_LOOKED_AT, print_task, show_inputs, show_place, show_shared, when_again};
 use crate::exit::{self, Failure};
 use crate::tell::to_stderr;
 
 pub(super) fn dry_run(batch: &Batch, values: Rows, done: &Done) -> Result<u8, Failure> {
     show_place(batch);
     let Some(job) = batch.jobs.first() else { return Ok(exit::SUCCESS) };
+    show_shared(batch, job)?;
     let is_on_hosts = matches!(job.values, Values::OnHost(_));
     let values = if is_on_hosts { Box::new(std::iter::once(Ok(Vec::new()))) } else { values };
     let mut shown = 0;
@@ -44,8 +45,7 @@ fn show(job: &Job, values: &[Vec<u8>], number: u64) -> Result<(), Failure> {
         Ok(files) => {
             print_task(&line, &files)?;
             if number <= MAX_LOOKED_AT {
-                let inputs: Vec<_> = job.base.iter().cloned().chain(files.inputs).collect();
-                show_inputs(&task, Path::new(""), &inputs, false);
+                show_inputs(&task, Path::new(""), &files.inputs, false);
             }
         }
         Err(problem) => {

@@ -9,8 +9,9 @@ use titan_config::pattern::language::{Language, NoSuchValue};
 use titan_config::pattern::{Pattern, ShellLine};
 use titan_config::text::printable;
 use titan_engine::batch::job::Variable;
-use titan_engine::batch::{Batch, InputSpec, Job, Run, Stdin, Values, Workdir};
+use titan_engine::batch::{Batch, Checkpoint, InputSpec, Job, ProjectSync, Run, Stdin, Values, Workdir};
 use titan_engine::files::Input;
+use titan_engine::files::project::compile_excludes;
 use titan_manager::Request;
 
 use super::args::{FileOptions, MapArgs, ProcessOptions, ValueOptions};
@@ -42,6 +43,7 @@ pub(crate) fn job(
         },
         env,
         setup: process.setup.as_ref().map(|setup| setup.as_bytes().to_vec()),
+        has_venv: process.venv,
         timeout: process.timeout,
         nice: process.nice.unwrap_or(0),
         is_mute: args.printing.no_output && args.printing.results.is_none(),
@@ -84,7 +86,7 @@ fn parse(word: &OsStr, language: &Language<'_>) -> Result<Pattern, Failure> {
     language.parse(word.as_bytes()).map_err(|error| no_such_value(&word.to_string_lossy(), &error))
 }
 
-/// Makes a job that has nothing but its files: those of `-i`, `-o`, `--trc` and `--base`.
+/// Makes a job that has nothing but its files: its inputs, outputs and checkpoint.
 fn with_files(options: &FileOptions, folder: &Path, language: &Language<'_>) -> Result<Job, Failure> {
     let whole = (!options.trc.is_empty()).then(|| OsStr::from_bytes(language.whole).to_owned());
     let inputs = options.inputs.iter().chain(&whole).map(|text| path("--input", text, language).map(InputSpec::Path));
@@ -93,10 +95,18 @@ fn with_files(options: &FileOptions, folder: &Path, language: &Language<'_>) -> 
     let outputs = outputs.map(|(option, text)| path(option, text, language));
     let base = options.base.iter().map(|text| {
         let is_glob = titan_proto::files::has_glob(text.as_bytes()) && !folder.join(text).exists();
-        Input::new(text.as_bytes(), is_glob)
+        Input::shared(text.as_bytes(), is_glob)
             .map_err(|problem| Failure::plain(exit::USAGE, format!("--base: {problem}")))
     });
+    let usage = |option: &str, problem: String| Failure::plain(exit::USAGE, format!("{option}: {problem}"));
+    compile_excludes(folder, &options.exclude).map_err(|problem| usage("--exclude", problem))?;
+    let checkpoint = options.checkpoint.as_ref().map(|text| {
+        Checkpoint::new(parse(text, language)?, options.checkpoint_interval)
+            .map_err(|problem| usage("--checkpoint", problem))
+    });
     Ok(Job {
+        sync: options.sync.then(|| ProjectSync { exclude: options.exclude.clone() }),
+        checkpoint: checkpoint.transpose()?,
         inputs: inputs.collect::<Result<_, _>>()?,
         outputs: outputs.collect::<Result<_, _>>()?,
         base: base.collect::<Result<_, _>>()?,
@@ -126,10 +136,11 @@ fn workdir(options: &ProcessOptions, batch: &Batch, job: &Job) -> Result<Workdir
     }
     if job.has_files() {
         let problem = format!(
-            "--workdir {} cannot be used with -i, -o or --base, because those options run tasks in scratch directories",
+            "--workdir {} cannot be used with -i, -o, --base, --sync or --checkpoint, because those options run tasks in \
+             scratch directories",
             folder.display()
         );
-        let hint = "remove --workdir; or, if all hosts share a file system, remove -i, -o and --base";
+        let hint = "remove --workdir; or, if all hosts share a file system, remove those options";
         return Err(Failure::hinted(exit::USAGE, problem, hint));
     }
     checks::workdir(folder, batch)?;
@@ -141,6 +152,7 @@ fn request(options: &ProcessOptions) -> Request {
         cpus: options.cpus.unwrap_or(0),
         memory_bytes: options.memory.unwrap_or(0),
         resources: options.resources.iter().cloned().collect(),
+        gpu_thousandths: options.gpus.unwrap_or(0),
         wanted: options.wanted.iter().flat_map(|wanted| wanted.0.clone()).collect(),
         ..Request::default()
     }

@@ -4,13 +4,14 @@
 //! - [`args`]: the options; this file: from them to a batch.
 //! - [`sources`], [`lists`]: where the values come from, and how they are read.
 //! - [`job`]: what is run for each of them.
-//! - [`staged`]: looks for files that were forgotten.
+//! - [`staged`]: looks for files that were forgotten. [`collisions`]: for outputs that several tasks would write.
 //! - [`logged`]: skips tasks that a job log has already.
 //! - [`gnu`]: options of GNU parallel that are refused, or change nothing.
 //! - [`checks`], [`dry_run`]: checks and output before anything starts.
 
 pub(crate) mod args;
 pub(crate) mod checks;
+mod collisions;
 mod dry_run;
 mod gnu;
 pub(crate) mod job;
@@ -166,18 +167,26 @@ pub(crate) fn on_each_host(batch: &mut Batch) -> Result<(), Failure> {
 /// Checks the command with the first values, as far as they are known without waiting.
 fn check(args: &MapArgs, batch: &Batch, tasks: &mut Tasks) -> Result<(), Failure> {
     let Some(job) = batch.jobs.first() else { return Ok(()) };
-    let first = tasks.total.and_then(|_| tasks.values.next());
+    let checks_files = !args.files.no_stage_check && workdir(batch, job) == Workdir::Scratch;
+    // With --halt, one task may be meant to write the output.
+    let compares_outputs = checks_files && !job.outputs.is_empty() && batch.rules.halt.is_none();
+    let count = tasks.total.map_or(0, |_| if compares_outputs { collisions::MAX_TASKS } else { 1 });
+    let known: Vec<_> = tasks.values.by_ref().take(count).collect();
+    if compares_outputs {
+        collisions::check(batch, job, known.iter().flatten())?;
+    }
+    let first = known.first().cloned().and_then(Result::ok);
     let rest = std::mem::replace(&mut tasks.values, Box::new(std::iter::empty()));
-    tasks.values = Box::new(first.clone().into_iter().chain(rest));
-    let first = first.and_then(Result::ok);
+    tasks.values = Box::new(known.into_iter().chain(rest));
     let command = match &job.run {
         titan_engine::batch::Run::Command(_) => words(job, first.as_deref().unwrap_or_default(), 1),
         _ => Vec::new(),
     };
     let command: Vec<Vec<u8>> = command.iter().map(Word::shown).collect();
     checks::function(&batch.cluster, &command, &job.env)?;
-    if !args.files.no_stage_check && workdir(batch, job) == Workdir::Scratch {
-        staged::check(&batch.cluster, job, &command, first.as_ref())?;
+    checks::gpus(&batch.cluster, job)?;
+    if checks_files {
+        staged::check(batch, job, &command, first.as_ref())?;
     }
     Ok(())
 }

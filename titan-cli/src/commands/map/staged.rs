@@ -1,23 +1,26 @@
 //! Looks for files that were forgotten: tasks run elsewhere, or in folders of their own, but the first value or the program is a file here
 //! that isn't declared.
 
+use std::cell::LazyCell;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-use titan_config::cluster::{Cluster, Reach};
+use titan_config::cluster::Reach;
 use titan_config::text::printable;
 use titan_config::values::combine::Values;
-use titan_engine::batch::Job;
-use titan_engine::files::{Input, TaskFiles, listing};
+use titan_engine::batch::{Batch, Job};
+use titan_engine::files::listing::Local;
+use titan_engine::files::{TaskFiles, listing};
+use titan_engine::snapshot::list_job;
 use titan_engine::tasks::command::files;
 
 use crate::exit::{self, Failure};
 
 /// Checks the files of the first task. A refusal names the file, and the option to add.
-pub(super) fn check(cluster: &Cluster, job: &Job, command: &[Vec<u8>], first: Option<&Values>) -> Result<(), Failure> {
+pub(super) fn check(batch: &Batch, job: &Job, command: &[Vec<u8>], first: Option<&Values>) -> Result<(), Failure> {
     let away: Vec<&str> =
-        cluster.hosts.iter().filter(|host| host.reach != Reach::Local).map(|host| host.name.as_str()).collect();
+        batch.cluster.hosts.iter().filter(|host| host.reach != Reach::Local).map(|host| host.name.as_str()).collect();
     let files = match first {
         Some(values) if !away.is_empty() => {
             files(job, values, 1, true).map_err(|problem| Failure::plain(exit::USAGE, problem))?
@@ -26,9 +29,11 @@ pub(super) fn check(cluster: &Cluster, job: &Job, command: &[Vec<u8>], first: Op
         Some(values) => files(job, values, 1, true).unwrap_or_default(),
         None => TaskFiles::default(),
     };
-    let inputs: Vec<Input> = files.inputs.into_iter().chain(job.base.iter().cloned()).collect();
     // A missing file fails its own task later, with a sentence.
-    let staged = listing::list(Path::new(""), &inputs).unwrap_or_default();
+    let staged: LazyCell<Vec<Local>, _> = LazyCell::new(|| {
+        let shared = list_job(batch, job, None).unwrap_or_default().files;
+        shared.into_iter().chain(listing::list(Path::new(""), &files.inputs).unwrap_or_default()).collect()
+    });
     let is_unstaged = |word: &[u8]| {
         let path = Path::new(OsStr::from_bytes(word));
         let place = word.strip_prefix(b"./").unwrap_or(word);
@@ -39,10 +44,11 @@ pub(super) fn check(cluster: &Cluster, job: &Job, command: &[Vec<u8>], first: Op
     let refusal = |word: &[u8], option: &str| {
         let word = printable(&String::from_utf8_lossy(word));
         let problem = match away.is_empty() {
-            true => format!("'{word}' is a local file, but tasks run in scratch directories: add {option}"),
+            _ if job.sync.is_some() => format!("'{word}' is a local file that --sync leaves out: add {option}"),
+            true => format!("'{word}' is a local file, but tasks run in scratch directories: add {option} or --sync"),
             false => format!(
-                "'{word}' is a local file, but tasks run on {}: add {option} to upload the file (on a shared file \
-                 system, use --workdir DIR instead; to skip this check, use --no-stage-check)",
+                "'{word}' is a local file, but tasks run on {}: add {option} to upload the file, or --sync \
+                 to upload the current directory (on a shared file system, use --workdir DIR instead; to skip this check, use --no-stage-check)",
                 away.join(", ")
             ),
         };

@@ -8,6 +8,7 @@ use titan_proto::session::Session;
 use tokio::io::duplex;
 
 use super::*;
+use crate::state::checkpoints::Checkpoints;
 use crate::state::journal::Journal;
 
 const HEARTBEAT: Duration = Duration::from_secs(60);
@@ -24,7 +25,7 @@ fn connection(
         worker: WorkerId(0),
         state: SessionState::new(Session::new(clock.now(), HEARTBEAT)),
         decoder: Decoder::default(),
-        results: ResultWriter::new(spool.writer(1, 1), Journal::none()),
+        results: ResultWriter::new(spool.writer(1, 1), Journal::none(), Checkpoints::new(directory)),
         setup: None,
         offers: Offers::default(),
         clock,

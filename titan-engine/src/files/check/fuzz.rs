@@ -3,7 +3,6 @@
 use titan_fuzz::{Chance, arbitrary, mutate, run};
 use titan_proto::capture::header;
 use titan_proto::files::{encode_entry, is_inside};
-use titan_proto::id::JobId;
 
 use super::*;
 
@@ -42,14 +41,16 @@ fn files_of_hosts() {
     let make = |chance: &mut Chance| (stream(chance), 1 + chance.below(50));
     let bound = |(stream, _): &(Vec<u8>, usize)| BOUND_BYTES + 64 * stream.len();
     run("files of hosts", make, bound, |(stream, cut)| {
-        let (claims, outputs) = (Claims::default(), ["out", "*.png"].map(|text| Output::new(text.as_bytes(), true)));
-        let outputs: Vec<Output> = outputs.into_iter().map(Result::unwrap).collect();
-        let task = TaskId { job: JobId(0), index: 0 };
-        let mut check = OutputCheck::new(task, Arc::new(outputs), claims.clone());
+        let outputs = ["out", "*.png"].map(|text| Output::new(text.as_bytes(), true).unwrap()).to_vec();
+        let mut check = OutputCheck::new(&TaskFiles { outputs, ..TaskFiles::default() }).unwrap();
         stream.chunks(cut).for_each(|piece| check.push(piece));
         if check.finish().is_ok() {
-            for target in claims.0.lock().unwrap().keys() {
-                let target = target.as_os_str().as_bytes();
+            let (mut reader, mut entries) = (EntryReader::default(), Vec::new());
+            let read = |channel, bytes: &[u8]| {
+                entries.extend((channel == Channel::Entry).then(|| reader.push(bytes).unwrap()).into_iter().flatten());
+            };
+            Splitter::default().push(&stream, read).unwrap();
+            for target in entries.iter().map(|entry| &entry.place[..]) {
                 // A folder stands for all that is in it.
                 let first = target.split(|byte| *byte == b'/').next().unwrap_or_default();
                 let is_declared = first == b"out" || first.ends_with(b".png");

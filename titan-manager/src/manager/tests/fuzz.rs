@@ -166,6 +166,12 @@ fn services_stay_consistent_through_updates_drains_and_a_failover() {
 struct Fickle<'c>(&'c mut Chance);
 
 impl Results for Fickle<'_> {
+    fn append_checkpoint(&mut self, _: AttemptId, _: &[u8]) {}
+
+    fn finish_checkpoint(&mut self, _: AttemptId, _: TaskId, _: Option<(u64, u32)>) -> Result<bool, String> {
+        if self.0.below(8) == 0 { Err("no space".to_owned()) } else { Ok(true) }
+    }
+
     fn append(&mut self, _: AttemptId, _: &[u8]) -> Result<(), StoreError> {
         match self.0.below(8) {
             0 => Err(StoreError::Local("no room".to_owned())),

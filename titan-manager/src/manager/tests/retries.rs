@@ -56,6 +56,10 @@ fn without_being_asked_only_what_could_not_begin_waits() {
         captures: true,
         service: None,
         needs: Vec::new(),
+        setup_has_inputs: false,
+        project: None,
+        venv: None,
+        gpu_thousandths: 0,
     };
     let command = JobSpec { work: Work::Command(command), ..job(None) };
     assert_eq!(waits(command.clone(), 3), [SECOND, SECOND * 2, SECOND * 4]);

@@ -1,0 +1,203 @@
+//! Keeps the files that tasks have written and that were not downloaded, until `titan fetch` asks for them or they expire.
+//!
+//! They are in the host cache, in `kept/BATCH_KEY/TASK_ATTEMPT`.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+use std::time::Duration;
+
+use titan_proto::files::parents;
+use titan_proto::id::{AttemptId, TaskId};
+use titan_proto::message::KeptFiles;
+
+use super::archive::inner_target;
+use super::place::{self, path};
+use super::workspace::{Change, walk};
+use crate::cache;
+use crate::panics::lock;
+
+const DIRECTORY: &str = "kept";
+/// Maximum size of all kept files on a host.
+const MAX_BYTES: u64 = 10 << 30;
+/// Time after which a batch's files are deleted, counted from the last attempt that left some.
+const MAX_AGE: Duration = Duration::from_hours(14 * 24);
+/// Size that each file and directory counts for at least, which also limits their number.
+const MIN_BYTES: u64 = 4 << 10;
+
+/// The kept files of one batch on this host.
+#[derive(Debug)]
+pub(crate) struct KeptStore {
+    pub(crate) key: u64,
+    /// The `kept` directory and its usage, once the batch has used it.
+    usage: Mutex<Option<Usage>>,
+}
+
+#[derive(Debug)]
+struct Usage {
+    directory: PathBuf,
+    max_bytes: u64,
+    own_bytes: u64,
+    /// Other batches and their sizes, the oldest last.
+    others: Vec<(PathBuf, u64)>,
+}
+
+/// Returns the name of an attempt's directory.
+pub(crate) fn name(task: TaskId, attempt: AttemptId) -> String {
+    format!("{task}_{attempt}")
+}
+
+pub(crate) fn parse_name(name: &str) -> Option<(TaskId, AttemptId)> {
+    let (task, attempt) = name.split_once('_')?;
+    TaskId::parse(task).zip(AttemptId::parse(attempt))
+}
+
+/// Lists the attempts of a batch that have kept files, with their directories.
+pub(crate) fn list(key: u64) -> impl Iterator<Item = ((TaskId, AttemptId), PathBuf)> {
+    let attempts = cache::entries(format!("{DIRECTORY}/{key:016x}"));
+    attempts.filter_map(|path| Some((parse_name(path.file_name()?.to_str()?)?, path)))
+}
+
+/// Returns the directories with the kept files of one attempt.
+pub(crate) fn directories(key: u64, task: TaskId, attempt: AttemptId) -> impl Iterator<Item = PathBuf> {
+    let below = format!("{DIRECTORY}/{key:016x}/{}", name(task, attempt));
+    cache::existing().map(move |cache| cache.join(&below)).filter(|directory| directory.is_dir())
+}
+
+/// Deletes the files of batches that are older than the age limit.
+pub(crate) fn remove_expired() {
+    let is_expired = |batch: &PathBuf| fs::metadata(batch).is_ok_and(|metadata| cache::age(&metadata) > MAX_AGE);
+    cache::entries(DIRECTORY).filter(is_expired).for_each(|batch| cache::remove(&batch));
+}
+
+impl KeptStore {
+    pub(crate) fn new(key: u64) -> Self {
+        Self { key, usage: Mutex::default() }
+    }
+
+    /// Moves files from a task directory into the cache. Returns `None` if there are only directories.
+    pub(crate) fn keep(
+        &self,
+        (task, attempt): (TaskId, AttemptId),
+        root: &Path,
+        changes: &[Change],
+    ) -> io::Result<Option<KeptFiles>> {
+        let files: Vec<&Change> = changes.iter().filter(|change| !change.is_directory).collect();
+        let Some(largest) = files.iter().rev().max_by_key(|change| change.bytes) else { return Ok(None) };
+        let bytes = changes.iter().map(|change| change.bytes.max(MIN_BYTES)).sum::<u64>() + MIN_BYTES;
+        let batch = {
+            let mut usage = lock(&self.usage);
+            let usage = match &mut *usage {
+                Some(usage) => usage,
+                none => none.insert(Usage::measure(cache::subdirectory(DIRECTORY)?, self.key, MAX_BYTES)),
+            };
+            usage.reserve(bytes)?;
+            usage.directory.clone()
+        };
+        move_files(root, &batch.join(name(task, attempt)), files.iter().map(|change| &change.place[..]))?;
+        Ok(Some(KeptFiles {
+            task,
+            attempt,
+            files: files.len() as u64,
+            bytes: files.iter().map(|change| change.bytes).sum(),
+            example: String::from_utf8_lossy(&largest.place).into_owned(),
+        }))
+    }
+}
+
+impl Usage {
+    fn measure(kept: PathBuf, key: u64, max_bytes: u64) -> Self {
+        let size = |batch: &Path| {
+            let mut bytes = 0;
+            walk(batch, |_, metadata| {
+                bytes += metadata.len().max(MIN_BYTES);
+                true
+            });
+            bytes
+        };
+        let mut others: Vec<PathBuf> = cache::children(&kept).collect();
+        let mut directory = kept;
+        directory.push(format!("{key:016x}"));
+        others.retain(|batch| *batch != directory);
+        others.sort_by_cached_key(|batch| std::cmp::Reverse(fs::metadata(batch).and_then(|it| it.modified()).ok()));
+        let others =
+            others.into_iter().map(|batch| (size(&batch), batch)).map(|(bytes, batch)| (batch, bytes)).collect();
+        Self { own_bytes: size(&directory), directory, max_bytes, others }
+    }
+
+    /// Makes room by deleting older batches. Files of the same batch are never deleted, since the user was told about them.
+    fn reserve(&mut self, bytes: u64) -> io::Result<()> {
+        if self.own_bytes + bytes > self.max_bytes {
+            return Err(io::Error::other(format!("the batch's kept files would exceed {} GiB", self.max_bytes >> 30)));
+        }
+        self.own_bytes += bytes;
+        while self.own_bytes + self.others.iter().map(|(_, bytes)| bytes).sum::<u64>() > self.max_bytes
+            && let Some((oldest, _)) = self.others.pop()
+        {
+            cache::remove(&oldest);
+        }
+        Ok(())
+    }
+}
+
+/// Moves files and symlinks to the same paths below another directory. After an error, the others are still moved.
+pub(crate) fn move_files<'p>(from: &Path, to: &Path, places: impl Iterator<Item = &'p [u8]>) -> io::Result<()> {
+    let (mut last_parent, mut result) = (None, Ok(()));
+    for place in places {
+        let parent = parents(place).next_back().unwrap_or_default();
+        if last_parent.replace(parent) != Some(parent) {
+            result = result.and(fs::create_dir_all(to.join(path(parent))));
+        }
+        result = result.and(move_file(from, &to.join(path(place)), place));
+    }
+    result
+}
+
+fn move_file(root: &Path, to: &Path, place: &[u8]) -> io::Result<()> {
+    let from = root.join(path(place));
+    let metadata = fs::symlink_metadata(&from)?;
+    if metadata.is_symlink() {
+        let target = fs::read_link(&from)?;
+        let target = inner_target(root, place, &target).unwrap_or_else(|| target.as_os_str().as_bytes().to_vec());
+        let _ = fs::remove_file(to);
+        return symlink(path(&target), to);
+    }
+    if !metadata.is_file() || fs::rename(&from, to).is_ok() {
+        return Ok(());
+    }
+    let _ = fs::remove_file(to);
+    let copy = || {
+        let mut copy = place::create(to)?;
+        place::copy(&mut File::open(&from)?, &mut copy)?;
+        copy.set_modified(metadata.modified()?)?;
+        copy.set_permissions(metadata.permissions())
+    };
+    copy().inspect_err(|_| drop(fs::remove_file(to)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn older_batches_make_room_but_a_batch_never_evicts_its_own_files() {
+        let kept = tempfile::tempdir().unwrap();
+        for (name, hours) in [("old", 2), ("new", 1)] {
+            fs::create_dir(kept.path().join(name)).unwrap();
+            fs::write(kept.path().join(name).join("file"), vec![0; 40_000]).unwrap();
+            let at = cache::wall_clock() - Duration::from_hours(hours);
+            File::open(kept.path().join(name)).unwrap().set_modified(at).unwrap();
+        }
+        let remaining = || ["old", "new"].map(|name| kept.path().join(name).exists());
+        let mut usage = Usage::measure(kept.path().to_owned(), 1, 100_000);
+        usage.reserve(20_000).unwrap();
+        assert_eq!(remaining(), [true, true]);
+        usage.reserve(1).unwrap();
+        assert_eq!(remaining(), [false, true]);
+        assert!(usage.reserve(80_000).is_err());
+        assert_eq!(remaining(), [false, true]);
+    }
+}

@@ -1,0 +1,125 @@
+//! Finds the GPUs of a host through the vendors' tools, `nvidia-smi` and `rocm-smi`.
+
+/// A shell script whose output [`Inventory::parse`] reads. A broken driver can make the tools hang, hence the timeout.
+pub const SCRIPT: &str = r#"(
+PATH="$PATH:/usr/lib/wsl/lib:/opt/rocm/bin"
+query() { if timeout 9 true; then timeout 20 "$@"; else "$@"; fi 2>/dev/null </dev/null; }
+if command -v nvidia-smi >/dev/null; then
+echo '[nvidia]'; query nvidia-smi --query-gpu=index,uuid,memory.total,memory.used,name --format=csv,noheader,nounits
+echo '[processes]'; query nvidia-smi --query-compute-apps=gpu_uuid,pid,process_name --format=csv,noheader,nounits
+fi
+if command -v rocm-smi >/dev/null; then echo '[amd]'; query rocm-smi --showproductname --showmeminfo vram --csv; fi
+)"#;
+/// Compute processes that are part of the system, not somebody's job.
+const SYSTEM_PROCESSES: [&str; 4] = ["nvidia-cuda-mps-server", "gnome-remote-desktop-daemon", "Xorg", "nxnode.bin"];
+/// Memory that a desktop may use. A device that uses more, and more than an eighth of its memory, is occupied.
+const IDLE_MEMORY_BYTES: u64 = 2 << 30;
+
+/// The maker of a GPU.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Vendor {
+    /// Detected by `nvidia-smi`.
+    Nvidia,
+    /// Detected by `rocm-smi`.
+    Amd,
+}
+
+/// A GPU.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Device {
+    /// Its maker.
+    pub vendor: Vendor,
+    /// Its number in the vendor's tool.
+    pub index: u32,
+    /// Its UUID; empty if unknown.
+    pub uuid: String,
+    /// Its model.
+    pub name: String,
+    /// Its total memory; 0 if unknown.
+    pub memory_bytes: u64,
+    /// Its memory in use.
+    pub used_bytes: u64,
+    /// The ID and name of each compute process on it.
+    pub processes: Vec<(i32, String)>,
+}
+
+impl Device {
+    /// Returns true if somebody's job uses the device.
+    pub fn is_in_use(&self) -> bool {
+        self.jobs().next().is_some() || self.has_memory_in_use()
+    }
+
+    pub(super) fn jobs(&self) -> impl Iterator<Item = &(i32, String)> {
+        self.processes.iter().filter(|(_, name)| !SYSTEM_PROCESSES.contains(&name.as_str()))
+    }
+
+    pub(super) fn has_memory_in_use(&self) -> bool {
+        self.used_bytes > IDLE_MEMORY_BYTES.max(self.memory_bytes / 8)
+    }
+}
+
+/// The GPUs of a host.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Inventory {
+    /// NVIDIA's devices come first.
+    pub devices: Vec<Device>,
+    /// True if a vendor's tool is installed.
+    pub has_tool: bool,
+}
+
+impl Inventory {
+    /// Parses the lines that [`SCRIPT`] prints. Warnings and errors of the tools are skipped.
+    pub fn parse<'l>(lines: impl Iterator<Item = &'l str>) -> Self {
+        let (mut inventory, mut section, mut header) = (Self::default(), "", Vec::new());
+        for line in lines.map(str::trim) {
+            match (section, line) {
+                (_, "[nvidia]" | "[processes]" | "[amd]") => (section, inventory.has_tool) = (line, true),
+                ("[nvidia]", _) => inventory.devices.extend(nvidia_device(line)),
+                ("[processes]", _) => drop(inventory.add_process(line)),
+                ("[amd]", _) if line.starts_with("device,") => header = line.split(',').collect(),
+                ("[amd]", _) => inventory.devices.extend(amd_device(&header, line)),
+                _ => {}
+            }
+        }
+        inventory
+    }
+
+    fn add_process(&mut self, line: &str) -> Option<()> {
+        let mut fields = line.splitn(3, ',').map(str::trim);
+        let (uuid, pid, path) = (fields.next()?, fields.next()?.parse().ok()?, fields.next()?);
+        let name = path.split(' ').next()?.rsplit('/').next()?;
+        self.devices.iter_mut().find(|device| device.uuid == uuid)?.processes.push((pid, name.to_owned()));
+        Some(())
+    }
+
+    /// Returns the devices that tasks can get. Their numbers must be unique, so a host with both kinds uses NVIDIA's.
+    pub(super) fn usable(&self) -> impl Iterator<Item = &Device> {
+        let vendor = self.devices.first().map(|device| device.vendor);
+        self.devices.iter().filter(move |device| Some(device.vendor) == vendor)
+    }
+}
+
+fn nvidia_device(line: &str) -> Option<Device> {
+    let mut fields = line.splitn(5, ',').map(str::trim);
+    let (index, uuid) = (fields.next()?.parse().ok()?, fields.next()?.to_owned());
+    // Devices with unified memory report "[N/A]".
+    let mut mebibytes = || Some(fields.next()?.parse::<u64>().unwrap_or(0).saturating_mul(1 << 20));
+    let (memory_bytes, used_bytes) = (mebibytes()?, mebibytes()?);
+    let name = fields.next()?.to_owned();
+    Some(Device { vendor: Vendor::Nvidia, index, uuid, name, memory_bytes, used_bytes, processes: Vec::new() })
+}
+
+/// The columns are found by name: their order and capitalization differ between ROCm versions.
+fn amd_device(header: &[&str], line: &str) -> Option<Device> {
+    let column = |name: &str| line.split(',').nth(header.iter().position(|title| title.eq_ignore_ascii_case(name))?);
+    let bytes = |name: &str| column(name).and_then(|bytes| bytes.parse().ok()).unwrap_or(0);
+    Some(Device {
+        vendor: Vendor::Amd,
+        index: column("device")?.strip_prefix("card")?.parse().ok()?,
+        uuid: String::new(),
+        name: column("Card Series").unwrap_or("AMD GPU").to_owned(),
+        memory_bytes: bytes("VRAM Total Memory (B)"),
+        used_bytes: bytes("VRAM Total Used Memory (B)"),
+        processes: Vec::new(),
+    })
+}

@@ -1,0 +1,166 @@
+//! Restores a task's checkpoint before an attempt, and sends it to the manager while the attempt runs and when it fails.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::sync::mpsc::{self, RecvTimeoutError, SyncSender, TryRecvError};
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+use titan_proto::command::{CHECKPOINT_ARCHIVE, Checkpoint};
+use titan_proto::files::Content;
+use titan_proto::id::TaskId;
+
+use super::output::{Budget, Sink};
+use super::{Attempt, AttemptNews, Here, Teller};
+use crate::cache;
+use crate::files::archive::{self, Unpacker};
+use crate::files::place::{PlaceError, path};
+use crate::files::workspace::{Stamp, stamp};
+
+/// Maximum time for which a checkpoint must stay unchanged before it is saved while the task runs.
+const MAX_QUIET_TIME: Duration = Duration::from_secs(2);
+/// Number of consecutive failed attempts to find it unchanged after which the user is warned.
+const UNQUIET_WARNING: u32 = 100;
+
+/// The paths of a checkpoint, with their stamps.
+type State = Vec<(Vec<u8>, Stamp)>;
+
+/// Replaces the checkpoint's path by the archive that came with the inputs, if there is one.
+pub(super) fn restore(root: &Path, checkpoint: &Checkpoint) -> Result<(), PlaceError> {
+    let archive = root.join(path(CHECKPOINT_ARCHIVE));
+    let Ok(file) = File::open(&archive) else { return Ok(()) };
+    let unpack = || {
+        cache::remove(&root.join(path(&checkpoint.path)));
+        Unpacker::new(root).only(&checkpoint.path).read_all(file)?;
+        fs::remove_file(&archive)
+    };
+    unpack().map_err(PlaceError::at(&checkpoint.path))
+}
+
+/// Saves the checkpoint of one attempt.
+struct Saver {
+    root: PathBuf,
+    checkpoint: Checkpoint,
+    task: TaskId,
+    here: Arc<Here>,
+    budget: Arc<Budget>,
+    teller: Teller,
+    /// What the manager has, and the number of the session in which it got that.
+    saved: (State, u64),
+    /// Number of bytes sent in all saves.
+    sent_bytes: u64,
+}
+
+/// The thread that saves a checkpoint periodically.
+pub(super) struct Periodic {
+    stop: SyncSender<()>,
+    thread: JoinHandle<Saver>,
+    initial: State,
+}
+
+/// The result of all saves of an attempt.
+#[derive(Debug, Default, Clone, Copy)]
+pub(super) struct Saved {
+    pub(super) sent_bytes: u64,
+    /// True if the checkpoint differs from the one that the attempt started with.
+    pub(super) has_changed: bool,
+}
+
+impl Periodic {
+    /// Starts the thread. This must happen before the task starts, so that the initial state is known.
+    pub(super) fn start(attempt: &Attempt, root: &Path, checkpoint: &Checkpoint) -> io::Result<Self> {
+        let initial = state(root, checkpoint);
+        let mut saver = Saver {
+            root: root.to_owned(),
+            checkpoint: checkpoint.clone(),
+            task: attempt.task,
+            here: Arc::clone(&attempt.here),
+            budget: attempt.sink.budget(),
+            teller: attempt.teller.clone(),
+            saved: (initial.clone(), attempt.here.session.load(Ordering::Relaxed)),
+            sent_bytes: 0,
+        };
+        let (stop, stopped) = mpsc::sync_channel::<()>(0);
+        let thread = thread::Builder::new().name("checkpoint".to_owned()).spawn(move || {
+            let interval = Duration::from_millis(saver.checkpoint.interval_ms);
+            let quiet_time = MAX_QUIET_TIME.min(interval / 4);
+            let sleep = |time| stopped.recv_timeout(time) == Err(RecvTimeoutError::Timeout);
+            while sleep(interval - quiet_time) {
+                for tries in 1.. {
+                    let before = state(&saver.root, &saver.checkpoint);
+                    if !sleep(quiet_time) || saver.save(before, || stopped.try_recv() != Err(TryRecvError::Empty)) {
+                        break;
+                    }
+                    if tries == UNQUIET_WARNING {
+                        saver.warn("it is being modified all the time");
+                    }
+                }
+            }
+            saver
+        })?;
+        Ok(Self { stop, thread, initial })
+    }
+
+    /// Stops the thread. With `saves`, the final state is sent, however long that takes.
+    pub(super) fn finish(self, saves: bool) -> Saved {
+        drop(self.stop);
+        let Ok(mut saver) = self.thread.join() else { return Saved::default() };
+        let last = state(&saver.root, &saver.checkpoint);
+        let has_changed = last != self.initial;
+        if saves {
+            saver.save(last, || false);
+        }
+        Saved { sent_bytes: saver.sent_bytes, has_changed }
+    }
+}
+
+impl Saver {
+    /// Sends the checkpoint unless the manager has it. Returns false if it did not stay in the `expected` state, and may be torn.
+    fn save(&mut self, expected: State, gives_up: impl Fn() -> bool) -> bool {
+        let session = self.here.session.load(Ordering::Relaxed);
+        if expected != state(&self.root, &self.checkpoint) {
+            return false;
+        }
+        // A new manager may lack what its predecessor had received.
+        if expected.is_empty() || (&expected, session) == (&self.saved.0, self.saved.1) {
+            return true;
+        }
+        let teller = self.teller.clone();
+        let send = Box::new(move |bytes| teller.tell(AttemptNews::CheckpointData(bytes), false));
+        let mut sink = Sink::new(Arc::clone(&self.budget), Arc::clone(&self.here.scratch), send);
+        let mut records = |channel, bytes: &[u8]| match sink.take_waiting(channel, bytes, &gives_up) {
+            true => Ok(()),
+            false => Err(io::ErrorKind::Interrupted.into()),
+        };
+        let packed =
+            expected.iter().try_for_each(|(place, _)| archive::pack(&self.root, place, Content::Follows, &mut records));
+        let is_stable = expected == state(&self.root, &self.checkpoint);
+        let is_complete = is_stable && packed.is_ok() && sink.flush_waiting(&gives_up) && !sink.is_lost();
+        self.sent_bytes += sink.total().0;
+        self.teller.tell(AttemptNews::CheckpointEnd(self.task, is_complete.then(|| sink.total())), false);
+        match packed {
+            Err(error) if is_stable && !gives_up() => self.warn(&error.to_string()),
+            _ if is_complete => self.saved = (expected, session),
+            _ => {}
+        }
+        is_stable
+    }
+
+    fn warn(&self, problem: &str) {
+        self.here
+            .warn(&self.teller, format!("cannot save checkpoint {}: {problem}", path(&self.checkpoint.path).display()));
+    }
+}
+
+fn state(root: &Path, checkpoint: &Checkpoint) -> State {
+    let mut places = BTreeSet::new();
+    // A directory that vanishes meanwhile makes the next state differ.
+    let _ = archive::list(root, &checkpoint.path, &mut places);
+    let stamped =
+        |place: Vec<u8>| fs::symlink_metadata(root.join(path(&place))).ok().map(|metadata| (place, stamp(&metadata)));
+    places.into_iter().filter_map(stamped).collect()
+}

@@ -1,0 +1,81 @@
+//! Reports the files of a batch that are not at their paths: those that hosts have kept, and those that were saved under other names.
+
+use serde_json::{Value, json};
+use titan_config::text::{counted, printable};
+use titan_config::units::human_size;
+use titan_engine::files::Conflict;
+use titan_engine::state::dir::{BatchDir, UNDELIVERED};
+use titan_engine::state::leftovers::{LeftoverTotals, Leftovers};
+use titan_engine::tally::names::Names;
+
+/// Maximum number of conflicts that are listed.
+const MAX_LISTED: usize = 5;
+
+#[derive(Debug, Default)]
+pub(crate) struct Misplaced {
+    kept: LeftoverTotals,
+    /// Number of tasks whose outputs could not be written here.
+    undelivered: u64,
+    conflicts: Vec<Conflict>,
+}
+
+impl Misplaced {
+    pub(super) async fn read(directory: &BatchDir, has_kept_files: bool, conflicts: Vec<Conflict>) -> Self {
+        let mut kept = LeftoverTotals::default();
+        if has_kept_files {
+            // A journal that cannot be written is reported as the batch's failure.
+            let _ = directory.journal().commit().await;
+            kept = Leftovers::read(directory.path()).map(|leftovers| leftovers.totals()).unwrap_or_default();
+        }
+        let undelivered = std::fs::read_dir(directory.path().join(UNDELIVERED)).map_or(0, Iterator::count) as u64;
+        Self { kept, undelivered, conflicts }
+    }
+
+    /// Describes what `fetch`, a command line, would download.
+    pub(super) fn kept_lines(&self, fetch: &str) -> Option<String> {
+        let LeftoverTotals { tasks, files, bytes, hosts, example } = &self.kept;
+        let mut lines = Vec::new();
+        if *tasks > 0 {
+            let hosts = if hosts.len() > 3 {
+                counted(hosts.len() as u64, "host")
+            } else {
+                Vec::from_iter(hosts.iter().cloned()).join(", ")
+            };
+            let (such_as, example) = (if *files == 1 { ":" } else { ", such as" }, printable(example));
+            let (files, bytes, tasks, hosts) =
+                (counted(*files, "file"), human_size(*bytes), counted(*tasks, "task"), printable(&hosts));
+            lines.push(format!("titan: kept {files} ({bytes}) of {tasks} on {hosts}{such_as} {example}"));
+        }
+        if self.undelivered > 0 {
+            lines.push(format!(
+                "titan: kept the outputs of {} in the batch directory",
+                counted(self.undelivered, "task")
+            ));
+        }
+        (!lines.is_empty()).then(|| format!("{}\n  download with: {fetch}", lines.join("\n")))
+    }
+
+    pub(super) fn conflict_lines(&self, names: &Names) -> Vec<String> {
+        let line = |Conflict { task, path, saved_as, other }: &Conflict| {
+            let why = other.map_or_else(
+                || "was edited locally".to_owned(),
+                |other| format!("was written by task {}", names.label(other)),
+            );
+            let (path, saved_as) = (printable(&path.to_string_lossy()), printable(&saved_as.to_string_lossy()));
+            format!("titan: {path} {why}; the version of task {} is saved as {saved_as}", names.label(*task))
+        };
+        let more = self.conflicts.len().saturating_sub(MAX_LISTED) as u64;
+        let rest = (more > 0).then(|| format!("titan: {} saved under another name", counted(more, "more file")));
+        self.conflicts.iter().take(MAX_LISTED).map(line).chain(rest).collect()
+    }
+
+    pub(super) fn kept_json(&self) -> Value {
+        let LeftoverTotals { tasks, files, bytes, hosts, .. } = &self.kept;
+        json!({ "tasks": tasks, "files": files, "bytes": bytes, "hosts": hosts })
+    }
+
+    pub(super) fn conflicts_json(&self) -> Value {
+        let conflict = |Conflict { task, path, saved_as, .. }: &Conflict| json!({ "job": task.job.0, "task": task.index, "path": path.to_string_lossy(), "saved_as": saved_as.to_string_lossy() });
+        self.conflicts.iter().map(conflict).collect()
+    }
+}

@@ -1,0 +1,218 @@
+//! Downloads the files that tasks have written and that were not delivered: `titan fetch`.
+//!
+//! They are in the caches of the hosts, or in the batch directory if they could not be written to their destination. Each task gets
+//! a directory with the files of its last attempt, and a subdirectory for each earlier one.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use futures_util::future::join_all;
+use titan_agent::files::archive::Unpacker;
+use titan_config::Error;
+use titan_config::cluster::{Cluster, Host, Reach};
+use titan_config::paths::named;
+use titan_proto::helper::{Reply, Request};
+use titan_proto::id::{AttemptId, TaskId};
+
+use crate::launch::Launching;
+use crate::launch::helper::{Helper, HelperError, STALL_TIMEOUT, without_allocation};
+use crate::state::dir::UNDELIVERED;
+use crate::state::leftovers::{Leftovers, file_label, kept_key};
+use crate::state::{Stored, checkpoints};
+
+/// What to download, and where to.
+#[derive(Debug)]
+pub struct Fetch<'a> {
+    pub batch: &'a Stored,
+    pub secret: u64,
+    pub cluster: &'a Cluster,
+    /// `None` selects all tasks, without the failed attempts of those that have completed.
+    pub tasks: Option<BTreeSet<TaskId>>,
+    pub destination: &'a Path,
+}
+
+/// The outcome of a download.
+#[derive(Debug, Default)]
+pub struct FetchOutcome {
+    pub fetched: Vec<FetchedTask>,
+    /// Directories that exist already, and were left as they are.
+    pub existing: Vec<PathBuf>,
+    /// Why some files are missing.
+    pub problems: Vec<String>,
+}
+
+/// The directory of one task.
+#[derive(Debug)]
+pub struct FetchedTask {
+    pub task: TaskId,
+    pub directory: PathBuf,
+    pub files: u64,
+    pub bytes: u64,
+}
+
+/// The places that have files of one task.
+#[derive(Default)]
+struct Sources {
+    /// The index of the connection to the host of each attempt.
+    attempts: BTreeMap<AttemptId, usize>,
+    /// Archives in the batch directory.
+    checkpoint: Option<PathBuf>,
+    undelivered: Option<PathBuf>,
+}
+
+/// The hosts that have answered, and what they have.
+#[derive(Default)]
+struct Found {
+    hosts: Vec<(String, Helper)>,
+    tasks: BTreeMap<TaskId, Sources>,
+    /// The reason for each host that has not answered.
+    unreachable: BTreeMap<String, String>,
+}
+
+impl Fetch<'_> {
+    pub async fn run(self) -> Result<FetchOutcome, Error> {
+        let leftovers = Leftovers::read(&self.batch.path)?;
+        let launching = Launching::new(self.cluster, &format!("fetch-{}", std::process::id()), None)?;
+        let mut found = self.find(&leftovers, &launching).await;
+        let mut outcome = FetchOutcome { problems: self.missing(&leftovers, &found), ..FetchOutcome::default() };
+        for (task, sources) in std::mem::take(&mut found.tasks) {
+            let directory = self.destination.join(file_label(&self.batch.id.to_string(), &leftovers.jobs, task));
+            if directory.symlink_metadata().is_ok() {
+                outcome.existing.push(directory);
+                continue;
+            }
+            // The directory gets its name only when it is complete.
+            let partial = directory.with_added_extension("partial");
+            let _ = fs::remove_dir_all(&partial);
+            let downloaded = self.download(task, &sources, &mut found.hosts, &partial).await;
+            match downloaded.and_then(|totals| fs::rename(&partial, &directory).map(|()| totals)) {
+                Ok((files, bytes)) => outcome.fetched.push(FetchedTask { task, directory, files, bytes }),
+                Err(error) => {
+                    let _ = fs::remove_dir_all(&partial);
+                    outcome.problems.push(format!("cannot fetch {}", named(&directory, &error)));
+                }
+            }
+        }
+        Ok(outcome)
+    }
+
+    fn is_selected(&self, leftovers: &Leftovers, task: TaskId, attempt: AttemptId) -> bool {
+        self.tasks.as_ref().map_or_else(|| !leftovers.is_superseded(task, attempt), |tasks| tasks.contains(&task))
+    }
+
+    async fn find(&self, leftovers: &Leftovers, launching: &Launching) -> Found {
+        let mut found = Found::default();
+        let (nodes, others): (Vec<&Host>, Vec<&Host>) =
+            self.cluster.hosts.iter().partition(|host| matches!(host.reach, Reach::Slurm(_)));
+        let hosts = others.into_iter().chain(nodes.first().copied()).map(without_allocation);
+        self.list(hosts.collect(), leftovers, launching, &mut found).await;
+        // A node is allocated only if its cache is not in the shared home directory.
+        let lacking: BTreeSet<&str> = self.lacking(leftovers, &found).collect();
+        let nodes = nodes.into_iter().filter(|node| lacking.contains(node.name.as_str())).cloned();
+        self.list(nodes.collect(), leftovers, launching, &mut found).await;
+        let stored = |directory: &str| {
+            let files = fs::read_dir(self.batch.path.join(directory)).into_iter().flatten().flatten();
+            let files = files.filter_map(|file| Some((TaskId::parse(file.file_name().to_str()?)?, file.path())));
+            files.filter(|(task, _)| self.tasks.as_ref().is_none_or(|tasks| tasks.contains(task)))
+        };
+        stored(checkpoints::DIRECTORY)
+            .for_each(|(task, path)| found.tasks.entry(task).or_default().checkpoint = Some(path));
+        stored(UNDELIVERED).for_each(|(task, path)| found.tasks.entry(task).or_default().undelivered = Some(path));
+        found
+    }
+
+    /// Asks hosts which attempts they have files of.
+    async fn list(&self, hosts: Vec<Host>, leftovers: &Leftovers, launching: &Launching, found: &mut Found) {
+        let list = async |host: &Host| {
+            let mut helper = Helper::connect(host, launching).await.map_err(|error| error.reason)?;
+            let attempts = list_kept(&mut helper, kept_key(self.secret)).await.map_err(|error| error.to_string())?;
+            Ok((helper, attempts))
+        };
+        for (host, listed) in hosts.iter().zip(join_all(hosts.iter().map(list)).await) {
+            match listed {
+                Ok((helper, attempts)) => {
+                    for (task, attempt) in
+                        attempts.into_iter().filter(|&(task, attempt)| self.is_selected(leftovers, task, attempt))
+                    {
+                        found.tasks.entry(task).or_default().attempts.insert(attempt, found.hosts.len());
+                    }
+                    found.hosts.push((host.name.clone(), helper));
+                }
+                Err(reason) => drop(found.unreachable.insert(host.name.clone(), reason)),
+            }
+        }
+    }
+
+    /// Returns the host of each selected attempt whose files were reported and have not been found.
+    fn lacking<'l>(&self, leftovers: &'l Leftovers, found: &Found) -> impl Iterator<Item = &'l str> {
+        let is_found =
+            |task, attempt| found.tasks.get(&task).is_some_and(|sources| sources.attempts.contains_key(&attempt));
+        let reports = leftovers.reports.iter().filter(|(_, kept)| self.is_selected(leftovers, kept.task, kept.attempt));
+        reports.filter(move |(_, kept)| !is_found(kept.task, kept.attempt)).map(|(host, _)| host.as_str())
+    }
+
+    fn missing(&self, leftovers: &Leftovers, found: &Found) -> Vec<String> {
+        let lacking: BTreeSet<&str> =
+            self.lacking(leftovers, found).filter(|host| !found.unreachable.contains_key(*host)).collect();
+        let gone = lacking.into_iter().map(|host| match self.cluster.hosts.iter().any(|known| known.name == host) {
+            true => format!("{host}: some kept files have expired or were deleted"),
+            false => format!("{host}: the host has kept files, but is not among the selected hosts"),
+        });
+        found.unreachable.iter().map(|(host, reason)| format!("{host}: {reason}")).chain(gone).collect()
+    }
+
+    /// Returns the number of files and their size.
+    async fn download(
+        &self,
+        task: TaskId,
+        sources: &Sources,
+        hosts: &mut [(String, Helper)],
+        to: &Path,
+    ) -> io::Result<(u64, u64)> {
+        let mut unpackers = Vec::new();
+        let unpacker = |directory: &Path| fs::create_dir_all(directory).map(|()| Unpacker::new(directory));
+        // What a host has kept includes its checkpoint.
+        let checkpoint = sources.checkpoint.as_ref().filter(|_| sources.attempts.is_empty());
+        if let Some(archive) = sources.undelivered.as_ref().or(checkpoint) {
+            let mut unpacker = unpacker(to)?;
+            unpacker.read_all(File::open(archive)?)?;
+            unpackers.push(unpacker);
+        }
+        for (&attempt, &index) in sources.attempts.iter().rev() {
+            let mut unpacker =
+                unpacker(&if unpackers.is_empty() { to.to_owned() } else { to.join(format!("attempt-{attempt}")) })?;
+            let (name, helper) = &mut hosts[index];
+            let request = Request::SendKept { key: kept_key(self.secret), task, attempt };
+            receive_archive(helper, &request, &mut unpacker)
+                .await
+                .map_err(|error| io::Error::other(format!("{name}: {error}")))??;
+            unpackers.push(unpacker);
+        }
+        Ok(unpackers.iter().fold((0, 0), |(files, bytes), unpacker| (files + unpacker.files, bytes + unpacker.bytes)))
+    }
+}
+
+async fn list_kept(helper: &mut Helper, key: u64) -> Result<Vec<(TaskId, AttemptId)>, HelperError> {
+    helper.send(&Request::ListKept { key }).await?;
+    let mut attempts = Vec::new();
+    while let Reply::Kept(more) = helper.receive(STALL_TIMEOUT).await? {
+        attempts.extend(more);
+    }
+    Ok(attempts)
+}
+
+/// Reads the whole reply even after a local error, so that the connection stays usable.
+async fn receive_archive(
+    helper: &mut Helper,
+    request: &Request,
+    unpacker: &mut Unpacker,
+) -> Result<io::Result<()>, HelperError> {
+    helper.send(request).await?;
+    let mut unpacked = Ok(());
+    while let Reply::Data(part) = helper.receive(STALL_TIMEOUT).await? {
+        unpacked = unpacked.and_then(|()| unpacker.push(&part));
+    }
+    Ok(unpacked.and_then(|()| unpacker.finish()))
+}

@@ -1,0 +1,103 @@
+//! The outputs that are in place, which task wrote each, and the conflicts that were found.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+
+use titan_manager::journal::{Past, PlacedContent, PlacedFile};
+use titan_proto::id::{JobId, TaskId};
+
+use super::Input;
+use crate::faults::lock;
+
+/// Files that tasks have left, once they are in place. Clones share the list.
+#[derive(Debug, Clone, Default)]
+pub struct Committed(Arc<Mutex<State>>);
+
+#[derive(Debug, Default)]
+struct State {
+    by_job: BTreeMap<JobId, BTreeSet<Made>>,
+    owners: BTreeMap<Vec<u8>, (TaskId, PlacedContent)>,
+    conflicts: Vec<Conflict>,
+    /// Paths that two tasks have written.
+    contested: BTreeSet<PathBuf>,
+}
+
+/// A path. The first `anchor` bytes come before its place in a task directory.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Made {
+    path: Vec<u8>,
+    anchor: usize,
+    is_directory: bool,
+}
+
+/// An output that was saved under another name, because its path was taken.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Conflict {
+    pub task: TaskId,
+    pub path: PathBuf,
+    pub saved_as: PathBuf,
+    /// The task that wrote the path first; `None` if the file was edited locally.
+    pub other: Option<TaskId>,
+}
+
+impl Committed {
+    /// Returns the files that earlier managers have put in place.
+    pub(crate) fn of_past(past: &Past) -> Self {
+        let committed = Self::default();
+        past.placed().for_each(|(task, files)| committed.add(task, files));
+        committed
+    }
+
+    pub(crate) fn add(&self, task: TaskId, files: &[PlacedFile]) {
+        let mut state = lock(&self.0);
+        for PlacedFile { path, anchor, content } in files {
+            let is_directory = *content == PlacedContent::Folder;
+            state.by_job.entry(task.job).or_default().insert(Made {
+                path: path.clone(),
+                anchor: *anchor as usize,
+                is_directory,
+            });
+            let owner = state.owners.entry(path.clone()).or_insert((task, *content));
+            if owner.0 == task || matches!(owner.1, PlacedContent::UnchangedInput(_)) {
+                *owner = (task, *content);
+            }
+        }
+    }
+
+    /// Returns the task that wrote a path, and what it wrote.
+    pub(crate) fn owner(&self, path: &Path) -> Option<(TaskId, PlacedContent)> {
+        lock(&self.0).owners.get(path.as_os_str().as_bytes()).copied()
+    }
+
+    pub(crate) fn add_conflicts(&self, conflicts: &[Conflict]) {
+        let mut state = lock(&self.0);
+        state.contested.extend(conflicts.iter().filter(|it| it.other.is_some()).map(|it| it.path.clone()));
+        state.conflicts.extend_from_slice(conflicts);
+    }
+
+    /// Returns true if two tasks have written different files to this path.
+    pub(crate) fn is_contested(&self, path: &Path) -> bool {
+        lock(&self.0).contested.contains(path)
+    }
+
+    pub(crate) fn conflicts(&self) -> Vec<Conflict> {
+        lock(&self.0).conflicts.clone()
+    }
+
+    pub(crate) fn files(&self) -> Vec<PathBuf> {
+        let state = lock(&self.0);
+        let files = state.by_job.values().flatten().filter(|made| !made.is_directory);
+        files.map(|made| PathBuf::from(OsStr::from_bytes(&made.path))).collect()
+    }
+
+    /// Returns all files of these jobs, as inputs.
+    pub(crate) fn of(&self, jobs: &[JobId]) -> Vec<Input> {
+        let state = lock(&self.0);
+        let of_jobs = jobs.iter().filter_map(|job| state.by_job.get(job)).flatten();
+        let input = |made: &Made| Input { text: made.path.clone(), is_glob: false, anchor: made.anchor, place: None };
+        of_jobs.map(input).collect()
+    }
+}

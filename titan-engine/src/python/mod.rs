@@ -1,0 +1,176 @@
+//! Installs a project's Python environment on the hosts, before any task runs.
+//!
+//! uv resolves the dependencies on this machine. A host with uv and access to the package index installs them itself. Every other
+//! host is sent the unpacked wheels for its platform.
+//!
+//! - This file: the requests to the hosts.
+//! - `dependencies`: the project's dependency files. `uv`: runs uv. `sources`: the packages that are part of the project.
+
+mod dependencies;
+mod sources;
+mod uv;
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use futures_util::future::try_join_all;
+use titan_agent::files::archive;
+use titan_config::Error;
+use titan_config::cluster::{Host, Reach};
+use titan_manager::Condition;
+use titan_proto::files::BlobId;
+use titan_proto::helper::{Python, Reply, Request};
+use tokio::sync::mpsc;
+
+use crate::batch::Batch;
+use crate::launch::Launching;
+use crate::launch::helper::{Helper, HelperError, without_allocation};
+use crate::state::dir::BatchDir;
+pub use dependencies::Dependencies;
+use uv::Uv;
+
+/// Maximum duration of one step on a host. It may download gigabytes, or compile a package.
+const STEP_TIMEOUT: Duration = Duration::from_secs(3_600);
+/// Number of archive parts that are read ahead of the connection.
+const READ_AHEAD: usize = 64;
+
+/// Why a host has no environment.
+enum Failure {
+    /// The batch can run on the other hosts.
+    Unreachable(String),
+    Fatal(Error),
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
+        Self::Fatal(error)
+    }
+}
+
+impl From<HelperError> for Failure {
+    fn from(error: HelperError) -> Self {
+        match error {
+            HelperError::Failed(reason) => Self::Fatal(Error::asked(reason)),
+            HelperError::Lost(_) => Self::Unreachable(error.to_string()),
+        }
+    }
+}
+
+struct Installation<'a> {
+    key: BlobId,
+    dependencies: &'a Dependencies,
+    uv: Uv<'a>,
+    launching: Launching,
+    report: &'a dyn Fn(&str),
+}
+
+/// Installs the environment with this key on each host that may need it and lacks it.
+pub(crate) async fn install(
+    batch: &Batch,
+    key: BlobId,
+    directory: &BatchDir,
+    report: &dyn Fn(&str),
+) -> Result<(), Error> {
+    let dependencies = Dependencies::read(&batch.root)?;
+    let name = format!("{}-{}-venv", directory.id(), std::process::id());
+    let installation = Installation {
+        key,
+        dependencies: &dependencies,
+        uv: Uv::new(&dependencies, directory.path()),
+        launching: Launching::new(&batch.cluster, &name, Some(&directory.temporaries()))?,
+        report,
+    };
+    let install = async |(host, names): (Host, Vec<String>)| match installation.install(&host, names).await {
+        Ok(()) => Ok(()),
+        Err(Failure::Unreachable(reason)) => {
+            report(&format!("{}: cannot install the Python environment: {reason}", host.name));
+            Ok(())
+        }
+        Err(Failure::Fatal(Error { kind, problem, remedy })) => Err(Error {
+            kind,
+            problem: format!("cannot install the Python environment on {}: {problem}", host.name),
+            remedy,
+        }),
+    };
+    try_join_all(machines(batch).into_iter().map(install)).await.map(drop)
+}
+
+/// Returns the machines to install on, each with the names of the hosts that use its cache.
+fn machines(batch: &Batch) -> Vec<(Host, Vec<String>)> {
+    let jobs = || batch.jobs.iter().filter(|job| job.has_venv);
+    let is_used = |host: &&Host| jobs().any(|job| job.request.wanted.iter().all(|condition| may_hold(condition, host)));
+    let mut machines: Vec<(Host, Vec<String>)> = Vec::new();
+    for host in batch.cluster.hosts.iter().filter(is_used) {
+        let name = if let Reach::Slurm(node) = &host.reach { &node.pool } else { &host.name };
+        match machines.iter_mut().find(|(machine, _)| machine.name == *name && machine.setup == host.setup) {
+            Some((_, names)) => names.push(host.name.clone()),
+            None => machines.push((Host { name: name.clone(), ..without_allocation(host) }, vec![host.name.clone()])),
+        }
+    }
+    machines
+}
+
+/// Returns false if the cluster file rules out that a host meets a condition.
+fn may_hold(Condition { label, value, negated }: &Condition, host: &Host) -> bool {
+    let labels = host.labels.iter().map(|label| label.split_once('=').unwrap_or((label, "")));
+    let mut labels = labels.chain([("name", host.name.as_str())]);
+    let holds = labels.any(|(name, given)| name == label && value.as_ref().is_none_or(|value| value == given));
+    // Only the agent knows these labels.
+    holds != *negated || label == "os" || label == "arch"
+}
+
+impl Installation<'_> {
+    async fn install(&self, host: &Host, hosts: Vec<String>) -> Result<(), Failure> {
+        let mut helper =
+            Helper::connect(host, &self.launching).await.map_err(|error| Failure::Unreachable(error.reason))?;
+        let Reply::Pythons(pythons) =
+            helper.ask(&Request::FindPythons { setup: host.setup.clone() }, STEP_TIMEOUT).await?
+        else {
+            return Err(HelperError::unexpected().into());
+        };
+        let python = self.dependencies.choose(pythons)?;
+        let open = Request::OpenVenv { key: self.key, python: python.clone(), hosts };
+        let Reply::Missing { has_uv } = helper.ask(&open, STEP_TIMEOUT).await? else { return Ok(()) };
+        if self.key != self.dependencies.key {
+            let problem =
+                "the dependency files have changed since the batch started, and the host lacks the old environment";
+            return Err(Error::asked(problem).with_remedy("resume with --inputs new").into());
+        }
+        let lock = self.uv.lock(&python).await?;
+        let (file, version) = (self.dependencies.main_file(), version(&python));
+        (self.report)(&format!("{}: installing the packages of {file} for Python {version}", host.name));
+        let tries_itself = has_uv && !lock.has_local_wheels;
+        if !tries_itself || !install_locked(&mut helper, &lock.text).await? {
+            send(&mut helper, &self.uv.download(&python).await?).await?;
+        }
+        send(&mut helper, &lock.project_files).await?;
+        Ok(helper.ask(&Request::FinishVenv, STEP_TIMEOUT).await.map(drop)?)
+    }
+}
+
+/// Lets the host download the packages. Returns false if it cannot.
+async fn install_locked(helper: &mut Helper, lock: &str) -> Result<bool, HelperError> {
+    match helper.ask(&Request::InstallLocked { lock: lock.to_owned() }, STEP_TIMEOUT).await {
+        Err(HelperError::Failed(reason)) => {
+            tracing::info!(reason, "a host cannot install the Python packages itself");
+            Ok(false)
+        }
+        reply => reply.map(|_| true),
+    }
+}
+
+/// Sends the contents of a directory into the environment's `site-packages`.
+async fn send(helper: &mut Helper, directory: &Path) -> Result<(), Failure> {
+    let ((sender, mut parts), directory) = (mpsc::channel(READ_AHEAD), PathBuf::from(directory));
+    let pack =
+        move || archive::pack_all(&directory, &mut |part| sender.blocking_send(part).map_err(std::io::Error::other));
+    let packing = tokio::task::spawn_blocking(pack);
+    while let Some(part) = parts.recv().await {
+        helper.send(&Request::Data(part.into())).await?;
+    }
+    Ok(packing.await.map_err(Error::here)?.map_err(Error::here)?)
+}
+
+fn version(python: &Python) -> String {
+    python.version.map(|number| number.to_string()).join(".")
+}

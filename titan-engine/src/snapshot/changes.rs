@@ -1,0 +1,84 @@
+//! Finds the inputs that have changed since a batch started.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use titan_manager::journal::Past;
+
+use super::{File, Kind, Snapshot, Source, list_job};
+use crate::batch::{Batch, InputSpec};
+use crate::files::Input;
+use crate::files::contents::hash_of;
+use crate::files::listing::{self, Local, LocalKind};
+use crate::python::Dependencies;
+
+/// The paths that differ from the snapshot. Files that the batch itself has written do not count.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct InputChanges {
+    /// Files that were modified or deleted.
+    pub modified: BTreeSet<Vec<u8>>,
+    pub added: BTreeSet<Vec<u8>>,
+    /// Those of `modified` whose old content only hosts may still have.
+    pub unavailable: BTreeSet<Vec<u8>>,
+}
+
+impl Snapshot {
+    /// Compares the snapshot with the files as they are now. The error says which input cannot be read.
+    pub fn changes(&self, batch: &Batch, directory: &Path, past: &Past) -> Result<InputChanges, String> {
+        let (mut changes, outputs) = (InputChanges::default(), outputs(past));
+        for set in &self.sets {
+            let current = list_job(batch, &batch.jobs[set.jobs[0].0 as usize], Some(directory))?.files;
+            let current = current.into_iter().filter(|local| local.kind != LocalKind::Folder);
+            let mut current: BTreeMap<Vec<u8>, Local> = current.map(|local| (local.place.clone(), local)).collect();
+            for file in set.files.iter().filter(|file| file.kind != Kind::Directory) {
+                if current.remove(&file.place).is_some_and(|local| is_unchanged(file, &local)) {
+                    continue;
+                }
+                if matches!(file.kind, Kind::File { source: Source::Original(_), .. }) {
+                    changes.unavailable.insert(file.place.clone());
+                }
+                changes.modified.extend((!outputs.contains(&file.place[..])).then(|| file.place.clone()));
+            }
+            changes.added.extend(current.into_keys().filter(|place| !outputs.contains(&place[..])));
+        }
+        changes.unavailable.retain(|place| changes.modified.contains(place));
+        if let (Some(key), Ok(current)) = (self.venv, Dependencies::read(&batch.root))
+            && key != current.key
+            && changes.modified.is_empty()
+        {
+            changes.modified.insert(current.main_file().into());
+        }
+        Ok(changes)
+    }
+}
+
+fn is_unchanged(file: &File, local: &Local) -> bool {
+    match (&file.kind, &local.kind) {
+        (Kind::File { blob, stamp, .. }, LocalKind::File { stamp: now }) => {
+            stamp == now
+                || (file.mode & 0o111 == local.mode & 0o111 && hash_of(&local.path).is_ok_and(|hash| hash == *blob))
+        }
+        (Kind::Link { target }, LocalKind::Link { target: now }) => target == now,
+        _ => false,
+    }
+}
+
+fn outputs(past: &Past) -> BTreeSet<&[u8]> {
+    past.placed().flat_map(|(_, files)| files).map(|file| &file.path[..]).collect()
+}
+
+/// Returns the per-task inputs without placeholders that were modified after the batch started. They are not in the snapshot.
+pub fn modified_task_inputs(batch: &Batch, past: &Past) -> BTreeSet<Vec<u8>> {
+    let fixed = |input: &InputSpec| match input {
+        InputSpec::Path(path) if !path.has_holes() => Input::new(&path.path(&[], 1), path.has_glob()).ok(),
+        _ => None,
+    };
+    let inputs = batch.jobs.iter().filter(|job| job.service.is_none()).flat_map(|job| &job.inputs).filter_map(fixed);
+    let files = inputs.flat_map(|input| listing::list(&batch.root, &[input]).unwrap_or_default());
+    let (outputs, began_ns) = (outputs(past), past.began_ms.cast_signed().saturating_add(1).saturating_mul(1_000_000));
+    let is_modified = |local: &Local| matches!(local.kind, LocalKind::File { stamp } if stamp.changed_ns > began_ns);
+    files
+        .filter(|local| past.began_ms > 0 && is_modified(local) && !outputs.contains(&local.place[..]))
+        .map(|local| local.place)
+        .collect()
+}

@@ -1,0 +1,80 @@
+//! What the journal says about files that hosts keep because they were not downloaded.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use sha2::{Digest, Sha256};
+use titan_config::Error;
+use titan_manager::journal::{Aside, Entry, JobName};
+use titan_manager::{Lifecycle, Record};
+use titan_proto::id::{AttemptId, TaskId};
+use titan_proto::message::KeptFiles;
+
+use super::view;
+
+/// Returns the name under which hosts keep a batch's files. It does not reveal the batch's secret.
+pub(crate) fn kept_key(secret: u64) -> u64 {
+    let hash = Sha256::new().chain_update("kept").chain_update(secret.to_le_bytes()).finalize();
+    u64::from_le_bytes(*hash.first_chunk().expect("a hash is longer"))
+}
+
+/// Returns the name of a task in file names: `BATCH-NUMBER`, or `BATCH-JOB-NUMBER` if the batch has several jobs.
+pub(crate) fn file_label(batch: &str, jobs: &[JobName], task: TaskId) -> String {
+    format!("{batch}-{}", view::label(jobs, task).replace([' ', '/'], "-"))
+}
+
+/// The kept files that hosts have reported. A host that lost its connection may have more.
+#[derive(Debug, Default)]
+pub struct Leftovers {
+    pub jobs: Vec<JobName>,
+    /// Each report, with the name of its host.
+    pub reports: Vec<(String, KeptFiles)>,
+    /// The attempt that completed each task.
+    completed: BTreeMap<TaskId, Option<AttemptId>>,
+}
+
+/// Totals of the kept files.
+#[derive(Debug, Default, Clone, PartialEq, Eq)]
+pub struct LeftoverTotals {
+    pub tasks: u64,
+    pub files: u64,
+    pub bytes: u64,
+    pub hosts: BTreeSet<String>,
+    /// The path of one large file.
+    pub example: String,
+}
+
+impl Leftovers {
+    pub fn read(batch: &Path) -> Result<Self, Error> {
+        let (mut leftovers, mut host_names) = (Self::default(), Vec::new());
+        view::read(batch, |entry| match entry {
+            Entry::Began { hosts, jobs, .. } => (host_names, leftovers.jobs) = (hosts, jobs),
+            Entry::Aside { aside: Aside::KeptFiles { host, files }, .. } => {
+                leftovers.reports.push((host_names.get(host.0 as usize).cloned().unwrap_or_default(), files));
+            }
+            Entry::Manager { record: Record::Ended { end, .. }, .. } if end.state == Lifecycle::Completed => {
+                leftovers.completed.insert(end.task, end.attempt);
+            }
+            _ => {}
+        })?;
+        Ok(leftovers)
+    }
+
+    /// Returns true if another attempt has completed the task, so that this one's files are of little interest.
+    pub fn is_superseded(&self, task: TaskId, attempt: AttemptId) -> bool {
+        self.completed.get(&task).is_some_and(|counted| *counted != Some(attempt))
+    }
+
+    /// Adds up the files of all attempts that are not superseded.
+    pub fn totals(&self) -> LeftoverTotals {
+        let current = || self.reports.iter().filter(|(_, kept)| !self.is_superseded(kept.task, kept.attempt));
+        let largest = current().min_by_key(|(_, kept)| (std::cmp::Reverse(kept.bytes), kept.task));
+        LeftoverTotals {
+            tasks: current().map(|(_, kept)| kept.task).collect::<BTreeSet<_>>().len() as u64,
+            files: current().fold(0, |sum, (_, kept)| kept.files.saturating_add(sum)),
+            bytes: current().fold(0, |sum, (_, kept)| kept.bytes.saturating_add(sum)),
+            hosts: current().map(|(host, _)| host.clone()).collect(),
+            example: largest.map(|(_, kept)| kept.example.clone()).unwrap_or_default(),
+        }
+    }
+}
