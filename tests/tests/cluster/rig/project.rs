@@ -56,7 +56,7 @@ impl Project {
             .for_each(|host| assert!(host.exec_as_worker("chmod +x bin/nvidia-smi").status.success()));
         let path = "env = { PATH = '/home/worker/bin:/usr/bin:/bin' }";
         let cluster = HOSTS.map(|name| format!("[[host]]\nssh = '{name}'\nslots = 1\n{path}\n")).concat();
-        scene.write("cluster.toml", &(ClusterText::new().short_health_timeout().short_lease().text() + &cluster));
+        scene.write("cluster.toml", &(ClusterText::new().short_lease().text() + &cluster));
         let uv =
             format!("[tool.uv]\nno-index = true\nfind-links = ['{}']\npython-downloads = 'never'", wheels.display());
         scene.write(
