@@ -9,23 +9,27 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use futures_util::future::join_all;
+use sha2::{Digest, Sha256};
 use titan_agent::files::archive::Unpacker;
 use titan_config::Error;
 use titan_config::cluster::{Cluster, Host, Reach};
-use titan_config::paths::named;
+use titan_config::paths::{folder_of, named};
+use titan_proto::files::BlobId;
 use titan_proto::helper::{Reply, Request};
 use titan_proto::id::{AttemptId, TaskId};
 
 use crate::launch::Launching;
 use crate::launch::helper::{Helper, HelperError, STALL_TIMEOUT, without_allocation};
-use crate::state::dir::UNDELIVERED;
+use crate::state::dir::{FETCHED, UNDELIVERED};
 use crate::state::leftovers::{Leftovers, file_label, kept_key};
-use crate::state::{Stored, checkpoints};
+use crate::state::{Stored, checkpoints, make_folders, write_file};
 
 /// What to download, and where to.
 #[derive(Debug)]
 pub struct Fetch<'a> {
     pub batch: &'a Stored,
+    /// The directory with the batch's journal. For a detached batch, it is a snapshot.
+    pub journal: &'a Path,
     pub secret: u64,
     pub cluster: &'a Cluster,
     /// `None` selects all tasks, without the failed attempts of those that have completed.
@@ -41,9 +45,11 @@ pub struct FetchOutcome {
     pub existing: Vec<PathBuf>,
     /// Why some files are missing.
     pub problems: Vec<String>,
+    /// Whether the files of failed attempts were skipped, because their tasks have completed.
+    pub has_superseded: bool,
 }
 
-/// The directory of one task.
+/// The directory of one attempt of a task.
 #[derive(Debug)]
 pub struct FetchedTask {
     pub task: TaskId,
@@ -73,29 +79,47 @@ struct Found {
 
 impl Fetch<'_> {
     pub async fn run(self) -> Result<FetchOutcome, Error> {
-        let leftovers = Leftovers::read(&self.batch.path)?;
+        let leftovers = Leftovers::read(self.journal)?;
         let launching = Launching::new(self.cluster, &format!("fetch-{}", std::process::id()), None)?;
         let mut found = self.find(&leftovers, &launching).await;
         let mut outcome = FetchOutcome { problems: self.missing(&leftovers, &found), ..FetchOutcome::default() };
-        for (task, sources) in std::mem::take(&mut found.tasks) {
-            let directory = self.destination.join(file_label(&self.batch.id.to_string(), &leftovers.jobs, task));
+        for (task, mut sources) in std::mem::take(&mut found.tasks) {
+            let directory = self.destination.join(file_label(self.batch.id.as_str(), &leftovers.jobs, task));
+            let (record, mut fetched) = (self.record_of(&directory), String::new());
             if directory.symlink_metadata().is_ok() {
-                outcome.existing.push(directory);
-                continue;
-            }
-            // The directory gets its name only when it is complete.
-            let partial = directory.with_added_extension("partial");
-            let _ = fs::remove_dir_all(&partial);
-            let downloaded = self.download(task, &sources, &mut found.hosts, &partial).await;
-            match downloaded.and_then(|totals| fs::rename(&partial, &directory).map(|()| totals)) {
-                Ok((files, bytes)) => outcome.fetched.push(FetchedTask { task, directory, files, bytes }),
-                Err(error) => {
-                    let _ = fs::remove_dir_all(&partial);
-                    outcome.problems.push(format!("cannot fetch {}", named(&directory, &error)));
+                // A directory that an earlier download has created gets the attempts that it lacks.
+                let Ok(earlier) = fs::read_to_string(&record) else {
+                    outcome.existing.push(directory);
+                    continue;
+                };
+                sources.attempts.retain(|attempt, _| !earlier.lines().any(|line| line == attempt.to_string()));
+                (sources.checkpoint, sources.undelivered, fetched) = (None, None, earlier);
+                if sources.attempts.is_empty() {
+                    outcome.existing.push(directory);
+                    continue;
                 }
             }
+            fetched.extend(sources.attempts.keys().map(|attempt| format!("{attempt}\n")));
+            match self.download(task, &sources, &mut found.hosts, &directory).await {
+                Ok(task) => {
+                    let _ = make_folders(folder_of(&record)).and_then(|()| write_file(&record, fetched.as_bytes()));
+                    outcome.fetched.extend(task);
+                }
+                Err(error) => outcome.problems.push(format!("cannot fetch {}", named(&directory, &error))),
+            }
         }
+        outcome.has_superseded =
+            leftovers.reports.iter().any(|(_, kept)| !self.is_selected(&leftovers, kept.task, kept.attempt))
+                && self.tasks.is_none();
         Ok(outcome)
+    }
+
+    fn record_of(&self, directory: &Path) -> PathBuf {
+        let absolute = std::path::absolute(directory).unwrap_or_default();
+        self.batch
+            .path
+            .join(FETCHED)
+            .join(BlobId(Sha256::digest(absolute.as_os_str().as_encoded_bytes()).into()).to_string())
     }
 
     fn is_selected(&self, leftovers: &Leftovers, task: TaskId, attempt: AttemptId) -> bool {
@@ -163,35 +187,53 @@ impl Fetch<'_> {
         found.unreachable.iter().map(|(host, reason)| format!("{host}: {reason}")).chain(gone).collect()
     }
 
-    /// Returns the number of files and their size.
+    /// Puts the newest files into `directory` unless that exists, and each other attempt into a subdirectory of it.
     async fn download(
         &self,
         task: TaskId,
         sources: &Sources,
         hosts: &mut [(String, Helper)],
-        to: &Path,
-    ) -> io::Result<(u64, u64)> {
-        let mut unpackers = Vec::new();
-        let unpacker = |directory: &Path| fs::create_dir_all(directory).map(|()| Unpacker::new(directory));
+        directory: &Path,
+    ) -> io::Result<Vec<FetchedTask>> {
+        let mut fetched = Vec::new();
         // What a host has kept includes its checkpoint.
         let checkpoint = sources.checkpoint.as_ref().filter(|_| sources.attempts.is_empty());
         if let Some(archive) = sources.undelivered.as_ref().or(checkpoint) {
-            let mut unpacker = unpacker(to)?;
-            unpacker.read_all(File::open(archive)?)?;
-            unpackers.push(unpacker);
+            fetched.push(
+                create(task, directory.to_owned(), async |unpacker| unpacker.read_all(File::open(archive)?)).await?,
+            );
         }
         for (&attempt, &index) in sources.attempts.iter().rev() {
-            let mut unpacker =
-                unpacker(&if unpackers.is_empty() { to.to_owned() } else { to.join(format!("attempt-{attempt}")) })?;
-            let (name, helper) = &mut hosts[index];
-            let request = Request::SendKept { key: kept_key(self.secret), task, attempt };
-            receive_archive(helper, &request, &mut unpacker)
-                .await
-                .map_err(|error| io::Error::other(format!("{name}: {error}")))??;
-            unpackers.push(unpacker);
+            let to =
+                if directory.exists() { directory.join(format!("attempt-{attempt}")) } else { directory.to_owned() };
+            let ((name, helper), request) =
+                (&mut hosts[index], Request::SendKept { key: kept_key(self.secret), task, attempt });
+            let receive = async |unpacker: &mut Unpacker| {
+                receive_archive(helper, &request, unpacker)
+                    .await
+                    .map_err(|error| io::Error::other(format!("{name}: {error}")))?
+            };
+            if !to.exists() {
+                fetched.push(create(task, to, receive).await?);
+            }
         }
-        Ok(unpackers.iter().fold((0, 0), |(files, bytes), unpacker| (files + unpacker.files, bytes + unpacker.bytes)))
+        Ok(fetched)
     }
+}
+
+/// Unpacks an archive into a new directory, which gets its name only when it is complete.
+async fn create(
+    task: TaskId,
+    directory: PathBuf,
+    unpack: impl AsyncFnOnce(&mut Unpacker) -> io::Result<()>,
+) -> io::Result<FetchedTask> {
+    let partial = directory.with_added_extension("partial");
+    let _ = fs::remove_dir_all(&partial);
+    fs::create_dir_all(&partial)?;
+    let mut unpacker = Unpacker::new(&partial);
+    let created = unpack(&mut unpacker).await.and_then(|()| fs::rename(&partial, &directory));
+    created.inspect_err(|_| drop(fs::remove_dir_all(&partial)))?;
+    Ok(FetchedTask { task, directory, files: unpacker.files, bytes: unpacker.bytes })
 }
 
 async fn list_kept(helper: &mut Helper, key: u64) -> Result<Vec<(TaskId, AttemptId)>, HelperError> {

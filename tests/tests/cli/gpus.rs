@@ -60,6 +60,12 @@ fn tasks_wait_for_a_device_that_another_job_occupies_and_say_why() {
     fs::write(&processes, "GPU-aaaa, 1, /usr/bin/blender\n").unwrap();
     assert_eq!(devices(&desk, "", "--gpus 1", 1), "1 1 1 1");
 
+    let line = format!("{WITH_GPUS} $titan map --cluster c.toml --gpus 1 --env CUDA_VISIBLE_DEVICES=0 true ::: 1");
+    let mut running = Running::start(&mut desk.line(&line));
+    running.wait_for("a task is waiting for a free GPU: GPU 0 is used by blender");
+    fs::write(&processes, "").unwrap();
+    running.wait().expect(0);
+
     fs::write(&processes, "GPU-aaaa, 1, /usr/bin/blender\nGPU-bbbb, 1, python\n").unwrap();
     let line = format!("{WITH_GPUS} $titan map --cluster c.toml --gpus 1 printenv ::: CUDA_VISIBLE_DEVICES");
     let mut running = Running::start(&mut desk.line(&line));

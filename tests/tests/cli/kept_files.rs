@@ -53,19 +53,35 @@ fn the_files_and_the_output_of_a_task_survive_every_kind_of_failure() {
 
 #[test]
 fn an_interrupted_task_leaves_its_files_and_its_output() {
+    for options in ["", "--sync", "--sync --detach"] {
+        let desk = desk();
+        let line =
+            format!("$titan map --cluster c.toml {options} -s 'echo {{}} > model; echo printed; sleep 600' ::: a");
+        let mut running = Running::start(&mut batches::line(&desk, &line));
+        wait_until(PATIENCE, "the task has printed", || desk.run("logs map 1").text() == "printed\n");
+        if options.contains("--detach") {
+            running.wait().expect(0);
+            desk.run("cancel map").expect(0);
+        } else {
+            running.signal(Signal::INT);
+            running.wait().says("kept 1 file (2 B) of 1 task on alpha: model");
+        }
+        desk.run("fetch map").expect(0);
+        assert_eq!(desk.text(&format!("{}-1/model", id(&desk))), "a\n", "{options}");
+        assert_eq!(desk.run("logs map 1").expect(0).text(), "printed\n", "{options}");
+    }
+}
+
+#[test]
+fn a_second_fetch_adds_the_new_attempts() {
     let desk = desk();
-    let started = desk.path("started");
-    let line = format!(
-        "$titan map --cluster c.toml -s 'echo {{}} > model; echo printed; touch {}; sleep 600' ::: a",
-        started.display()
-    );
-    let mut running = Running::start(&mut batches::line(&desk, &line));
-    wait_until(PATIENCE, "the task has started", || started.exists());
-    running.signal(Signal::INT);
-    running.wait().says("kept 1 file (2 B) of 1 task on alpha: model");
+    desk.sh("$titan map --cluster c.toml -s 'echo {} > model; exit 1' ::: a").expect(1);
+    desk.run("clean --dry-run --cluster c.toml").expect(0).says("left 1 file on its hosts");
     desk.run("fetch map").expect(0);
-    assert_eq!(desk.text(&format!("{}-1/model", id(&desk))), "a\n");
-    assert_eq!(desk.run("logs map 1").expect(0).text(), "printed\n");
+    desk.run("resume --retry-failed").expect(1);
+    let batch = id(&desk);
+    assert_eq!(desk.run("fetch map").expect(0).text(), format!("{batch}-1/attempt-2-1  1 file, 2 B\n"));
+    assert_eq!(desk.run("fetch map").expect(0).text(), "");
 }
 
 #[test]

@@ -178,7 +178,7 @@ fn a_batch_file_has_the_same_keys() {
     let desk = project();
     let file = "[defaults]\nsync = true\nexclude = ['pkg']\n\
         [[job]]\nname = 'train'\narray = { n = [1, 2] }\nshared_inputs = ['.env']\nshell = 'test ! -e pkg && cat .env > results/{n}'\n\
-        [[job]]\nname = 'sum'\ninputs = [{ job = 'train' }]\nshell = 'cat results/* > results/sum'\n";
+        [[job]]\nname = 'sum'\nafter = ['train']\nshell = 'cat results/* > results/sum'\n";
     desk.write("jobs.toml", file);
     desk.run("batch jobs.toml --cluster c.toml").expect(0).says("syncing");
     assert_eq!(desk.text("results/sum"), ".env.env");
@@ -192,4 +192,29 @@ fn a_batch_file_has_the_same_keys() {
         .says("exclude has no effect without sync")
         .says("a whole number of GPUs")
         .says("checkpoint '../x' must be a relative path");
+}
+
+#[test]
+fn a_file_that_the_task_never_saw_is_backed_up_before_it_is_replaced() {
+    let desk = project();
+    let outcome =
+        desk.sh("$titan map --cluster c.toml --sync -s 'echo {} | tee run.sh >> results/old' ::: new").expect(0);
+    outcome.says("tasks replaced local files that were not sent to them: results/old\n");
+    assert_eq!(desk.text("results/old"), "new\n");
+    assert_eq!(std::fs::read(batches::newest(&desk).join("replaced/results/old")).unwrap(), b"results/old");
+}
+
+#[test]
+fn likely_mistakes_are_named() {
+    let desk = project();
+    desk.run("map --sync --checkpoint pkg true ::: a")
+        .expect(0)
+        .says("every task starts from the local checkpoint pkg");
+    desk.run("map --checkpoint typo false ::: a")
+        .expect(1)
+        .says("cannot save checkpoint typo: the task has not created it");
+    desk.write(".venv/bin/python", "");
+    desk.run("map --sync .venv/bin/python ::: a").expect(2).says("add --venv");
+    desk.write(".titanignore", b"\xff\xfes\0\n\0");
+    desk.run("map --sync true ::: a").expect(2).says("'.titanignore' is encoded in UTF-16");
 }

@@ -51,13 +51,13 @@ fn the_project_is_imported_from_the_tasks_own_copy() {
             "[project]\nname = 'my-app'\nversion = '3'\ndependencies = ['greet<2']\nscripts.app = 'app:main'\n{build}"
         ),
     );
-    for (word, prepare) in [("first", "true"), ("second", "uv lock")] {
+    for (word, prepare) in [("first", "true"), ("second", "uv lock && echo 3.99 > .python-version")] {
         let code = format!(
             "import greet, importlib.metadata as m\ndef main(): greet.main(); print('{word}', m.version('my-app'))"
         );
         desk.write("src/app/__init__.py", code);
         assert_eq!(
-            desk.sh(&format!("{prepare} && {MAP} -n0 app ::: 1")).expect(0).text(),
+            desk.sh(&format!("{prepare} && {MAP} --setup app -n0 app ::: 1")).expect(0).text(),
             format!("greet 1\n{word} 3\n")
         );
     }

@@ -36,8 +36,8 @@ pub(super) struct Store {
     /// Folder for contents that this agent is still writing. It goes with the agent.
     incoming: PathBuf,
     max_bytes: u64,
-    /// Size of all contents in bytes, as far as this agent knows.
-    bytes: u64,
+    /// Size of all contents in bytes, as far as this agent knows. It is measured when the first one is added.
+    bytes: Option<u64>,
     /// Size at which blobs are evicted next. It exceeds the limit while the blobs in use do.
     evicts_at_bytes: u64,
     /// Contents that this agent has found to be whole.
@@ -87,22 +87,16 @@ impl Store {
     /// Opens the store in that folder. The folder and its parent are made if they aren't there, and must be this user's alone.
     pub(super) fn open(folder: PathBuf, max_bytes: u64) -> io::Result<Self> {
         let incoming = folder.join(incoming_name(std::process::id()));
-        let mut store =
-            Self { folder, incoming, max_bytes, bytes: 0, evicts_at_bytes: max_bytes, verified: BTreeSet::new() };
+        let store =
+            Self { folder, incoming, max_bytes, bytes: None, evicts_at_bytes: max_bytes, verified: BTreeSet::new() };
         store.make_folders()?;
-        for entry in store.entries()? {
-            let Ok(data) = entry.metadata() else { continue };
-            let is_temporary = entry.file_name().as_encoded_bytes().starts_with(b".");
-            if is_temporary && age(&data) > ABANDONED_SPAN {
-                let _ = fs::remove_file(entry.path());
-            } else if !is_temporary {
-                store.bytes += data.len();
-            }
-        }
         // These folders belong to agents whose watchers have died too.
         for folder in fs::read_dir(&store.folder)?.flatten() {
             let is_incoming = folder.file_name().as_encoded_bytes().starts_with(INCOMING.as_bytes());
             if is_incoming && folder.metadata().is_ok_and(|data| age(&data) > ABANDONED_SPAN) {
+                let files = fs::read_dir(folder.path()).into_iter().flatten().flatten();
+                let is_abandoned = |file: &DirEntry| file.metadata().is_ok_and(|data| age(&data) > ABANDONED_SPAN);
+                files.filter(is_abandoned).for_each(|file| drop(fs::remove_file(file.path())));
                 let _ = fs::remove_dir(folder.path());
             }
         }
@@ -166,16 +160,18 @@ impl Store {
         fs::rename(&incoming.path, path)?;
         incoming.is_kept = true;
         self.verified.insert(incoming.id);
-        self.bytes += incoming.bytes;
-        if self.bytes > self.evicts_at_bytes {
-            self.evict(in_use)?;
+        self.bytes = self.bytes.map(|bytes| bytes + incoming.bytes);
+        if self.bytes.is_none_or(|bytes| bytes > self.evicts_at_bytes) {
+            let bytes = self.evict(in_use)?;
+            self.bytes = Some(bytes);
             // Each eviction reads the whole directory, so one that frees too little is not repeated for every blob.
-            self.evicts_at_bytes = self.max_bytes.max(self.bytes + self.max_bytes / 16);
+            self.evicts_at_bytes = self.max_bytes.max(bytes + self.max_bytes / 16);
         }
         Ok(true)
     }
 
-    fn evict(&mut self, in_use: impl Fn(BlobId) -> bool) -> io::Result<()> {
+    /// Removes blobs until the store is within its limit, and returns its size.
+    fn evict(&mut self, in_use: impl Fn(BlobId) -> bool) -> io::Result<u64> {
         let mut found: Vec<(SystemTime, u64, BlobId)> = Vec::new();
         for entry in self.entries()? {
             if let (Some(id), Ok(data)) = (parse(entry.file_name().as_encoded_bytes()), entry.metadata()) {
@@ -183,9 +179,9 @@ impl Store {
             }
         }
         found.sort();
-        self.bytes = found.iter().map(|(_, bytes, _)| bytes).sum();
+        let mut total: u64 = found.iter().map(|(_, bytes, _)| bytes).sum();
         for (used, bytes, id) in found {
-            if self.bytes <= self.max_bytes {
+            if total <= self.max_bytes {
                 break;
             }
             // Another machine's clock may have written that time: a time in the future counts as recent.
@@ -193,10 +189,10 @@ impl Store {
             let is_own = self.verified.contains(&id);
             if !in_use(id) && (is_own || !is_recent) && fs::remove_file(path_of(&self.folder, id)).is_ok() {
                 self.verified.remove(&id);
-                self.bytes -= bytes;
+                total -= bytes;
             }
         }
-        Ok(())
+        Ok(total)
     }
 }
 

@@ -142,9 +142,15 @@ impl Gpus {
             if let Some(assignment) = self.try_assign(wish, &survey, &allowed, variables) {
                 return Ok(assignment);
             }
-            let is_occupied = |id: &String| survey.occupied.contains_key(&canonical(&survey.inventory, id));
-            if wish.skips_occupied && allowed.ids.iter().any(is_occupied) && started.elapsed() > OCCUPIED_TIMEOUT {
-                return Err(Outcome::Failed { reason: String::new(), fault: Fault::Busy, result: None });
+            let occupant =
+                |id: &String| Some(format!("GPU {id} {}", survey.occupied.get(&canonical(&survey.inventory, id))?));
+            if let Some(reason) = allowed
+                .ids
+                .iter()
+                .find_map(occupant)
+                .filter(|_| wish.skips_occupied && started.elapsed() > OCCUPIED_TIMEOUT)
+            {
+                return Err(Outcome::Failed { reason, fault: Fault::Busy, result: None });
             }
             thread::sleep(POLL_INTERVAL);
         }

@@ -111,7 +111,9 @@ impl Periodic {
         let Ok(mut saver) = self.thread.join() else { return Saved::default() };
         let last = state(&saver.root, &saver.checkpoint);
         let has_changed = last != self.initial;
-        if saves {
+        if saves && last.is_empty() {
+            saver.warn("the task has not created it");
+        } else if saves {
             saver.save(last, || false);
         }
         Saved { sent_bytes: saver.sent_bytes, has_changed }

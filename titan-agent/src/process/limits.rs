@@ -7,7 +7,7 @@ use std::fs;
 use std::sync::{Arc, Mutex, OnceLock};
 
 use titan_proto::command::{CommandJob, GPU_RESOURCE, WHOLE_GPU};
-use titan_proto::message::Outcome;
+use titan_proto::message::{Fault, Outcome};
 
 use super::Attempt;
 use super::cgroup::{Cgroups, TaskCgroup};
@@ -60,7 +60,11 @@ impl Shares {
         };
         let variable = |name: &str| environment.get(name).map(|value| value.to_string_lossy().into_owned());
         let gpus = (wish.thousandths > 0).then(|| self.gpus.assign(wish, &variable, &attempt.here.host, is_stopped));
-        let gpus = gpus.transpose()?;
+        let gpus = gpus.transpose().inspect_err(|outcome| {
+            if let Outcome::Failed { reason, fault: Fault::Busy, .. } = outcome {
+                attempt.warn(format!("a task is waiting for a free GPU: {reason}"));
+            }
+        })?;
         let mut share = self.take_counted(job);
         share.gpus = gpus;
         Ok(share)

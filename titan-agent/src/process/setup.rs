@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use titan_proto::command::{SETUP_CHECK, SETUP_DIRECTORY, VENV_DIRECTORY};
+use titan_proto::command::{PROJECT_DIRECTORY, SETUP_CHECK, SETUP_DIRECTORY, VENV_DIRECTORY};
 use titan_proto::message::{Fault, Outcome};
 
 use super::environment::{Environment, Inherited};
@@ -104,7 +104,9 @@ fn run(attempt: &Attempt, setup: &[u8], stopped: &PipeReader) -> Result<Inherite
         environment.set(VENV_DIRECTORY, venv::find(key, &attempt.here.host).ok_or_else(|| failure(attempt, missing))?);
     }
     if attempt.job.spec.setup_has_inputs {
-        environment.set(SETUP_DIRECTORY, copy_inputs(attempt)?);
+        let copy = copy_inputs(attempt)?;
+        attempt.job.spec.venv.iter().for_each(|_| environment.set(PROJECT_DIRECTORY, &copy));
+        environment.set(SETUP_DIRECTORY, copy);
     }
     let program = program(attempt, &environment, &script, stderr).map_err(cannot)?;
     let process = program.spawn().map_err(|error| cannot(error.into()))?;

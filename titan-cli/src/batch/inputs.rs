@@ -7,13 +7,14 @@ use titan_config::pattern::shell;
 use titan_config::text::{counted, printable};
 use titan_config::units::human_size;
 use titan_engine::batch::{Batch, Job, Kind};
-use titan_engine::files::listing;
+use titan_engine::files::listing::{self, Local, LocalKind};
 use titan_engine::files::project::SharedFiles;
 use titan_engine::snapshot::{self, InputChanges, Snapshot};
 use titan_engine::state::dir::BatchDir;
 use titan_engine::tasks::spec::workdir;
 use titan_manager::journal::Past;
 use titan_proto::command::Workdir;
+use titan_proto::files::parents;
 
 use crate::exit::{self, Failure};
 use crate::progress::announce;
@@ -64,6 +65,17 @@ fn describe(job: &Job, SharedFiles { files, left_out }: &SharedFiles) -> Vec<Str
             if left_out.is_empty() { String::new() } else { format!("; leaving out {}", named(left_out.iter())) };
         lines.push(format!("syncing {} ({}){left_out}", counted(count as u64, "file"), human_size(bytes)));
     }
+    let checkpoint = job.checkpoint.as_ref().filter(|it| !it.path.has_holes()).and_then(|it| it.place(&[], 1).ok());
+    let is_sent = |place: &Vec<u8>| {
+        let is_inside = |local: &Local| parents(&local.place).chain([&local.place[..]]).any(|above| above == place);
+        files.iter().any(|local| local.kind != LocalKind::Folder && is_inside(local))
+    };
+    if let Some(place) = checkpoint.filter(is_sent) {
+        lines.push(format!(
+            "every task starts from the local checkpoint {}; to start afresh, delete or exclude it",
+            named([&place].into_iter())
+        ));
+    }
     let links: Vec<&Vec<u8>> = files.iter().filter(|local| local.is_outer_link()).map(|local| &local.place).collect();
     if !links.is_empty() {
         lines
@@ -73,7 +85,7 @@ fn describe(job: &Job, SharedFiles { files, left_out }: &SharedFiles) -> Vec<Str
 }
 
 /// Names the first few paths, the outermost first.
-fn named<'p>(paths: impl Iterator<Item = &'p Vec<u8>>) -> String {
+pub(super) fn named<'p>(paths: impl Iterator<Item = &'p Vec<u8>>) -> String {
     let mut paths: Vec<&Vec<u8>> = paths.collect();
     paths.sort_by_cached_key(|path| path.split(|byte| *byte == b'/').filter(|name| !name.is_empty()).count());
     let names: Vec<String> =

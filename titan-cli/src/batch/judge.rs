@@ -117,6 +117,7 @@ impl Judged {
             progress.tell(&format!("error: some tasks were not run: {problem}\n  hint: {remedy}"));
         }
         misplaced.conflict_lines(&progress.names).iter().for_each(|line| progress.tell(line));
+        misplaced.replaced_line().iter().for_each(|line| progress.say(line));
         misplaced.kept_lines(&to_batch(running, "fetch")).iter().for_each(|lines| progress.say(lines));
         progress.clear();
         if running.batch.printing.json && self.code != exit::BROKEN_PIPE {

@@ -1,10 +1,16 @@
 //! Reports the files of a batch that are not at their paths: those that hosts have kept, and those that were saved under other names.
 
+use std::collections::BTreeSet;
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::path::PathBuf;
+
 use serde_json::{Value, json};
+use titan_agent::files::archive;
 use titan_config::text::{counted, printable};
 use titan_config::units::human_size;
 use titan_engine::files::Conflict;
-use titan_engine::state::dir::{BatchDir, UNDELIVERED};
+use titan_engine::state::dir::{BatchDir, REPLACED, UNDELIVERED};
 use titan_engine::state::leftovers::{LeftoverTotals, Leftovers};
 use titan_engine::tally::names::Names;
 
@@ -17,6 +23,8 @@ pub(crate) struct Misplaced {
     /// Number of tasks whose outputs could not be written here.
     undelivered: u64,
     conflicts: Vec<Conflict>,
+    /// The directory with the previous versions of replaced files, and their paths.
+    replaced: (PathBuf, Vec<Vec<u8>>),
 }
 
 impl Misplaced {
@@ -28,7 +36,10 @@ impl Misplaced {
             kept = Leftovers::read(directory.path()).map(|leftovers| leftovers.totals()).unwrap_or_default();
         }
         let undelivered = std::fs::read_dir(directory.path().join(UNDELIVERED)).map_or(0, Iterator::count) as u64;
-        Self { kept, undelivered, conflicts }
+        let (backups, mut paths) = (directory.path().join(REPLACED), BTreeSet::new());
+        let _ = archive::list(&backups, b"", &mut paths);
+        let paths = paths.into_iter().filter(|path| backups.join(OsStr::from_bytes(path)).is_file()).collect();
+        Self { kept, undelivered, conflicts, replaced: (backups, paths) }
     }
 
     /// Describes what `fetch`, a command line, would download.
@@ -53,6 +64,12 @@ impl Misplaced {
             ));
         }
         (!lines.is_empty()).then(|| format!("{}\n  download with: {fetch}", lines.join("\n")))
+    }
+
+    pub(super) fn replaced_line(&self) -> Option<String> {
+        let (backups, paths) = &self.replaced;
+        let (names, backups) = (super::inputs::named(paths.iter()), printable(&backups.to_string_lossy()));
+        (!paths.is_empty()).then(|| format!("titan: tasks replaced local files that were not sent to them: {names}\n  the previous versions are in {backups}"))
     }
 
     pub(super) fn conflict_lines(&self, names: &Names) -> Vec<String> {

@@ -248,7 +248,26 @@ fn sorted(entries: Vec<Entry>, order: &[usize]) -> Vec<Entry> {
             }
         }
     }
+    (0..sorted.len()).for_each(|number| inherit_outputs(&mut sorted, number));
     sorted
+}
+
+/// Gives a synced job the outputs of all jobs that finish before it, as if they had run in the same directory.
+fn inherit_outputs(entries: &mut [Entry], number: usize) {
+    let job = &entries[number].job;
+    let mut pending: Vec<JobId> =
+        job.after.iter().filter(|after| job.sync.is_some() && !after.each).map(|after| after.job).collect();
+    let mut earlier = BTreeSet::new();
+    while let Some(next) = pending.pop() {
+        if earlier.insert(next) {
+            pending.extend(entries[next.0 as usize].job.after.iter().map(|after| after.job));
+        }
+    }
+    earlier.retain(|of| {
+        let other = &entries[of.0 as usize].job;
+        other.returns_files() && other.service.is_none() && !job.inputs.contains(&InputSpec::OfJob(*of))
+    });
+    entries[number].job.inputs.extend(earlier.into_iter().map(InputSpec::OfJob));
 }
 
 /// Outputs of all jobs, with the jobs that make them.

@@ -1,11 +1,13 @@
 //! `titan cancel`: ends a batch for good, whether or not a titan process is running it.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
 use serde_json::json;
+use titan_manager::journal::{Aside, Entry};
 use titan_manager::{End, Verdict};
 use titan_proto::id::Epoch;
 
@@ -17,6 +19,7 @@ use crate::batch::detached;
 use crate::exit::{self, Failure};
 use crate::json;
 use crate::options::StateArgs;
+use crate::snapshot::snapshot_of;
 use titan_config::Error;
 use titan_config::cluster::Host;
 use titan_config::text::printable;
@@ -25,9 +28,10 @@ use titan_engine::driver::handshake::{read_hello, rendezvous_name, shut_down_age
 use titan_engine::launch::{Launching, launcher_for};
 use titan_engine::request::Request;
 use titan_engine::state::detached::Detached;
-use titan_engine::state::dir::{Conclusion, Opened};
+use titan_engine::state::dir::{BatchDir, Conclusion, Opened};
 use titan_engine::state::ended::{BatchState, EndMark};
-use titan_engine::state::{Store, Stored, now_ms};
+use titan_engine::state::leftovers::Leftovers;
+use titan_engine::state::{Store, Stored, kept, now_ms, view};
 use tokio::time::{sleep, timeout};
 
 /// Cancel a batch and stop its running tasks; a cancelled batch cannot be resumed
@@ -111,6 +115,9 @@ fn release_if_empty(store: &Store, batch: &Stored, end: &EndMark) -> Result<bool
     }
     // If a download has the directory open, it does the same.
     let Ok(opened) = store.open_shared(batch, &legacy_format::convert_hosts) else { return Ok(false) };
+    if let Some(snapshot) = snapshot_of(batch)? {
+        keep_interrupted_output(&snapshot.path, &opened.directory)?;
+    }
     let &EndMark { verdict, exit_code, state, at_ms } = end;
     let concluded =
         opened.directory.conclude(Conclusion { verdict, exit_code, is_final: true, state, ended_at_ms: Some(at_ms) });
@@ -118,6 +125,22 @@ fn release_if_empty(store: &Store, batch: &Stored, end: &EndMark) -> Result<bool
     titan_engine::runtime::block_on(async {
         detached::release(batch, &detached).await;
         Ok(false)
+    })
+}
+
+/// Takes from the snapshot of a detached batch what `titan logs` and `titan fetch` need to know about interrupted tasks.
+fn keep_interrupted_output(snapshot: &Path, directory: &BatchDir) -> Result<(), Error> {
+    let known = Leftovers::read(directory.path())?.reports;
+    view::read(snapshot, |entry| match &entry {
+        Entry::Aside { aside: Aside::InVain { attempt, .. }, .. }
+            if kept::move_discarded(snapshot, directory.path(), *attempt) =>
+        {
+            directory.journal().append([entry], None);
+        }
+        Entry::Aside { aside: Aside::KeptFiles { files, .. }, .. } if !known.iter().any(|(_, kept)| kept == files) => {
+            directory.journal().append([entry], None);
+        }
+        _ => {}
     })
 }
 

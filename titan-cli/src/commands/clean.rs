@@ -12,12 +12,14 @@ use crate::host_selection::{HostOptions, HostSelection, Surroundings};
 use crate::json;
 use crate::options::StateArgs;
 use crate::tell::{print, to_stderr};
-use titan_config::text::printable;
+use titan_config::text::{counted, printable};
 use titan_config::units::human_size;
 use titan_control::client::Client;
 use titan_engine::launch::{LaunchError, bootstrap, launcher_for};
 use titan_engine::state::detached::Detached;
+use titan_engine::state::dir::FETCHED;
 use titan_engine::state::ended::EndMark;
+use titan_engine::state::leftovers::Leftovers;
 use titan_engine::state::{Store, Stored, lock};
 
 /// Remove finished batches, and clear Titan's caches on the hosts
@@ -98,6 +100,12 @@ fn remove_batches(store: &Store, removes: bool) -> Vec<Gone> {
             .state
             .word();
         let bytes = size_of(&batch.path);
+        let kept = Leftovers::read(&batch.path).map(|leftovers| leftovers.totals().files).unwrap_or(0);
+        if kept > 0 && !batch.path.join(FETCHED).exists() {
+            let (id, files, outcome) =
+                (&batch.id, counted(kept, "file"), if removes { "can no longer" } else { "could no longer" });
+            to_stderr(&format!("titan: batch {id} left {files} on its hosts, which {outcome} be fetched"));
+        }
         let is_gone = !removes || fs::remove_dir_all(&batch.path).is_ok();
         is_gone.then_some(Gone { batch, bytes, state })
     });

@@ -47,7 +47,8 @@ Examples:
   titan fetch k3f9      Download the kept files of batch k3f9, into one directory per task
   titan fetch k3f9 17   Download those of task 17, including its failed attempts
 
-The directories are created in the current directory. Existing ones are not changed.
+The directories are created in the current directory. An existing one only gets a subdirectory
+for each attempt that it lacks.
 Hosts keep files for 14 days, up to 10 GiB each.
 
 Exit codes: 0 if everything was downloaded, 1 if a host or a file is unavailable.";
@@ -60,7 +61,7 @@ pub(super) fn run(args: &FetchArgs) -> Result<u8, Failure> {
         false => hosts_of(&specification.batch),
     };
     let snapshot = snapshot_of(&stored)?;
-    let batch = seen_in(stored, snapshot.as_ref());
+    let batch = seen_in(stored.clone(), snapshot.as_ref());
     let tasks = args.task.as_deref().map(|word| {
         let mut past = Past::default();
         view::read(&batch.path, |entry| past.add(entry, true))?;
@@ -69,7 +70,8 @@ pub(super) fn run(args: &FetchArgs) -> Result<u8, Failure> {
         Ok::<_, Failure>(indices.map(|index| TaskId { index, ..task }).collect())
     });
     let fetch = Fetch {
-        batch: &batch,
+        batch: &stored,
+        journal: &batch.path,
         secret: specification.secret,
         cluster: &cluster,
         tasks: tasks.transpose()?,
@@ -97,7 +99,10 @@ fn hosts_of(batch: &Batch) -> Cluster {
     cluster
 }
 
-fn print_text(FetchOutcome { fetched, existing, problems }: &FetchOutcome, batch: &str) -> Result<u8, Failure> {
+fn print_text(
+    FetchOutcome { fetched, existing, problems, has_superseded }: &FetchOutcome,
+    batch: &str,
+) -> Result<u8, Failure> {
     let shown = |path: &Path| printable(&path.to_string_lossy());
     for FetchedTask { directory, files, bytes, .. } in fetched {
         print(format!("{}  {}, {}\n", shown(directory), counted(*files, "file"), human_size(*bytes)))?;
@@ -105,12 +110,16 @@ fn print_text(FetchOutcome { fetched, existing, problems }: &FetchOutcome, batch
     existing.iter().for_each(|path| to_stderr(&format!("titan: skipping {}: it already exists", shown(path))));
     problems.iter().for_each(|problem| to_stderr(&format!("error: {}", printable(problem))));
     if fetched.is_empty() && existing.is_empty() && problems.is_empty() {
-        to_stderr(&format!("titan: nothing to download: found no kept files of batch {batch}"));
+        let why = match has_superseded {
+            true => "only failed attempts of completed tasks have left files; to get them, name the task".to_owned(),
+            false => format!("found no kept files of batch {batch}"),
+        };
+        to_stderr(&format!("titan: nothing to download: {why}"));
     }
     Ok(exit::SUCCESS)
 }
 
-fn print_json(FetchOutcome { fetched, existing, problems }: &FetchOutcome) -> Result<u8, Failure> {
+fn print_json(FetchOutcome { fetched, existing, problems, .. }: &FetchOutcome) -> Result<u8, Failure> {
     let task = |FetchedTask { task, directory, files, bytes }: &FetchedTask| json!({ "job": task.job.0, "task": task.index, "directory": directory.to_string_lossy(), "files": files, "bytes": bytes });
     let existing: Vec<_> = existing.iter().map(|path| path.to_string_lossy()).collect();
     json::print(

@@ -63,6 +63,10 @@ pub fn list(root: &Path, excludes: Option<&[String]>, base: &[Input], own: &[Pat
     Ok(SharedFiles { files: files.into_values().collect(), left_out })
 }
 
+fn is_utf16(path: &Path) -> bool {
+    path.is_file() && fs::read(path).is_ok_and(|text| matches!(text[..], [0xff, 0xfe, ..] | [0xfe, 0xff, ..]))
+}
+
 type Listed = (BTreeMap<Vec<u8>, Local>, Vec<Vec<u8>>);
 
 fn list_project(root: &Path, excludes: Gitignore, own: &[PathBuf]) -> Result<Listed, String> {
@@ -104,6 +108,12 @@ fn list_project(root: &Path, excludes: Gitignore, own: &[PathBuf]) -> Result<Lis
             // Like git, Titan skips a pattern that is invalid.
             _ => continue,
         };
+        if [IGNORE_FILE, ".gitignore"].iter().any(|name| entry.file_name() == *name) && is_utf16(entry.path()) {
+            return Err(format!(
+                "'{}' is encoded in UTF-16, so its patterns have no effect: save it as UTF-8",
+                shown(&place_of(entry.path()))
+            ));
+        }
         let Some(local) = describe(entry.path())? else { continue };
         directories.extend((local.kind == LocalKind::Folder).then(|| local.path.clone()));
         files.insert(local.place.clone(), local);

@@ -29,7 +29,7 @@ pub struct Dependencies {
     pub(super) root: PathBuf,
     /// The files that uv resolves. There is at least one.
     pub(super) files: Vec<&'static str>,
-    requires_python: Option<VersionSpecifiers>,
+    pub(super) requires_python: Option<VersionSpecifiers>,
     /// The leading numbers of the preferred Python version.
     pinned: Vec<u32>,
 }
@@ -49,7 +49,9 @@ impl Dependencies {
             let problem = format!(
                 "cannot build a Python environment: found no {LOCK}, {REQUIREMENTS} or {PROJECT} with a [project] table"
             );
-            return Err(Error::asked(format!("{problem} in {}", root.display())));
+            let remedy =
+                format!("export the dependencies to {REQUIREMENTS}, for example with 'pip freeze' or 'poetry export'");
+            return Err(Error::asked(format!("{problem} in {}", root.display())).with_remedy(remedy));
         }
         let requires_python = project.get("project").and_then(|project| project.get("requires-python")?.as_str());
         let invalid = |error| {

@@ -90,7 +90,10 @@ impl<'a> Uv<'a> {
     async fn resolve(&self, platform: &Platform) -> Result<String, Error> {
         let (files, format) = (&self.dependencies.files[..], ["--format", "pylock.toml", "--no-header"]);
         if files == [LOCK] {
-            return self.run(&[&["export", "--locked"], &format[..]].concat()).await;
+            // The version in .python-version need not exist on this machine.
+            let python =
+                self.dependencies.requires_python.as_ref().map_or_else(|| "any".to_owned(), ToString::to_string);
+            return self.run(&[&["export", "--locked", "--python", &python], &format[..]].concat()).await;
         }
         let compile = [&["pip", "compile"], files, &format, &options(platform)].concat();
         // Older versions with wheels are preferred to newer ones that the host would have to build.

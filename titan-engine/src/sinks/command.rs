@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use std::{fs, io};
 
@@ -102,8 +102,14 @@ impl CommandSink {
             kept.retire(task, None, true);
         }
         let (committed, batch) = (outlet.committed.clone(), outlet.directory.id().to_string());
-        let conflicts =
-            Conflicts { committed, batch, job_names: Arc::clone(&outlet.job_names), began_ms: outlet.began_ms };
+        let conflicts = Conflicts {
+            committed,
+            batch,
+            job_names: Arc::clone(&outlet.job_names),
+            began_ms: outlet.began_ms,
+            directory: outlet.directory.path().to_owned(),
+            snapshot: OnceLock::new(),
+        };
         Ok(Self {
             undelivered: outlet.directory.path().join(UNDELIVERED),
             hosts: Arc::clone(outlet.hosts),

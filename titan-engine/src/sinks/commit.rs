@@ -135,6 +135,10 @@ impl Committer {
             for file in &mut pending {
                 // This comes right before the rename, so that an edit made meanwhile is seen.
                 conflicts.extend(self.resolve((task, files.is_synced), file));
+                if file.temporary.is_some() && files.outputs == [Output::everything()] {
+                    let saved = self.conflicts.back_up(&self.root, task, &file.target, file.content());
+                    saved.map_err(|error| named(&file.target, &error))?;
+                }
                 self.put(file).map_err(|error| named(&file.target, &error))?;
             }
             // The innermost folders come first, since what is put into a folder changes its time.

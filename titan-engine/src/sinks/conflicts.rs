@@ -1,12 +1,12 @@
 //! Decides what happens to an output whose path is taken: by another task of the batch, or by a local edit. Both versions survive.
 
 use std::ffi::OsStr;
-use std::fs;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
+use std::{fs, io};
 
-use titan_config::paths::at;
+use titan_config::paths::{at, folder_of};
 use titan_manager::journal::{JobName, PlacedContent};
 use titan_proto::files::{Entry, EntryKind};
 use titan_proto::id::TaskId;
@@ -14,7 +14,10 @@ use titan_proto::id::TaskId;
 use crate::files::contents::hash_of;
 use crate::files::listing::Stamp;
 use crate::files::{Committed, Conflict};
+use crate::snapshot::Snapshot;
+use crate::state::dir::REPLACED;
 use crate::state::leftovers::file_label;
+use crate::state::{disk, make_folders};
 
 /// Maximum length of a file name.
 const MAX_NAME_BYTES: usize = 255;
@@ -27,6 +30,9 @@ pub(crate) struct Conflicts {
     pub(crate) job_names: Arc<[JobName]>,
     /// When the batch started. `None` on a host, where nobody edits files.
     pub(crate) began_ms: Option<u64>,
+    /// The batch directory, and its snapshot once that was needed.
+    pub(crate) directory: PathBuf,
+    pub(crate) snapshot: OnceLock<Snapshot>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -86,6 +92,26 @@ impl Conflicts {
             }
         };
         if is_ours { Resolution::Write } else { rename(None) }
+    }
+
+    /// Saves a local file that a synced task is about to replace without having seen it. The task may have meant to append to it.
+    pub(super) fn back_up(&self, root: &Path, task: TaskId, target: &Path, content: PlacedContent) -> io::Result<()> {
+        let (place, backup) = (at(root, target), self.directory.join(REPLACED).join(target));
+        let is_older = self.began_ms.is_some() && self.committed.owner(target).is_none();
+        if !is_older || !fs::symlink_metadata(&place).is_ok_and(|metadata| metadata.is_file()) || backup.exists() {
+            return Ok(());
+        }
+        let snapshot = self.snapshot.get_or_init(|| Snapshot::read(&self.directory).unwrap_or_default());
+        if snapshot.has_files_at(task.job, target.as_os_str().as_bytes())
+            || hash_of(&place).is_ok_and(|hash| PlacedContent::File(hash) == content)
+        {
+            return Ok(());
+        }
+        make_folders(folder_of(&backup))?;
+        let copy = || {
+            fs::copy(&place, &backup).and_then(|_| disk::sync(&backup)).inspect_err(|_| drop(fs::remove_file(&backup)))
+        };
+        fs::hard_link(&place, &backup).or_else(|_| copy())
     }
 
     /// Inserts the batch and the task before the extension, so that programs and ignore rules still recognize the file.

@@ -22,6 +22,8 @@ use crate::python::Dependencies;
 use crate::state::dir::SNAPSHOT;
 use crate::state::{disk, make_file, make_folders};
 
+/// Maximum size of the data that is stored of a project that does not fit as a whole. More would only slow down every start.
+const MAX_PARTIAL_DATA_BYTES: u64 = 2 << 20;
 /// Extensions of the files that users are likely to edit while a batch runs.
 const SOURCE_EXTENSIONS: [&str; 26] = [
     "py", "ipynb", "sh", "bash", "r", "jl", "m", "pl", "rb", "lua", "js", "ts", "c", "h", "cpp", "cu", "f90", "rs",
@@ -91,8 +93,12 @@ fn store<'f>(
     // Empty files come first of all: they cost nothing, and may be the logs of this very batch.
     files.sort_by_cached_key(|(local, stamp)| (stamp.bytes > 0, !is_source(local), stamp.bytes));
     let (mut data, mut offset, mut stored) = (BufWriter::new(make_file(path).map_err(cannot_store)?), 0, Stored::new());
+    let fits_whole = files.iter().map(|(_, stamp)| stamp.bytes).sum::<u64>() <= MAX_STORED_BYTES;
+    let mut data_bytes = 0;
     for (local, stamp) in files {
-        if offset + stamp.bytes > MAX_STORED_BYTES || stored.contains_key(&stamp) {
+        data_bytes += if fits_whole || is_source(local) { 0 } else { stamp.bytes };
+        if offset + stamp.bytes > MAX_STORED_BYTES || data_bytes > MAX_PARTIAL_DATA_BYTES || stored.contains_key(&stamp)
+        {
             continue;
         }
         let content = fs::read(&local.path).map_err(|error| cannot(&local.path, &error))?;

@@ -37,6 +37,10 @@ pub const KEPT: &str = "kept";
 pub const SNAPSHOT: &str = "snapshot";
 /// Subdirectory with the results whose files could not be written to their destinations, named by task.
 pub const UNDELIVERED: &str = "undelivered";
+/// Subdirectory with the local files that tasks have replaced without having been sent them.
+pub const REPLACED: &str = "replaced";
+/// Subdirectory with a file for each directory that `titan fetch` has created, which lists the attempts in it.
+pub const FETCHED: &str = "fetched";
 
 /// A batch's directory, whose lock is held until it is dropped.
 #[derive(Debug)]

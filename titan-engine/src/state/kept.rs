@@ -107,6 +107,13 @@ pub fn open_discarded(batch: &Path, attempt: AttemptId) -> Option<StoredResult> 
     retained.or_else(|_| File::open(spool_of(batch).part(attempt))).ok().map(StoredResult::Long)
 }
 
+/// Moves the output of such an attempt to another batch directory. Returns false if there is none.
+pub fn move_discarded(from: &Path, to: &Path, attempt: AttemptId) -> bool {
+    let name = Path::new(KEPT).join(format!("{DISCARDED_PREFIX}{attempt}"));
+    from.join(&name).exists()
+        && make_folders(&to.join(KEPT)).and_then(|()| fs::rename(from.join(&name), to.join(name))).is_ok()
+}
+
 /// Opens the kept output of a task, as records. `attempt` is the one that brought the task to its end.
 pub fn open(batch: &Path, task: TaskId, attempt: Option<AttemptId>) -> Option<StoredResult> {
     let folder = batch.join(KEPT);

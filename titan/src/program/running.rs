@@ -90,7 +90,7 @@ impl Running {
     /// Downloads the files that hosts have kept, and returns their directories.
     pub(super) fn fetch(&self, destination: &Path) -> Result<Vec<PathBuf>, Error> {
         let (batch, secret, cluster) = &self.origin;
-        let fetch = Fetch { batch, secret: *secret, cluster, tasks: None, destination };
+        let fetch = Fetch { batch, journal: &batch.path, secret: *secret, cluster, tasks: None, destination };
         // The caller's thread may belong to an async runtime.
         let outcome = thread::scope(|scope| scope.spawn(|| titan_engine::runtime::block_on(fetch.run())).join());
         let outcome = outcome.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;

@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use clap::Args;
 use serde_json::{Value, json};
-use titan_manager::journal::{Entry, JobName, Past};
-use titan_manager::{Lifecycle, Record, TaskEnd};
+use titan_manager::journal::{Aside, Entry, JobName, Past};
+use titan_manager::{HostId, Lifecycle, Record, TaskEnd};
 use titan_proto::capture::{Channel, Splitter};
 use titan_proto::id::{AttemptId, JobId, TaskId};
 
@@ -357,9 +357,16 @@ async fn written(args: &LogsArgs, mut source: Source, word: &str) -> Result<u8, 
 /// Prints the output of the last attempts that were retried, interrupted or lost. Returns false if there is none.
 fn tell_discarded(source: &Source, task: TaskId, max_attempts: usize, json: bool) -> Result<bool, Failure> {
     let (batch, mut names, mut ended) = (source.seen(), Names::default(), None);
+    let mut hosts: BTreeMap<AttemptId, HostId> = BTreeMap::new();
     view::read(&batch.path, |entry| {
         names.take(&entry);
         match entry {
+            Entry::Manager { record: Record::Given { task: of, attempt, host }, .. }
+            | Entry::Aside {
+                aside:
+                    Aside::InVain { task: of, attempt, host, .. } | Aside::LeftRunning { task: of, attempt, host, .. },
+                ..
+            } if of == task => drop(hosts.insert(attempt, host)),
             Entry::Manager { record: Record::Ended { end, .. }, .. } if end.task == task => {
                 ended = end.attempt.filter(|_| end.has_result)
             }
@@ -371,12 +378,11 @@ fn tell_discarded(source: &Source, task: TaskId, max_attempts: usize, json: bool
     let is_running = |attempt: &AttemptId| {
         running.iter().flat_map(|worker| &worker.running).any(|it| it.attempt == attempt.to_string())
     };
-    let attempts =
-        names.given.iter().filter(|(attempt, (of, _))| *of == task && Some(**attempt) != ended && !is_running(attempt));
+    let attempts = hosts.iter().filter(|(attempt, _)| Some(**attempt) != ended && !is_running(attempt));
     let open = |attempt| {
         kept::open_discarded(&batch.path, attempt).or_else(|| kept::open_discarded(&source.batch.path, attempt))
     };
-    let outputs: Vec<_> = attempts.filter_map(|(attempt, (_, host))| Some((attempt, *host, open(*attempt)?))).collect();
+    let outputs: Vec<_> = attempts.filter_map(|(attempt, host)| Some((attempt, host.0, open(*attempt)?))).collect();
     let (has_output, skipped) = (!outputs.is_empty(), outputs.len().saturating_sub(max_attempts));
     for (attempt, host, file) in outputs.into_iter().skip(skipped) {
         let host = printable(&names.host(host).unwrap_or_default());
@@ -450,8 +456,7 @@ fn open(source: &Source, task: TaskId, counted: Option<AttemptId>) -> Open {
     let mut running = live.workers.iter().flat_map(|worker| &worker.running);
     let attempt = running.find(|running| (running.job, running.task) == (task.job.0, task.index));
     let file = attempt.and_then(|running| {
-        let name = format!("{}.part", running.attempt);
-        Some((name.clone(), StoredResult::Long(File::open(batch.path.join("spool").join(name)).ok()?)))
+        Some((running.attempt.clone(), kept::open_discarded(&batch.path, AttemptId::parse(&running.attempt)?)?))
     });
     Open { file, is_over: false }
 }

@@ -61,6 +61,17 @@ pub(super) fn check(batch: &Batch, job: &Job, command: &[Vec<u8>], first: Option
     }
     let program = command.first().filter(|word| word.contains(&b'/') && word.first() != Some(&b'/'));
     if let Some(program) = program.filter(|word| is_unstaged(word)) {
+        if Path::new(OsStr::from_bytes(program)).ancestors().any(|above| above.join("pyvenv.cfg").exists()) {
+            let problem = format!(
+                "'{}' is in a local virtual environment, which tasks do not get",
+                printable(&String::from_utf8_lossy(program))
+            );
+            return Err(Failure::hinted(
+                exit::USAGE,
+                problem,
+                "add --venv, and name the program without its directory",
+            ));
+        }
         return refusal(program, &format!("--base {}", printable(&String::from_utf8_lossy(program))));
     }
     Ok(())
