@@ -218,3 +218,14 @@ fn likely_mistakes_are_named() {
     desk.write(".titanignore", b"\xff\xfes\0\n\0");
     desk.run("map --sync true ::: a").expect(2).says("'.titanignore' is encoded in UTF-16");
 }
+
+#[test]
+fn a_project_of_many_files_arrives_whole() {
+    let desk = project();
+    (0..600).for_each(|number| drop(desk.write(&format!("data/{}/{number}", number % 7), number.to_string())));
+    let sums = "cksum data/*/*";
+    assert_eq!(
+        desk.sh(&format!("$titan map --cluster c.toml -n0 --sync -s '{sums}' ::: 1")).expect(0).text(),
+        desk.sh(sums).text()
+    );
+}

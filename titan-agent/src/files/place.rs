@@ -109,7 +109,7 @@ pub(super) fn put(root: &Path, entry: &Entry, stores: &[PathBuf]) -> Result<Meta
     match content {
         _ if bytes == 0 => {}
         Content::Blob(blob) => {
-            File::open(blobs::find(stores, *blob)).and_then(|mut from| copy(&mut from, &mut file)).map_err(&cannot)?
+            File::open(blobs::find(stores, *blob)).and_then(|mut from| copy(&mut from, &mut file)).map_err(&cannot)?;
         }
         Content::Here(from) => copy(&mut open(from)?, &mut file).map_err(&cannot)?,
         Content::LocalBlob { blob, path, offset } => {

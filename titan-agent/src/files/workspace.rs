@@ -10,12 +10,17 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::thread;
 
 use titan_proto::files::{BlobId, CACHE_MARKERS, Content, Entry, EntryKind, is_cache_name, parents};
 
 use super::archive::join;
 use super::place::{self, PlaceError, path};
-use crate::cache;
+use crate::{cache, machine};
+
+/// Number of files from which a copy is split between threads, and the maximum number of those.
+const MIN_PARALLEL_FILES: usize = 256;
+const MAX_COPY_THREADS: u32 = 4;
 
 /// Metadata that changes whenever a file does: inode, size, modification time and status change time.
 pub(crate) type Stamp = (u64, u64, [i64; 2], [i64; 2]);
@@ -83,7 +88,7 @@ impl Workspace {
         if !Arc::ptr_eq(&self.shared, shared) {
             self.replace_shared(shared);
         }
-        let (mut touched, mut last_parent) = (BTreeSet::new(), &b""[..]);
+        let (mut touched, mut last_parent, mut files) = (BTreeSet::new(), &b""[..], Vec::new());
         for (index, entry) in shared.iter().enumerate() {
             if self.stamps[index].is_some() {
                 continue;
@@ -92,10 +97,36 @@ impl Workspace {
             if parent != std::mem::replace(&mut last_parent, parent) {
                 self.open_directories(parent, &mut touched).map_err(PlaceError::at(&entry.place))?;
             }
-            self.stamps[index] = Some(stamp(&place::put(&self.path, entry, stores)?));
+            match entry.kind {
+                EntryKind::File { .. } => files.push(index),
+                _ => self.stamps[index] = Some(stamp(&place::put(&self.path, entry, stores)?)),
+            }
             touched.extend((entry.kind == EntryKind::Folder).then_some(index));
         }
+        for (index, copied) in files.iter().zip(self.copy_files(&files, stores)?) {
+            self.stamps[*index] = Some(copied);
+        }
         self.finish_directories(touched)
+    }
+
+    /// Copies the shared inputs at these indices, on several threads if there are many. Returns their stamps.
+    fn copy_files(&self, indices: &[usize], stores: &[PathBuf]) -> Result<Vec<Stamp>, PlaceError> {
+        let copy = |part: &[usize]| -> Result<Vec<Stamp>, PlaceError> {
+            part.iter().map(|index| Ok(stamp(&place::put(&self.path, &self.shared[*index], stores)?))).collect()
+        };
+        if indices.len() < MIN_PARALLEL_FILES {
+            return copy(indices);
+        }
+        let parts = indices.chunks(indices.len().div_ceil(machine::cores().clamp(1, MAX_COPY_THREADS) as usize));
+        thread::scope(|scope| {
+            let threads: Vec<_> =
+                parts.map(|part| (part, thread::Builder::new().spawn_scoped(scope, move || copy(part)))).collect();
+            let stamps = threads.into_iter().map(|(part, thread)| match thread {
+                Ok(thread) => thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)),
+                Err(_) => copy(part),
+            });
+            Ok(stamps.collect::<Result<Vec<_>, _>>()?.concat())
+        })
     }
 
     /// Restores the modes and times of shared directories. This comes last, since a read-only one has to be filled first.

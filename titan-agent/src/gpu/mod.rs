@@ -117,7 +117,7 @@ impl Gpus {
         let inventory =
             Inventory::parse(String::from_utf8_lossy(&output.map(|it| it.stdout).unwrap_or_default()).lines());
         held.extend(lock(&self.held).keys().cloned());
-        let own: BTreeSet<i32> = descendants().into_iter().map(|pid| pid.as_raw_pid()).collect();
+        let own: BTreeSet<i32> = descendants().into_iter().map(rustix::process::Pid::as_raw_pid).collect();
         Arc::clone(&last.insert((Instant::now(), Arc::new(Survey::of(inventory, &own, &held)))).1)
     }
 

@@ -69,7 +69,7 @@ impl TaskDirectory {
                     return Ok(Self { workspace, permit, changes: None, sent: BTreeSet::new() });
                 }
                 Err(error) if error.is_disk_full() && permit.as_ref().is_some_and(Permit::has_others) => {
-                    demand.was_full = true
+                    demand.was_full = true;
                 }
                 Err(error) => return Err(error.into_outcome(&here.host)),
             }
@@ -109,10 +109,11 @@ impl TaskDirectory {
         }
         match here.kept.keep((attempt.task, attempt.id), &root, if keeps { &unsent } else { &[] }) {
             Ok(kept) => {
-                kept.into_iter().for_each(|kept| attempt.teller.tell(AttemptNews::Message(ToManager::Kept(kept)), true))
+                kept.into_iter()
+                    .for_each(|kept| attempt.teller.tell(AttemptNews::Message(ToManager::Kept(kept)), true));
             }
             Err(error) => {
-                attempt.warn(format!("cannot keep files that were not downloaded, so they are deleted: {error}"))
+                attempt.warn(format!("cannot keep files that were not downloaded, so they are deleted: {error}"));
             }
         }
         // Under its new name the directory no longer counts as a task's work.

@@ -53,7 +53,7 @@ pub(super) fn show_shared(batch: &Batch, job: &Job) -> Result<(), Failure> {
     match job.has_shared_inputs().then(|| list_job(batch, job, None)) {
         Some(Ok(shared)) => {
             let show = |action: &str, place: &[u8]| {
-                to_stderr(&format!("  {action:9} {}", printable(&String::from_utf8_lossy(place))))
+                to_stderr(&format!("  {action:9} {}", printable(&String::from_utf8_lossy(place))));
             };
             let sent = shared.files.iter().filter(|local| job.sync.is_some() && local.kind != LocalKind::Folder);
             sent.for_each(|local| show("send", &local.place));

@@ -77,7 +77,7 @@ impl Dependencies {
     }
 
     /// Chooses among a host's interpreters, which are in order of preference.
-    pub(super) fn choose(&self, pythons: Vec<Python>) -> Result<Python, Error> {
+    pub(super) fn choose(&self, pythons: &[Python]) -> Result<Python, Error> {
         let is_allowed = |python: &&Python| {
             self.requires_python
                 .as_ref()
@@ -192,8 +192,9 @@ mod tests {
         };
         let root = project(&[(PROJECT, "[project]\nrequires-python = '>=3.10,!=3.13.*'"), (PINNED_VERSION, "3.11\n")]);
         let dependencies = Dependencies::read(root.path()).unwrap();
-        let choose =
-            |minors: &[u32]| dependencies.choose(minors.iter().copied().map(python).collect()).map(|it| it.version[1]);
+        let choose = |minors: &[u32]| {
+            dependencies.choose(&minors.iter().copied().map(python).collect::<Vec<_>>()).map(|it| it.version[1])
+        };
         assert_eq!(choose(&[9, 13, 12, 11]), Ok(11));
         assert_eq!(choose(&[9, 13, 12, 10]), Ok(12));
         assert!(choose(&[9]).unwrap_err().problem.ends_with("but the host has 3.9.1"));

@@ -128,7 +128,7 @@ impl Installation<'_> {
         else {
             return Err(HelperError::unexpected().into());
         };
-        let python = self.dependencies.choose(pythons)?;
+        let python = self.dependencies.choose(&pythons)?;
         let open = Request::OpenVenv { key: self.key, python: python.clone(), hosts };
         let Reply::Missing { has_uv } = helper.ask(&open, STEP_TIMEOUT).await? else { return Ok(()) };
         if self.key != self.dependencies.key {

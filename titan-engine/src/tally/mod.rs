@@ -294,7 +294,7 @@ impl Tally {
                 self.host(*host).is_too_small = true;
             }
             Report::HostLacks { task, host, .. } | Report::Requeued { task, host, .. } => {
-                self.stop_running(*task, Some(*host))
+                self.stop_running(*task, Some(*host));
             }
             Report::HostFault { host } => self.host(*host).faults += 1,
             Report::Quarantined { host, faults, reason, .. } => {

@@ -42,7 +42,7 @@ impl Manager {
             ToManager::Gpus(GpuStatus { total, occupied, reason }) => {
                 let reason = reason.chars().take(MAX_REASON_CHARS).collect();
                 self.workers.change(worker, |worker| {
-                    (worker.capacity.gpus, worker.occupied_gpus) = (Some(total), (occupied, reason))
+                    (worker.capacity.gpus, worker.occupied_gpus) = (Some(total), (occupied, reason));
                 });
                 self.recheck = true;
             }

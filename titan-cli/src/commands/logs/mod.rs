@@ -368,7 +368,7 @@ fn tell_discarded(source: &Source, task: TaskId, max_attempts: usize, json: bool
                 ..
             } if of == task => drop(hosts.insert(attempt, host)),
             Entry::Manager { record: Record::Ended { end, .. }, .. } if end.task == task => {
-                ended = end.attempt.filter(|_| end.has_result)
+                ended = end.attempt.filter(|_| end.has_result);
             }
             Entry::Reopened { task: reopened } if reopened == task => ended = None,
             _ => {}
