@@ -16,6 +16,11 @@ fn candidates() -> Vec<PathBuf> {
     xdg_home("XDG_CACHE_HOME", ".cache").map(|home| home.join("titan")).into_iter().chain(others).collect()
 }
 
+/// Returns the first of them.
+pub(crate) fn preferred() -> PathBuf {
+    candidates().swap_remove(0)
+}
+
 /// Returns the cache directories that exist.
 pub fn existing() -> impl Iterator<Item = PathBuf> {
     candidates().into_iter().filter(|cache| own_folder::is_ours(cache))

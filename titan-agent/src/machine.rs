@@ -31,6 +31,11 @@ pub(crate) fn is_memory(kind: &StatFs) -> bool {
     [0x0102_1994, 0x8584_58f6].contains(&(kind.f_type as u64))
 }
 
+/// Returns true for the usual file systems on local disks: ext4, XFS, Btrfs, ZFS, F2FS and overlayfs.
+pub(crate) fn is_local_disk(kind: &StatFs) -> bool {
+    [0xef53, 0x5846_5342, 0x9123_683e, 0x2fc1_2fc1, 0xf2f5_2010, 0x794c_7630].contains(&(kind.f_type as u64))
+}
+
 /// Returns the load average over one minute × 100, and the memory that new processes could have, in bytes.
 pub fn load() -> (u32, u64) {
     let average = fs::read_to_string("/proc/loadavg").unwrap_or_default();

@@ -34,6 +34,8 @@ pub(crate) struct ScratchRoot {
     pub(crate) path: PathBuf,
     /// A second folder, in case the first is full.
     spare: PathBuf,
+    /// A directory in the host cache, for copies of projects that would otherwise be in memory, and its lock.
+    on_disk: (PathBuf, OnceLock<File>),
     /// Last word of the folder's name.
     pub(super) word: String,
     /// The folder, with a lock that says that somebody uses it.
@@ -48,6 +50,7 @@ impl ScratchRoot {
         let name = format!("{PREFIX}{word}");
         let spare = Path::new(SPARE_PARENT).join(&name);
         Self {
+            on_disk: (cache::preferred().join(&name), OnceLock::new()),
             path: std::env::temp_dir().join(name),
             spare,
             word: word.to_owned(),
@@ -66,12 +69,21 @@ impl ScratchRoot {
         let mut parent = self.folder()?;
         let is_memory = || rustix::fs::statfs(parent).is_ok_and(|kind| machine::is_memory(&kind));
         if is_project && std::env::var_os("TMPDIR").is_none() && is_memory() {
-            parent = self.spare().filter(|spare| own_folder::make(spare).is_ok()).unwrap_or(parent);
+            let spare = || self.spare().filter(|spare| own_folder::make(spare).is_ok());
+            parent = self.in_cache().or_else(spare).unwrap_or(parent);
         }
         if !parent.join(KEY_FILE).exists() {
             fs::write(parent.join(KEY_FILE), key.to_string())?;
         }
         Ok(parent)
+    }
+
+    /// Creates the directory in the host cache, if that is on a local disk.
+    fn in_cache(&self) -> Option<&Path> {
+        let (path, used) = &self.on_disk;
+        let cache = path.parent().filter(|cache| own_folder::is_ours(cache))?;
+        rustix::fs::statfs(cache).ok().filter(machine::is_local_disk)?;
+        create_locked(path, used).ok().map(|()| &**path)
     }
 
     /// Registers a directory for the outputs that an attempt has sent, beside its task directory.
@@ -93,19 +105,12 @@ impl ScratchRoot {
 
     /// Makes the folder if it isn't there, and returns it.
     pub(super) fn folder(&self) -> io::Result<&Path> {
-        own_folder::make(&self.path)?;
-        if self.used.get().is_none()
-            && let Ok(folder) = File::open(&self.path)
-            && folder.try_lock_shared().is_ok()
-        {
-            let _ = self.used.set(folder);
-        }
-        Ok(&self.path)
+        create_locked(&self.path, &self.used).map(|()| &*self.path)
     }
 
     /// Removes the folders of this user's agents that were killed together with the processes above them.
     pub(crate) fn remove_left() {
-        for entry in fs::read_dir(std::env::temp_dir()).into_iter().flatten().flatten() {
+        for entry in [std::env::temp_dir(), cache::preferred()].iter().flat_map(fs::read_dir).flatten().flatten() {
             let name = entry.file_name();
             let Some(word) = name.to_str().and_then(|name| name.strip_prefix(PREFIX)) else { continue };
             // The word begins with the number of the process above the agent.
@@ -120,15 +125,27 @@ impl ScratchRoot {
         }
     }
 
-    /// Keeps the work that is left in both directories, and removes them.
+    /// Keeps the work that is left in its directories, and removes them.
     pub(crate) fn remove_all(&self) {
-        for root in [&self.spare, &self.path] {
+        for root in [&self.on_disk.0, &self.spare, &self.path] {
             if own_folder::is_ours(root) {
                 keep_unfinished(root);
             }
             remove(root);
         }
     }
+}
+
+/// Creates a private directory, and locks it to show that it is in use.
+fn create_locked(path: &Path, used: &OnceLock<File>) -> io::Result<()> {
+    own_folder::make(path)?;
+    if used.get().is_none()
+        && let Ok(directory) = File::open(path)
+        && directory.try_lock_shared().is_ok()
+    {
+        let _ = used.set(directory);
+    }
+    Ok(())
 }
 
 pub(super) fn task_directory(parent: &Path, task: TaskId, attempt: AttemptId) -> PathBuf {

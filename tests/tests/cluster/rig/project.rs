@@ -6,7 +6,7 @@ use std::process::Command;
 use titan_prerequisites::has_programs;
 use titan_tests::cli::{Outcome, PATIENCE, Running};
 use titan_tests::project::{NVIDIA_SMI, numpy_wheels};
-use titan_tests::rig::{HostSpec, wait_until};
+use titan_tests::rig::{Host, HostSpec, wait_until};
 use titan_tests::scene::{CLEAN_SPAN, ClusterText, Scene};
 
 use super::{scene_of, titan};
@@ -132,6 +132,13 @@ fn the_sweep_works_at_the_first_attempt_attached_and_detached() {
     titan(&project.scene, &["attach"]).expect(0);
     assert_eq!(project.results(), project.expected);
     project.scene.assert_no_process(CLEAN_SPAN);
+    // The hosts' /tmp is in memory, so the copies were made in their caches, where they stay for the next batch.
+    let cached = |host: &Host| {
+        String::from_utf8(host.exec_as_worker("ls -d .cache/titan/titan-* .cache/titan/projects").stdout).unwrap()
+    };
+    let cached: String = project.scene.rig.hosts().iter().map(cached).collect();
+    assert!(!cached.contains("scratch"), "{cached}");
+    assert!(cached.contains("projects") || project.sh("stat -f -c %T .") == "tmpfs\n", "{cached}");
 }
 
 #[test]
