@@ -72,7 +72,7 @@ fn describe(job: &Job, SharedFiles { files, left_out }: &SharedFiles) -> Vec<Str
     };
     if let Some(place) = checkpoint.filter(is_sent) {
         lines.push(format!(
-            "every task starts from the local checkpoint {}; to start afresh, delete or exclude it",
+            "every task starts from the local checkpoint {}; to start from the beginning, delete or exclude it",
             named([&place].into_iter())
         ));
     }

@@ -54,7 +54,7 @@ fn what_was_forgotten_is_told_before_anything_starts() {
     std::fs::set_permissions(&script, PermissionsExt::from_mode(0o755)).unwrap();
     let map = |words: &[&str]| map(&scene, &["alpha"], words);
     let told = "is a local file, but tasks run on alpha: add";
-    map(&["cat", ":::", "a.mov"]).expect(2).says(&format!("'a.mov' {told} -i {{}} to upload the file (on a shared"));
+    map(&["cat", ":::", "a.mov"]).expect(2).says(&format!("'a.mov' {told} -i {{}} to upload the file, or --sync"));
     map(&["-i", "{}", "./x.sh", ":::", "a.mov"]).expect(2).says(&format!("'./x.sh' {told} --base ./x.sh"));
     assert_eq!(map(&["-i", "{}", "--base", "./x.sh", "./x.sh", ":::", "a.mov"]).expect(0).text(), "x");
     assert_eq!(map(&["--no-stage-check", "echo", ":::", "a.mov"]).expect(0).text(), "a.mov\n");

@@ -1,5 +1,6 @@
 //! `titan logs`: shows the events of a batch, the output of one of its tasks, or the log of a service.
 
+mod attempts;
 mod managers;
 mod services;
 
@@ -12,8 +13,8 @@ use std::time::Duration;
 
 use clap::Args;
 use serde_json::{Value, json};
-use titan_manager::journal::{Aside, Entry, JobName, Past};
-use titan_manager::{HostId, Lifecycle, Record, TaskEnd};
+use titan_manager::journal::{Entry, JobName, Past};
+use titan_manager::{Lifecycle, Record, TaskEnd};
 use titan_proto::capture::{Channel, Splitter};
 use titan_proto::id::{AttemptId, JobId, TaskId};
 
@@ -325,7 +326,7 @@ async fn written(args: &LogsArgs, mut source: Source, word: &str) -> Result<u8, 
     if let Some(logs) = logs_of(&source.seen().path, &past, word, task) {
         return tell_logs(args, source, logs, signals).await;
     }
-    let mut has_printed = args.all_attempts && tell_discarded(&source, task, usize::MAX, args.json)?;
+    let mut has_printed = args.all_attempts && attempts::print(&source, task, usize::MAX, args.json)?;
     let mut sources: BTreeMap<String, Tail> = BTreeMap::new();
     loop {
         let (is_running, batch) = (source.is_running(), source.seen());
@@ -343,7 +344,7 @@ async fn written(args: &LogsArgs, mut source: Source, word: &str) -> Result<u8, 
         }
         if !args.follow || is_over || !is_running {
             has_printed |= !sources.is_empty();
-            if !has_printed && (counted.is_some() || !tell_discarded(&source, task, 1, args.json)?) {
+            if !has_printed && (counted.is_some() || !attempts::print(&source, task, 1, args.json)?) {
                 explain_nothing(&batch, &past, task);
             }
             return Ok(exit::SUCCESS);
@@ -352,44 +353,6 @@ async fn written(args: &LogsArgs, mut source: Source, word: &str) -> Result<u8, 
             return Ok(exit::SUCCESS);
         }
     }
-}
-
-/// Prints the output of the last attempts that were retried, interrupted or lost. Returns false if there is none.
-fn tell_discarded(source: &Source, task: TaskId, max_attempts: usize, json: bool) -> Result<bool, Failure> {
-    let (batch, mut names, mut ended) = (source.seen(), Names::default(), None);
-    let mut hosts: BTreeMap<AttemptId, HostId> = BTreeMap::new();
-    view::read(&batch.path, |entry| {
-        names.take(&entry);
-        match entry {
-            Entry::Manager { record: Record::Given { task: of, attempt, host }, .. }
-            | Entry::Aside {
-                aside:
-                    Aside::InVain { task: of, attempt, host, .. } | Aside::LeftRunning { task: of, attempt, host, .. },
-                ..
-            } if of == task => drop(hosts.insert(attempt, host)),
-            Entry::Manager { record: Record::Ended { end, .. }, .. } if end.task == task => {
-                ended = end.attempt.filter(|_| end.has_result);
-            }
-            Entry::Reopened { task: reopened } if reopened == task => ended = None,
-            _ => {}
-        }
-    })?;
-    let running = Live::read(&batch.path).filter(|_| source.is_running()).unwrap_or_default().workers;
-    let is_running = |attempt: &AttemptId| {
-        running.iter().flat_map(|worker| &worker.running).any(|it| it.attempt == attempt.to_string())
-    };
-    let attempts = hosts.iter().filter(|(attempt, _)| Some(**attempt) != ended && !is_running(attempt));
-    let open = |attempt| {
-        kept::open_discarded(&batch.path, attempt).or_else(|| kept::open_discarded(&source.batch.path, attempt))
-    };
-    let outputs: Vec<_> = attempts.filter_map(|(attempt, host)| Some((attempt, host.0, open(*attempt)?))).collect();
-    let (has_output, skipped) = (!outputs.is_empty(), outputs.len().saturating_sub(max_attempts));
-    for (attempt, host, file) in outputs.into_iter().skip(skipped) {
-        let host = printable(&names.host(host).unwrap_or_default());
-        crate::tell::to_stderr(&format!("titan: output of attempt {attempt} on {host}, which did not complete:"));
-        Tail { file, splitter: Splitter::default(), told: [0, 0], to_skip: [0, 0] }.tell(json, task)?;
-    }
-    Ok(has_output)
 }
 
 /// Returns the logs that are meant, if the task is a replica of a service: the log of one replica, or of all.
