@@ -95,7 +95,7 @@ fn projects(folder: &Path) {
     let fetched = tasks.fetch("failed").unwrap();
     assert_eq!(
         fetched.iter().map(|task| std::fs::read_to_string(task.join("b.out")).unwrap()).collect::<Vec<_>>(),
-        ["codecode\n"]
+        ["codecode\n", "code"]
     );
 
     let refusal = |command: Command| command.start(&Cluster::local()).unwrap_err().problem;

@@ -183,9 +183,12 @@ fn the_document_describes_what_there_is_and_nothing_else() {
             "diagnostics",
             "event",
             "export.task",
+            "fetch",
+            "fetch.task",
             "host",
             "hosts",
             "hosts.detached",
+            "hosts.gpu",
             "hosts.host",
             "hosts.reach",
             "map.task",
@@ -200,11 +203,13 @@ fn the_document_describes_what_there_is_and_nothing_else() {
             "status.traffic",
             "status.worker",
             "summary",
+            "summary.conflict",
             "summary.failure",
             "summary.host",
+            "summary.kept_files",
             "summary.phases",
             "summary.tasks",
-            "task"
+            "task",
         ]
     );
 }
