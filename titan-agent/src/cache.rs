@@ -6,6 +6,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use titan_platform::{directories, executable};
+
 use crate::own_folder;
 
 /// Returns the possible cache directories, in the order in which the start script tries them.
@@ -13,7 +15,7 @@ fn candidates() -> Vec<PathBuf> {
     let user = rustix::process::geteuid().as_raw();
     let shared = ["/var/tmp", "/tmp", "/dev/shm"].map(|parent| format!("{parent}/titan-{user}"));
     let others = shared.into_iter().chain([format!("/run/user/{user}/titan")]).map(PathBuf::from);
-    xdg_home("XDG_CACHE_HOME", ".cache").map(|home| home.join("titan")).into_iter().chain(others).collect()
+    directories::cache().map(|home| home.join("titan")).into_iter().chain(others).collect()
 }
 
 /// Returns the first of them.
@@ -31,7 +33,7 @@ pub fn existing() -> impl Iterator<Item = PathBuf> {
 /// # Errors
 /// No cache directory can be created.
 pub fn subdirectory(name: &str) -> io::Result<PathBuf> {
-    let executable = std::env::current_exe().unwrap_or_default();
+    let executable = executable::path().unwrap_or_default();
     let mut caches = candidates();
     caches.sort_by_key(|cache| executable.parent() != Some(cache));
     let create = |cache: &PathBuf| {
@@ -53,11 +55,6 @@ pub(crate) fn entries(subdirectory: impl AsRef<Path>) -> impl Iterator<Item = Pa
 /// Returns the entries of a directory, or nothing if it cannot be read.
 pub(crate) fn children(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path())
-}
-
-pub(crate) fn xdg_home(variable: &str, below_home: &str) -> Option<PathBuf> {
-    let chosen = std::env::var_os(variable).map(PathBuf::from).filter(|path| path.is_absolute());
-    chosen.or_else(|| Some(std::env::home_dir()?.join(below_home)))
 }
 
 #[expect(clippy::disallowed_methods, reason = "file times are wall-clock times; a wrong one only changes retention")]

@@ -15,15 +15,13 @@
 //! - [`addresses`]: where other hosts may reach this one.
 //! - `panics`: handles panics of the agent's threads.
 //! - `room`: number of tasks for which a machine has room at once; [`descriptors`]: limit of open files.
-//! - [`machine`]: cores, memory and load of this machine; `bounds`: limits that its cgroups set.
+//! - [`machine`]: cores, memory and load of this machine.
 //! - [`faults`]: makes chosen tasks misbehave, for tests.
 
-// Unsafe code is denied but not forbidden: processes are made by system calls that no library wraps, and one call takes a bare number.
-#![deny(unsafe_code)]
+#![forbid(unsafe_code)]
 
 pub mod addresses;
 pub mod admission;
-mod bounds;
 pub mod cache;
 mod compute;
 pub mod core;
@@ -43,7 +41,12 @@ mod venv;
 
 /// Returns the name of this build: its version and the hash of its kernels.
 pub fn build() -> String {
-    format!("{}+{}", env!("CARGO_PKG_VERSION"), &env!("KERNELS_SOURCE_HASH")[..8])
+    format!("{}+{}", env!("CARGO_PKG_VERSION"), &kernels_hash()[..8])
+}
+
+/// Returns the hash of the kernels' sources in hexadecimal. Agents with another one are refused.
+pub fn kernels_hash() -> &'static str {
+    env!("KERNELS_SOURCE_HASH")
 }
 
 pub use serve::main;

@@ -1,12 +1,13 @@
 //! The agent's executable in the cache of a host, and those of other builds that lie beside it.
 
 use std::ffi::OsStr;
-use std::fs::{self, Metadata};
+use std::fs::{self, File, Metadata, TryLockError};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use crate::cache::{self, xdg_home};
-use crate::own_folder;
+use titan_platform::{bundle, directories, executable};
+
+use crate::{cache, own_folder};
 
 /// Prefixes of an agent's file, which its hash follows, and of one that is still being copied.
 const AGENT: &str = "agent-";
@@ -20,7 +21,7 @@ const ARRIVAL_SPAN: Duration = Duration::from_hours(1);
 /// Removes agents of builds that are long gone and remains of copying, if this process was started from a host's cache.
 #[expect(clippy::disallowed_methods, reason = "files that are old")]
 pub(crate) fn prune_cache() {
-    let Ok(own) = std::env::current_exe() else { return };
+    let Ok(own) = executable::path() else { return };
     if let (Some(folder), Some(name)) = (own.parent(), own.file_name())
         && is_agent(name)
         && own_folder::is_ours(folder)
@@ -40,7 +41,7 @@ pub fn cached_agents() -> Vec<PathBuf> {
 /// Returns the directories in which host daemons of Titan 0.2.0 have their directories, as far as they exist.
 pub fn legacy_daemon_roots() -> impl Iterator<Item = PathBuf> {
     let fallback = format!("/var/tmp/titan-deputies-{}", rustix::process::geteuid().as_raw());
-    let preferred = xdg_home("XDG_STATE_HOME", ".local/state").map(|home| home.join("titan/deputies"));
+    let preferred = directories::state().map(|home| home.join("titan/deputies"));
     let fallback = Some(PathBuf::from(fallback)).filter(|root| own_folder::is_ours(root));
     preferred.filter(|root| root.is_dir()).into_iter().chain(fallback)
 }
@@ -58,7 +59,13 @@ fn prune(folder: &Path, own: &OsStr, now: SystemTime) {
     }
     agents.sort();
     for (_, path) in agents.iter().skip(KEPT - 1) {
-        let _ = fs::remove_file(path);
+        let libraries = path.with_extension(bundle::EXTENSION);
+        // A process that runs with these libraries holds a shared lock, and needs the files to start itself again.
+        let is_locked = |file: File| matches!(file.try_lock(), Err(TryLockError::WouldBlock));
+        if !(libraries.exists() && File::open(path).is_ok_and(is_locked)) {
+            let _ = fs::remove_dir_all(libraries);
+            let _ = fs::remove_file(path);
+        }
     }
 }
 

@@ -1,15 +1,12 @@
 //! Finds out for how many tasks a machine has room at once. There are fewer than slots where its user may have few open files or few
 //! processes. More tasks would fail, and so would processes that they start themselves, and those that the agent and titan need.
 
-use std::fs;
 use std::io;
-use std::os::unix::fs::MetadataExt;
 
 use rustix::io::Errno;
-use rustix::process::{Resource, geteuid, getrlimit, getuid};
+use titan_platform::machine::spare_processes;
 use titan_proto::message::Outcome;
 
-use crate::bounds;
 use crate::crew::Short;
 use crate::descriptors;
 
@@ -105,33 +102,9 @@ fn fitting(limits: Limits, files_each: u64, at_work: u32) -> (u32, String) {
 impl Limits {
     fn now(slots: u32) -> Self {
         let enough = u64::from(slots) * PROCESSES_EACH + MANY_PROCESSES;
-        let own = getrlimit(Resource::Nproc).current.filter(|most| *most < enough && !is_exempt());
-        let own = own.map(|most| most.saturating_sub(processes()));
-        let shared = bounds::folders("pids").into_iter().filter_map(|folder| {
-            let most = bounds::number(&folder, "pids.max").filter(|most| *most < enough)?;
-            Some(most.saturating_sub(bounds::number(&folder, "pids.current")?))
-        });
-        Self { files: descriptors::limit(), own_processes: own, shared_processes: shared.min() }
+        let spare = spare_processes(enough);
+        Self { files: descriptors::limit(), own_processes: spare.of_user, shared_processes: spare.of_cgroup }
     }
-}
-
-/// Returns true if the system lets this user have any number of processes. It does so with its own root, not with a container's.
-fn is_exempt() -> bool {
-    let users = fs::read_to_string("/proc/self/uid_map").unwrap_or_default();
-    getuid().is_root() && users.split_ascii_whitespace().eq(["0", "0", "4294967295"])
-}
-
-/// Counts this user's processes, with each of their threads.
-fn processes() -> u64 {
-    let user = geteuid().as_raw();
-    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    let threads = entries.filter_map(|entry| {
-        entry.file_name().to_str()?.parse::<u32>().ok()?;
-        // The folder of threads has one link for each thread, and two for itself.
-        let threads = fs::metadata(entry.path().join("task")).ok().filter(|data| data.uid() == user)?;
-        Some(threads.nlink().saturating_sub(2))
-    });
-    threads.sum()
 }
 
 /// Returns true if something can't begin because the machine has too little of what others give back: processes, open files, memory.
@@ -183,10 +156,5 @@ mod tests {
         room.learn(256, Some(&short(3)));
         (0..LOOKS_TO_GROW * 22).for_each(|_| room.learn(256, None));
         assert_eq!(bound(&room), None, "a host with many slots doesn't idle for long");
-    }
-
-    #[test]
-    fn this_process_is_counted() {
-        assert!(processes() >= 1);
     }
 }

@@ -11,9 +11,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::process::{Pid, Signal, kill_process_group};
 use sha2::{Digest, Sha256};
+use titan_platform::fs::{anonymous_file, sync, sync_file_system};
 use titan_proto::command::SETUP_CHECK;
 use titan_proto::files::BlobId;
 use titan_proto::helper::{Python, Reply};
@@ -37,7 +37,8 @@ for python in $names "${XDG_DATA_HOME:-$HOME/.local/share}"/uv/python/cpython-*/
 command -v "$python" >/dev/null && "$python" -Ic 'import os, platform, sys
 libc = platform.libc_ver()
 minor = libc[1].split(".")[1] if libc[0] == "glibc" else "musl"
-print("titan-python", *sys.version_info[:3], platform.machine(), minor, os.path.realpath(sys.executable))' 2>/dev/null
+machine = platform.machine() + ("_darwin" if sys.platform == "darwin" else "")
+print("titan-python", *sys.version_info[:3], machine, minor, os.path.realpath(sys.executable))' 2>/dev/null
 done
 true"#;
 /// Non-interactive shells often lack the directories that uv's installer uses.
@@ -131,7 +132,7 @@ impl Installer {
                 fs::set_permissions(installed, Permissions::from_mode(0o755))?;
                 fs::remove_file(script)?;
             }
-            rustix::fs::syncfs(&lock)?;
+            sync_file_system(&path).unwrap_or_else(|| fsync_tree(&path).and_then(|()| sync(&lock)))?;
             publish(&path, &links)
         };
         finish().inspect_err(|_| cache::remove(&path))
@@ -140,8 +141,7 @@ impl Installer {
     /// Runs a script after the host's setup, and returns its output.
     fn run(&self, script: &str, arguments: &[&Path]) -> io::Result<String> {
         // These are files and not pipes, which a background process of the setup would keep open.
-        let file = || memfd_create("titan", MemfdFlags::CLOEXEC).map(File::from);
-        let (mut text, mut output) = (file()?, file()?);
+        let (mut text, mut output) = (anonymous_file()?, anonymous_file()?);
         let setup = self.setup.as_deref().unwrap_or(":");
         io::Write::write_all(&mut text, &[setup.as_bytes(), SETUP_CHECK, script.as_bytes()].concat())?;
         text.rewind()?;
@@ -163,6 +163,15 @@ impl Installer {
         let last = lines[lines.len().saturating_sub(MAX_ERROR_LINES)..].join(" / ");
         if status.success() { Ok(printed) } else { Err(io::Error::other(format!("{last} ({status})"))) }
     }
+}
+
+/// Calls `fsync` on everything below a path, without following symlinks.
+fn fsync_tree(path: &Path) -> io::Result<()> {
+    if path.is_symlink() {
+        return Ok(());
+    }
+    cache::children(path).try_for_each(|child| fsync_tree(&child))?;
+    Ok(rustix::fs::fsync(File::open(path)?)?)
 }
 
 fn not_open() -> io::Error {

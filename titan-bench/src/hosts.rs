@@ -73,8 +73,9 @@ fn start(bench: &mut Bench, site: &Site<'_>) -> io::Result<()> {
 fn copies(bench: &mut Bench, site: &Site<'_>) -> io::Result<()> {
     let agent = bench.runner.titan_file().to_owned();
     let bytes = fs::metadata(&agent)?.len() as f64;
-    let hash = binaries::own_hash().ok_or_else(|| io::Error::other("cannot read the titan executable"))?;
-    let forget = format!("exec /bin/sh -c {}", script::quote(&script::forget(&hash)));
+    let hashes = binaries::hashes().map_err(|error| io::Error::other(error.reason))?;
+    let forget: Vec<String> = hashes.iter().map(|hash| script::forget(hash)).collect();
+    let forget = format!("exec /bin/sh -c {}", script::quote(&forget.join("; ")));
     let (name, bound) = ("agent upload", site.named("ssh HOST 'cat > f'"));
     let target = Target::AtLeast(0.8, 1.0);
     bench.add(Subject::new(name, "MB/s", bound, target), |runner| {

@@ -7,7 +7,6 @@ use std::process::Child;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::memory;
 use crate::runner::{Ran, Runner};
 use titan_engine::launch::child::is_program;
 
@@ -56,8 +55,8 @@ impl<'r> HyperQueue<'r> {
 
     /// Returns the peak memory of the server so far, in bytes.
     pub(crate) fn server_bytes(&self) -> io::Result<u64> {
-        let status = fs::read_to_string(format!("/proc/{}/status", self.server.id()))?;
-        memory::peak_in(&status).ok_or_else(|| io::Error::other("the HyperQueue server has exited"))
+        let peak = titan_platform::tree::peak_resident_bytes(rustix::process::Pid::from_child(&self.server))?;
+        peak.ok_or_else(|| io::Error::other("the HyperQueue server has exited"))
     }
 
     fn ask(&self, words: &[&str]) -> io::Result<Ran> {

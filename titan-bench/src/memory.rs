@@ -1,24 +1,27 @@
 //! Peak memory of a process. `wait4` doesn't tell it: its figure begins with the memory that the parent had when it spawned the process.
 
-use std::fs;
+use std::io;
 use std::process::Child;
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
+
+use rustix::process::Pid;
+use titan_platform::tree::peak_resident_bytes;
 
 /// Time between two looks. Memory that a process takes in its last moment may be missed.
 const LOOK_SPAN: Duration = Duration::from_millis(10);
 
 /// Watches a process that hasn't been waited for, until it has ended. The thread returns its peak memory in bytes.
-pub(crate) fn watch(child: &Child) -> JoinHandle<u64> {
-    let file = format!("/proc/{}/status", child.id());
+pub(crate) fn watch(child: &Child) -> JoinHandle<io::Result<u64>> {
+    let pid = Pid::from_child(child);
     thread::spawn(move || {
         let mut peak = 0;
         // An ended process has no memory, even before it is waited for.
-        while let Some(bytes) = fs::read_to_string(&file).ok().and_then(|status| peak_in(&status)) {
-            peak = bytes;
+        while let Some(bytes) = peak_resident_bytes(pid)? {
+            peak = bytes.max(peak);
             thread::sleep(LOOK_SPAN);
         }
-        peak
+        Ok(peak)
     })
 }
 

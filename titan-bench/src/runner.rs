@@ -71,7 +71,7 @@ impl Runner {
     pub(crate) fn new() -> io::Result<Self> {
         let folder = std::env::temp_dir().join(format!("titan-bench-{}", std::process::id()));
         fs::DirBuilder::new().mode(0o700).create(&folder)?;
-        Ok(Self { titan: std::env::current_exe()?, folder, lasting: Lasting::default() })
+        Ok(Self { titan: titan_platform::executable::path()?, folder, lasting: Lasting::default() })
     }
 
     /// Returns the folder in which files may be put.
@@ -171,7 +171,7 @@ impl Runner {
             }
             ended.join().expect("it only waits")
         })?;
-        Ok(Stopped { peak_bytes: memory.join().expect("it only reads"), completed })
+        Ok(Stopped { peak_bytes: memory.join().expect("it only reads")?, completed })
     }
 
     /// Waits for the end of titan, and returns the number of tasks that are COMPLETED.
@@ -235,7 +235,7 @@ impl Runner {
         let said = listener.join().expect("it only reads");
         check(&name, status, &said)?;
         let first = first.map_or(seconds, |first| first.as_secs_f64());
-        Ok(Drained { first, seconds, peak_bytes: memory.join().expect("it only reads") })
+        Ok(Drained { first, seconds, peak_bytes: memory.join().expect("it only reads")? })
     }
 
     fn run(&self, mut command: Command, stdin: &str) -> io::Result<Ran> {

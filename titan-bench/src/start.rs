@@ -72,7 +72,7 @@ fn sync_seconds(folder: &Path) -> io::Result<f64> {
     let start = Instant::now();
     for _ in 0..PARTS {
         file.write_all(&[0; 100])?;
-        file.sync_data()?;
+        titan_platform::fs::sync_data(&file)?;
     }
     let seconds = start.elapsed().as_secs_f64() / f64::from(PARTS);
     std::fs::remove_file(&path).map(|()| seconds)

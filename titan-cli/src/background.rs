@@ -7,9 +7,9 @@ use std::fs::{File, OpenOptions};
 use std::io::{self, IsTerminal, Read, Write};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::OpenOptionsExt;
-use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, ChildStdout, Command, ExitStatus, Stdio};
+use std::process::{Child, ChildStdout, ExitStatus, Stdio};
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
@@ -84,9 +84,9 @@ pub(crate) fn leave_word(batch: &Path, words: &str) -> io::Result<()> {
 
 /// Starts a background process that downloads a batch's results until its stdin is closed.
 pub(crate) fn fetch(batch: &Stored, batch_dir: Option<&Path>) -> io::Result<Child> {
-    let mut command = Command::new("/proc/self/exe");
-    command.arg0(std::env::args_os().next().unwrap_or_else(|| "titan".into()));
+    let mut command = titan_platform::executable::command(std::env::args_os().next().as_deref())?;
     command.args([WORD, "attach", batch.id.as_str()]);
+    command.args((!titan_engine::launch::prompt::is_enabled()).then_some("--no-prompt"));
     command.args(batch_dir.into_iter().flat_map(|folder| [OsStr::new("--batch-dir"), folder.as_os_str()]));
     command.stdin(Stdio::piped()).stdout(Stdio::null()).spawn()
 }

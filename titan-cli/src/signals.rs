@@ -1,12 +1,12 @@
 //! The signals INT, TERM and HUP. A signal that is ignored when titan starts, as with `nohup`, stays ignored.
 
-use std::fs;
 use std::future;
 use std::io;
 use std::task::Poll;
 
 use rustix::process;
 use titan_engine::ending::{self, Ending, Endings};
+use titan_platform::signals::is_ignored;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::bug;
@@ -17,13 +17,12 @@ pub(crate) struct Signals(Vec<(Signal, Ending)>);
 
 impl Signals {
     pub(crate) fn listen() -> Result<Self, Failure> {
-        let ignored = ignored_signals();
         let known = [
             (SignalKind::hangup(), Ending::Hangup),
             (SignalKind::interrupt(), Ending::Interrupt),
             (SignalKind::terminate(), Ending::Terminate),
         ];
-        let heard = known.into_iter().filter(|(kind, _)| ignored & (1 << (kind.as_raw_value() - 1)) == 0);
+        let heard = known.into_iter().filter(|(kind, _)| !is_ignored(kind.as_raw_value()));
         let signals = heard.map(|(kind, ending)| Ok((signal(kind)?, ending))).collect::<io::Result<_>>();
         signals.map(Self).map_err(|error| Failure::plain(exit::CANNOT_WRITE, error))
     }
@@ -77,11 +76,4 @@ pub(crate) fn signal_of(ending: Ending) -> Option<process::Signal> {
         Ending::Terminate => Some(process::Signal::TERM),
         Ending::Dropped | Ending::Bug => None,
     }
-}
-
-/// Returns the signals that this process ignores, as bits: signal 1 is the lowest.
-fn ignored_signals() -> u64 {
-    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or(0)
 }

@@ -1,8 +1,9 @@
 //! titan's own stdout and stderr, for what a command tells, and its stdin.
 
 use std::fs::File;
-use std::io::{self, Write};
+use std::io::{self, IsTerminal, Write};
 use std::os::fd::AsFd;
+use std::path::Path;
 use std::sync::Arc;
 
 use titan_config::values::Warn;
@@ -39,7 +40,11 @@ pub(crate) fn warnings(is_shown: bool) -> Warn {
     })
 }
 
-/// Returns stdin as a file of its own, which nobody else has read from.
-pub(crate) fn stdin() -> io::Result<File> {
-    io::stdin().as_fd().try_clone_to_owned().map(File::from)
+/// Opens a stream of values; `-` is stdin. If it is a terminal, ssh may not prompt, since the answer could be read as a value.
+pub(crate) fn open_values(path: &Path) -> io::Result<File> {
+    let file = if path == "-" { io::stdin().as_fd().try_clone_to_owned()?.into() } else { File::open(path)? };
+    if file.is_terminal() {
+        titan_engine::launch::prompt::disable();
+    }
+    Ok(file)
 }

@@ -12,8 +12,9 @@ use titan_config::Error;
 use titan_config::cluster::{Cluster, Host, SshOptions};
 use titan_engine::driver::handshake::rendezvous_name;
 use titan_engine::faults::lock;
+use titan_engine::launch::prompt::Deadline;
 use titan_engine::launch::{LaunchError, LaunchErrorKind, Launching, Link, Transport};
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
 use crate::protocol::{Call, Reply, Upload};
 use crate::transfer::{self, Source};
@@ -64,7 +65,7 @@ impl Connector {
         // A daemon does not need the tasks' working directory, which may be gone.
         let launcher = self.transport.launcher(&Host { workdir: None, ..host.clone() }, &self.launching.ssh);
         let limit = self.launching.ssh.start_timeout;
-        let launched = timeout(limit, launcher.launch(&self.launching, name)).await;
+        let launched = Deadline::after(limit).run(launcher.launch(&self.launching, name)).await;
         let launched = launched.unwrap_or_else(|_| Err(LaunchError::too_slow(limit)));
         if let Err(error) = &launched {
             let is_refused = matches!(error.kind, LaunchErrorKind::Permanent | LaunchErrorKind::Rejected);
@@ -109,7 +110,8 @@ impl Connection {
         match error.kind() {
             io::ErrorKind::TimedOut => "the host daemon is not responding".to_owned(),
             io::ErrorKind::InvalidData => {
-                "cannot run the host daemon: set the host's 'agent' key to a titan binary built for the host's architecture".to_owned()
+                "cannot run the host daemon: the host's agent is not a full titan binary (remove the host's 'agent' key, and \
+                 install the agent with packaging/install-agent)".to_owned()
             }
             _ => self.link.stderr.wait_for_text().await.lines().next_back().map_or_else(|| error.to_string(), str::to_owned),
         }

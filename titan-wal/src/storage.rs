@@ -48,7 +48,7 @@ impl Storage for FileStorage {
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.0.sync_data()
+        titan_platform::fs::sync_data(&self.0)
     }
 
     fn truncate(&self, size: u64) -> io::Result<()> {

@@ -197,3 +197,16 @@ fn what_cannot_get_its_place_as_a_whole_replaces_nothing_and_leaves_no_folder() 
     assert_eq!((desk.text("a"), desk.text("d")), ("old\n".to_owned(), "old\n".to_owned()));
     assert_eq!(desk.sh("ls -A").expect(0).text(), "a\nd\n");
 }
+
+/// A symlinked directory gives one file two paths, as a case-insensitive file system does.
+#[test]
+fn outputs_whose_paths_differ_only_in_spelling_do_not_replace_each_other() {
+    let desk = Desk::new();
+    let outcome =
+        desk.sh("mkdir out && ln -s out OUT && $titan map -j1 -o {}/f -s 'mkdir -p {}; echo {} > {}/f' ::: out OUT");
+    assert!(format!("{outcome:?}").contains("was already written by task 1"), "{outcome:?}");
+    assert_eq!(desk.sh("cat out/* | LC_ALL=C sort").expect(0).text(), "OUT\nout\n");
+
+    desk.sh("rm out/*; $titan map -o out/f -o OUT/f -s 'mkdir -p out OUT; echo a > out/f; echo b > OUT/f; : {}' ::: 1");
+    assert_eq!(desk.sh("cat out/* | sort").expect(0).text(), "a\nb\n");
+}

@@ -16,10 +16,7 @@ use titan_proto::files::{
 use super::place::path;
 
 /// Permissions that this host withholds from new files, including those that tasks make (umask).
-static MASK: LazyLock<u32> = LazyLock::new(|| {
-    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    mask_in(&status).unwrap_or(USUAL_MASK)
-});
+static MASK: LazyLock<u32> = LazyLock::new(|| titan_platform::fs::umask().unwrap_or(USUAL_MASK));
 /// Mask that is assumed where the system doesn't tell it.
 const USUAL_MASK: u32 = 0o022;
 /// Number of bytes read at once.
@@ -261,11 +258,6 @@ impl Unpacker {
             }
         }
     }
-}
-
-fn mask_in(status: &str) -> Option<u32> {
-    let mask = status.lines().find_map(|line| line.strip_prefix("Umask:"))?;
-    u32::from_str_radix(mask.trim(), 8).ok()
 }
 
 /// Returns the permissions that a program asked for, as far as can be told. If the mask explains what a file lacks, the program asked for

@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 use std::time::{Duration, SystemTime};
 
-use rustix::fs::statfs;
 use sha2::{Digest, Sha256};
+use titan_platform::{Medium, executable};
 use titan_proto::files::BlobId;
 
 use crate::cache::{age, wall_clock};
@@ -46,15 +46,14 @@ pub(super) struct Store {
 
 /// Returns the folder for contents beside the agent's own file, if that file's folder is ours alone.
 fn beside() -> Option<PathBuf> {
-    let file = std::env::current_exe().ok()?;
+    let file = executable::path().ok()?;
     file.parent().filter(|folder| own_folder::is_ours(folder)).map(|folder| folder.join("blobs"))
 }
 
 /// Lists the folders where contents may lie, the best first: beside the agent's own file, where later batches find them, then
 /// below the `scratch` folders, which go with the agent. Folders in memory come last.
 pub(super) fn places(scratch: Vec<PathBuf>) -> Vec<PathBuf> {
-    let kind = |folder: &PathBuf| statfs(folder.parent()?).ok();
-    let is_memory = |folder: &PathBuf| kind(folder).is_some_and(|kind| machine::is_memory(&kind));
+    let is_memory = |folder: &PathBuf| folder.parent().map(titan_platform::fs::medium) == Some(Medium::Memory);
     let (memory, disks): (Vec<_>, Vec<_>) = scratch.into_iter().partition(is_memory);
     beside().into_iter().chain(disks.into_iter().chain(memory).map(|folder| folder.join("blobs"))).collect()
 }

@@ -171,7 +171,7 @@ fn move_file(root: &Path, to: &Path, place: &[u8]) -> io::Result<()> {
     let _ = fs::remove_file(to);
     let copy = || {
         let mut copy = place::create(to)?;
-        place::copy(&mut File::open(&from)?, &mut copy)?;
+        titan_platform::fs::copy(&mut File::open(&from)?, &mut copy)?;
         copy.set_modified(metadata.modified()?)?;
         copy.set_permissions(metadata.permissions())
     };

@@ -8,6 +8,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 
+use titan_platform::fs::copy;
 use titan_proto::files::{BlobId, Content, Entry, EntryKind, parents, stays_inside};
 use titan_proto::message::Outcome;
 
@@ -132,11 +133,6 @@ fn replacing<T>(path: &Path, create: impl Fn() -> io::Result<T>) -> io::Result<T
         }
         created => created,
     }
-}
-
-/// Copies a file. If the file system supports it, the two share their blocks until one is changed.
-pub(super) fn copy(from: &mut File, to: &mut File) -> io::Result<()> {
-    rustix::fs::ioctl_ficlone(&*to, &*from).or_else(|_| io::copy(from, to).map(drop))
 }
 
 /// Copies a range of a file. Returns false if the copy does not have the expected hash.

@@ -10,7 +10,6 @@ mod visibility;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::thread;
@@ -20,7 +19,6 @@ use titan_proto::command::WHOLE_GPU;
 use titan_proto::message::{Fault, GpuStatus, Outcome};
 
 use crate::panics::lock;
-use crate::process::descendants;
 use detect::{Device, Inventory};
 use visibility::{Allowed, Variables, canonical};
 
@@ -117,7 +115,8 @@ impl Gpus {
         let inventory =
             Inventory::parse(String::from_utf8_lossy(&output.map(|it| it.stdout).unwrap_or_default()).lines());
         held.extend(lock(&self.held).keys().cloned());
-        let own: BTreeSet<i32> = descendants().into_iter().map(rustix::process::Pid::as_raw_pid).collect();
+        let own = titan_platform::tree::descendants(rustix::process::getpid());
+        let own: BTreeSet<i32> = own.into_iter().flatten().map(rustix::process::Pid::as_raw_pid).collect();
         Arc::clone(&last.insert((Instant::now(), Arc::new(Survey::of(inventory, &own, &held)))).1)
     }
 
@@ -188,7 +187,7 @@ impl Survey {
         let occupant = |device: &Device| {
             let is_held = held.contains(&device.index.to_string());
             // In a container, the agent's own processes are listed under IDs that do not exist there.
-            let may_be_own = |pid: &i32| own.contains(pid) || (is_held && !Path::new(&format!("/proc/{pid}")).exists());
+            let may_be_own = |pid: &i32| own.contains(pid) || (is_held && !crate::machine::has_process(*pid));
             match device.jobs().find(|(pid, _)| !may_be_own(pid)) {
                 Some((pid, name)) => Some(format!("is used by {name} (pid {pid})")),
                 None if device.has_memory_in_use() && !is_held => {

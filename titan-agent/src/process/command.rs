@@ -6,14 +6,14 @@ use std::io;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
+use titan_platform::spawn::{Goes, Program};
 use titan_proto::command::{Word, Workdir};
 use titan_proto::message::Outcome;
 
 use super::Attempt;
 use super::environment::Environment;
+use super::line;
 use super::search::Missing;
-use super::spawn::{Goes, Program};
-use super::{limits, line};
 
 /// Folders in which programs are looked for if there is no PATH.
 const USUAL_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
@@ -48,7 +48,7 @@ pub(super) fn build<'e>(
             false => [Goes::Nowhere, Goes::Nowhere],
         },
         open_files: attempt.here.open_files,
-        oom_score: limits::oom_score(),
+        nice: attempt.job.spec.nice,
         cgroup: None,
     })
 }

@@ -1,14 +1,13 @@
 //! Tells whether the machine has run out of memory. The kernel then kills processes of its own choice, which is
 //! no fault of the killed task.
 
-use std::fs;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use titan_platform::machine::oom_kills;
+
 use crate::panics::lock;
 
-/// File in which the kernel counts the processes that it has killed for want of memory, on the whole machine.
-const COUNTER_FILE: &str = "/proc/vmstat";
 /// Time for which a kill counts as recent, so that all tasks that are killed together are seen.
 const JUST_NOW: Duration = Duration::from_secs(2);
 
@@ -25,7 +24,7 @@ struct Seen {
 
 impl Default for Exhaustion {
     fn default() -> Self {
-        Self(Mutex::new(Seen { kills: kills(), at: None }))
+        Self(Mutex::new(Seen { kills: oom_kills(), at: None }))
     }
 }
 
@@ -33,7 +32,7 @@ impl Exhaustion {
     /// Returns true if the kernel has killed anything for want of memory since the last call, or a moment before. Must be called
     /// now and then, so that an old kill isn't taken for the reason of what happens now.
     pub(super) fn was_just_now(&self) -> bool {
-        lock(&self.0).look(kills(), Instant::now())
+        lock(&self.0).look(oom_kills(), Instant::now())
     }
 }
 
@@ -45,20 +44,6 @@ impl Seen {
         self.kills = kills;
         self.at.is_some_and(|at| now.duration_since(at) < JUST_NOW)
     }
-}
-
-/// Returns how many processes the kernel has killed for want of memory. Those of this agent's cgroup and below are counted, so
-/// that other people's containers don't matter; where there is no such counter, those of the whole machine. None: nobody counts.
-fn kills() -> Option<u64> {
-    let membership = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    let own = membership.lines().find_map(|line| line.strip_prefix("0::"));
-    let events = own.and_then(|path| fs::read_to_string(format!("/sys/fs/cgroup{path}/memory.events")).ok());
-    counted(&events.unwrap_or_else(|| fs::read_to_string(COUNTER_FILE).unwrap_or_default()))
-}
-
-/// Reads the number of kills, for which both files have a line.
-fn counted(counters: &str) -> Option<u64> {
-    counters.lines().find_map(|line| line.strip_prefix("oom_kill ")?.parse().ok())
 }
 
 #[cfg(test)]
@@ -77,9 +62,6 @@ mod tests {
 
     #[test]
     fn a_kernel_that_does_not_count_says_nothing() {
-        assert_eq!(counted("nr_free_pages 1\noom_kill 12\nx 1\n"), Some(12));
-        assert_eq!(counted("low 0\noom 1\noom_kill 3\noom_group_kill 0\n"), Some(3));
-        assert_eq!(counted("nr_free_pages 1\n"), None);
         assert!(!Seen { kills: None, at: None }.look(None, Instant::now()));
     }
 }

@@ -1,18 +1,14 @@
 //! The lease as the watcher holds it. The agent tells the watcher each time that it begins anew. If nothing is told until it is over, the
 //! watcher ends the agent, which then stands still or hangs and can't end itself. The clock counts the time that the machine sleeps.
 
-use std::fs::File;
 use std::io::{self, PipeReader, PipeWriter, Read, Write};
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::time::Duration;
 
-use rustix::event::{PollFd, PollFlags, poll};
-use rustix::fs::OFlags;
-use rustix::io::{Errno, FdFlags, fcntl_setfd};
-use rustix::time::{
-    Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create, timerfd_settime,
-};
+use rustix::io::{FdFlags, fcntl_setfd, ioctl_fionbio};
+
+use super::run::wait;
+use crate::machine::since_boot;
 
 /// Variable with the number of the agent's end of the pipe, a descriptor that the agent inherits.
 pub(crate) const VARIABLE: &str = "TITAN_AGENT_LEASE";
@@ -21,23 +17,22 @@ pub(crate) const VARIABLE: &str = "TITAN_AGENT_LEASE";
 const GRACE: Duration = Duration::from_secs(2);
 /// Lease before a manager has set one.
 pub(crate) const FIRST: Duration = Duration::from_secs(60);
+/// Maximum time between two checks of the clock. The timeout of `poll` does not count the time that the machine sleeps.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Size of a message, in bytes. It holds the lease in ms from now on, 0 if there is none.
 const MESSAGE_BYTES: usize = 8;
 
 /// The agent's end of the pipe.
 #[derive(Debug)]
 pub(crate) struct Teller {
-    pipe: File,
+    pipe: PipeWriter,
 }
 
 impl Teller {
     /// Opens the end that the watcher has given to this process.
     pub(crate) fn inherited() -> Option<Self> {
-        let number: u32 = std::env::var(VARIABLE).ok()?.parse().ok()?;
-        let mut options = File::options();
-        // Opening the pipe anew gives a descriptor that nothing inherits and that never makes the agent wait.
-        options.write(true).custom_flags(OFlags::NONBLOCK.bits().cast_signed());
-        options.open(format!("/proc/self/fd/{number}")).ok().map(|pipe| Self { pipe })
+        let number = std::env::var(VARIABLE).ok()?.parse().ok()?;
+        titan_platform::descriptors::duplicate(number).ok().map(|pipe| Self { pipe: pipe.into() })
     }
 
     /// Tells the watcher what is left of the lease; None: there is none.
@@ -53,7 +48,8 @@ impl Teller {
 pub(super) struct Holder {
     /// The pipe. None: the agent has closed its end.
     pipe: Option<PipeReader>,
-    timer: OwnedFd,
+    /// The end of the lease and its grace period, as time since the boot.
+    deadline: Option<Duration>,
 }
 
 impl Holder {
@@ -61,29 +57,22 @@ impl Holder {
     pub(super) fn new() -> io::Result<(Self, PipeWriter)> {
         let (pipe, told) = io::pipe()?;
         fcntl_setfd(&told, FdFlags::empty())?;
-        let timer = timerfd_create(TimerfdClockId::Boottime, TimerfdFlags::CLOEXEC)?;
-        let holder = Self { pipe: Some(pipe), timer };
-        holder.set(FIRST)?;
+        // The agent must never wait for the watcher.
+        ioctl_fionbio(&told, true)?;
+        let mut holder = Self { pipe: Some(pipe), deadline: None };
+        holder.set(FIRST);
         Ok((holder, told))
     }
 
     /// Waits until the agent has ended or its lease is over. True: the lease is over.
     pub(super) fn wait(&mut self, agent: BorrowedFd<'_>) -> io::Result<bool> {
         loop {
-            let wanted = [Some(agent), Some(self.timer.as_fd()), self.pipe.as_ref().map(AsFd::as_fd)];
-            let mut polled: Vec<PollFd<'_>> =
-                wanted.into_iter().flatten().map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN)).collect();
-            match poll(&mut polled, None) {
-                Ok(_) => {}
-                Err(Errno::INTR) => continue,
-                Err(error) => return Err(error.into()),
-            }
-            let ready: Vec<bool> = polled.iter().map(|fd| !fd.revents().is_empty()).collect();
-            match ready[..] {
-                [true, ..] => return Ok(false),
-                // Messages are read before the clock counts, since this process may have stood still itself.
-                [_, _, true] => self.hear()?,
-                [_, true, ..] => return Ok(true),
+            // The clock is read before the pipe, since this process may have been stopped while the agent renewed the lease.
+            let left = self.deadline.map_or(CHECK_INTERVAL, |deadline| deadline.saturating_sub(since_boot()));
+            match wait([Some(agent), self.pipe.as_ref().map(AsFd::as_fd)], left.min(CHECK_INTERVAL)) {
+                [true, _] => return Ok(false),
+                [_, true] => self.hear()?,
+                _ if left.is_zero() => return Ok(true),
                 _ => {}
             }
         }
@@ -96,20 +85,13 @@ impl Holder {
         let last = messages[..length].chunks_exact(MESSAGE_BYTES).next_back();
         match last.and_then(|message| message.try_into().ok()).map(u64::from_le_bytes) {
             Some(ms) => self.set(Duration::from_millis(ms)),
-            None => {
-                self.pipe = None;
-                Ok(())
-            }
+            None => self.pipe = None,
         }
+        Ok(())
     }
 
-    fn set(&self, lease: Duration) -> io::Result<()> {
-        let span = if lease.is_zero() { Duration::ZERO } else { lease + GRACE };
-        let value = Timespec::try_from(span).unwrap_or(Timespec { tv_sec: i64::MAX, tv_nsec: 0 });
-        let never = Timespec { tv_sec: 0, tv_nsec: 0 };
-        let times = Itimerspec { it_interval: never, it_value: value };
-        timerfd_settime(&self.timer, TimerfdTimerFlags::empty(), &times)?;
-        Ok(())
+    fn set(&mut self, lease: Duration) {
+        self.deadline = (!lease.is_zero()).then(|| since_boot().saturating_add(lease).saturating_add(GRACE));
     }
 }
 
@@ -122,22 +104,21 @@ pub(super) fn number(told: &PipeWriter) -> String {
 mod tests {
     use std::process::{Command, Stdio};
 
-    use rustix::process::{Pid, PidfdFlags, pidfd_open};
+    use rustix::process::Pid;
 
     use super::*;
 
     fn told(left: Option<Duration>) -> bool {
         let (mut holder, told) = Holder::new().unwrap();
         let mut agent = Command::new("sleep").arg("30").stdin(Stdio::null()).spawn().unwrap();
-        let pidfd = pidfd_open(Pid::from_child(&agent), PidfdFlags::empty()).unwrap();
-        let mut teller =
-            Teller { pipe: File::options().write(true).open(format!("/proc/self/fd/{}", number(&told))).unwrap() };
+        let exited = titan_platform::exits::of_child(Pid::from_child(&agent)).unwrap();
+        let mut teller = Teller { pipe: told };
         teller.tell(Some(Duration::from_secs(600)));
         teller.tell(left);
         if left.is_none() {
             agent.kill().unwrap();
         }
-        let is_over = holder.wait(pidfd.as_fd()).unwrap();
+        let is_over = holder.wait(exited.as_fd()).unwrap();
         let _ = agent.kill();
         agent.wait().unwrap();
         is_over

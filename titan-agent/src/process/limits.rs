@@ -1,27 +1,18 @@
-//! Resources that a task asked for beside a slot: cores, counted resources, memory, niceness. There is also a setting for every
-//! task that lets the agent outlive it when memory ends.
+//! Resources that a task asked for beside a slot: cores, counted resources and memory.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ffi::{CStr, CString};
-use std::fs;
 use std::sync::{Arc, Mutex, OnceLock};
 
+use titan_platform::cgroup::{Cgroups, TaskCgroup};
+use titan_platform::cores::Cores;
 use titan_proto::command::{CommandJob, GPU_RESOURCE, WHOLE_GPU};
 use titan_proto::message::{Fault, Outcome};
 
 use super::Attempt;
-use super::cgroup::{Cgroups, TaskCgroup};
-use super::cores::Cores;
 use super::environment::Environment;
 use super::exhaustion::Exhaustion;
 use crate::gpu::{Assignment, Gpus, Wish};
 use crate::panics::lock;
-
-/// Difference between the `oom_score_adj` of a task and the agent's. The kernel kills the task first, as if it used half of
-/// the machine's memory more.
-const OOM_SCORE_ABOVE: i32 = 500;
-/// Largest `oom_score_adj` that the kernel knows.
-const MOST_OOM_SCORE: i32 = 1_000;
 
 /// Pieces of each resource that are given out.
 #[derive(Debug, Default)]
@@ -88,7 +79,7 @@ impl Shares {
     pub(super) fn bound_memory(&self, attempt: &Attempt) -> Option<TaskCgroup> {
         let most = attempt.job.spec.memory_bytes;
         let cgroups = (most > 0).then(|| self.cgroups.get_or_init(|| Cgroups::find(&attempt.here.scratch.word)))?;
-        cgroups.as_ref()?.make(attempt.id, most).ok()
+        cgroups.as_ref()?.make(&attempt.id.to_string(), most).ok()
     }
 }
 
@@ -108,13 +99,9 @@ impl Share {
         }
     }
 
-    /// Applies cores and niceness to this thread and to what it starts.
-    pub(super) fn apply(&self, nice: i32) {
+    /// Applies the CPU affinity to this thread and to what it starts.
+    pub(super) fn apply(&self) {
         self.cores.apply();
-        if nice != 0 {
-            // Lowering the niceness needs a privilege. Without it the niceness stays as it is.
-            let _ = rustix::process::nice(nice);
-        }
     }
 }
 
@@ -127,17 +114,6 @@ impl Drop for Share {
             }
         }
     }
-}
-
-/// Returns the `oom_score_adj` of a task. When the machine's memory ends, the kernel should kill the task, and what it has
-/// started, before the agent. Raising this value needs no privilege.
-pub(super) fn oom_score() -> &'static CStr {
-    static SCORE: OnceLock<CString> = OnceLock::new();
-    SCORE.get_or_init(|| {
-        let own = fs::read_to_string("/proc/self/oom_score_adj").ok().and_then(|own| own.trim().parse().ok());
-        let score = own.unwrap_or(0) + OOM_SCORE_ABOVE;
-        CString::new(score.min(MOST_OOM_SCORE).to_string()).expect("a number has no NUL")
-    })
 }
 
 /// Formats a size, such as `3.1 GiB`.

@@ -6,12 +6,11 @@
 //! - [`command`]: makes a program of words, environment and folder; [`search`]: finds its file.
 //! - [`mod@line`]: finds the commands in a line of sh; [`interpreter`]: finds what a program needs to begin.
 //! - [`environment`]: the variables of a task or a setup.
-//! - [`spawn`]: starts a program as a process; [`start`]: does so for an attempt, or says why it can't.
-//! - [`exits`]: tells a process's exit, also on old systems.
+//! - [`start`]: starts an attempt's process, or explains why that failed.
 //! - [`tree`]: finds all processes of a task and ends them.
 //! - [`output`]: passes on a task's output as records, with a bound on what waits; [`overflow`]: keeps the rest on the disk.
-//! - [`limits`]: niceness, counted resources, and who is killed first when memory ends; [`cores`]: cores that are reserved for a task.
-//! - [`cgroup`]: memory limits that the kernel enforces; [`exhaustion`]: tells whether the kernel has just killed something for memory.
+//! - [`limits`]: an attempt's cores, counted resources and cgroup.
+//! - [`exhaustion`]: tells whether the kernel has just killed something for memory.
 //! - [`service`]: commands that run as long as others need them.
 //! - [`setup`]: runs a job's setup on the host before its first task.
 //! - [`scratch`]: the agent's scratch directory; [`directory`]: an attempt's task directory in it.
@@ -19,14 +18,11 @@
 //! - [`watcher`]: the process above the agent that ends what a dead agent leaves; [`lease`]: lets it end an agent that stands
 //!   still when its lease is over.
 
-mod cgroup;
 mod checkpoint;
 mod command;
-mod cores;
 mod directory;
 mod environment;
 mod exhaustion;
-mod exits;
 mod interpreter;
 pub(crate) mod lease;
 mod limits;
@@ -39,7 +35,6 @@ mod scratch;
 mod search;
 pub(crate) mod service;
 mod setup;
-mod spawn;
 mod start;
 mod tree;
 pub(crate) mod watcher;
@@ -72,7 +67,6 @@ pub(crate) use scratch::ScratchRoot;
 use search::Found;
 use service::Replica;
 use service::known::Known;
-pub(crate) use tree::{descendants, end_everything, reap_orphans};
 
 /// Number of files that a running attempt has open: two pipes of its output, both ends of the pipe that stops it, and its pidfd. While it
 /// is spawned there are also the ends that become its own, its cgroup's file and, in the child alone, its `oom_score_adj`.
@@ -436,8 +430,8 @@ impl Attempt {
     /// Runs the attempt on this thread, or puts it back if there is no room for it now.
     fn take_turn(mut self: Box<Self>, turn: &Turn<'_>) {
         self.slot = turn.slot;
-        // These settings stay on the thread.
-        let marks_thread = self.job.spec.cpus > 0 || self.job.spec.nice != 0;
+        // The CPU affinity stays on the thread.
+        let marks_thread = self.job.spec.cpus > 0;
         let ended = match panics::caught(|| self.run_unless_stopped()) {
             Ok(Ok(ended)) => ended,
             Ok(Err(error)) if turn.is_in_vain() => Computed::ended(room::none(&self.here.host, &error.to_string())),

@@ -8,10 +8,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use rustix::fs::{FallocateFlags, OFlags, fallocate, fstatfs, fstatvfs};
+use rustix::fs::fstatvfs;
+use titan_platform::Medium;
+use titan_platform::fs::{medium, open_unnamed, punch_hole};
 
 use super::ScratchRoot;
-use crate::machine;
 
 /// Most output of all tasks that may wait on the disk, in bytes: what a busy host prints while a laptop is
 /// carried from one room to another.
@@ -105,8 +106,7 @@ impl Overflow {
     fn free(&mut self, shelf: &AtomicU64) {
         let Some(file) = &self.file else { return };
         let bytes = (self.read - self.freed) / STEP_BYTES * STEP_BYTES;
-        let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-        if fallocate(file, flags, self.freed, bytes).is_ok() {
+        if punch_hole(file, self.freed, bytes).is_ok() {
             self.freed += bytes;
             shelf.fetch_sub(bytes, Ordering::Relaxed);
         }
@@ -128,16 +128,15 @@ fn free_bytes(file: &File) -> u64 {
 /// Makes a file on a disk that nobody else can open.
 fn unnamed(scratch: &ScratchRoot) -> io::Result<File> {
     let folders = scratch.folder().into_iter().chain([Path::new(DISK_FOLDER)]);
-    let files = folders.filter_map(|folder| unnamed_in(folder, &scratch.word).ok());
-    let is_disk = |file: &File| fstatfs(file).is_ok_and(|kind| !machine::is_memory(&kind));
-    let mut disks = files.filter(is_disk);
+    let on_disk = folders.filter(|folder| medium(folder) != Medium::Memory);
+    let mut disks = on_disk.filter_map(|folder| unnamed_in(folder, &scratch.word).ok());
     disks.next().ok_or_else(|| io::ErrorKind::StorageFull.into())
 }
 
 fn unnamed_in(folder: &Path, word: &str) -> io::Result<File> {
     let mut options = OpenOptions::new();
     options.read(true).write(true).mode(0o600);
-    let made = options.clone().custom_flags(OFlags::TMPFILE.bits() as i32).open(folder);
+    let made = open_unnamed(folder);
     // Some file systems can't make a file without a name.
     made.or_else(|_| {
         let path = folder.join(format!("titan-waits-{word}-{:?}", std::thread::current().id()));

@@ -11,12 +11,14 @@ use std::time::{Duration, Instant};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::{ioctl_fionread, read, retry_on_intr};
 use rustix::process::Signal;
+use titan_platform::Exhausted;
+use titan_platform::cgroup::TaskCgroup;
+use titan_platform::spawn::{Process, Program, Used};
 use titan_proto::capture::Channel;
 use titan_proto::command::{PROJECT_DIRECTORY, ProcessEnd};
 use titan_proto::message::{Fault, Outcome, ResultSummary, ToManager};
 use titan_proto::service::Service;
 
-use super::cgroup::{Exhausted, TaskCgroup};
 use super::checkpoint::{Periodic, Saved};
 use super::directory::TaskDirectory;
 use super::environment::Environment;
@@ -24,7 +26,6 @@ use super::output::PIECE_BYTES;
 use super::outputs::{self, Unsent};
 use super::service::Replica;
 use super::service::checks::Checks;
-use super::spawn::{Process, Program, Used};
 use super::start::Unspawned;
 use super::tree::Tree;
 use super::{Attempt, AttemptNews, Order, command, limits, setup, start};
@@ -44,6 +45,8 @@ const BUSY_SETTLE_SPAN: Duration = Duration::from_millis(500);
 const SETTLE_LOOK_SPAN: Duration = Duration::from_millis(2);
 /// Time between stopping a task and the end of the host's allocation, for sending its checkpoint.
 const CHECKPOINT_MARGIN: Duration = Duration::from_secs(60);
+/// On macOS, `poll` refuses a timeout of more than 2³¹ ms.
+const MAX_POLL_SECONDS: i64 = 86_400;
 /// Channels that a task writes to.
 const CHANNELS: [Channel; 2] = [Channel::Stdout, Channel::Stderr];
 
@@ -142,7 +145,7 @@ fn prepare(
     let words = &attempt.command.words;
     let program = command::build(attempt, words, &environment, folder.as_deref(), false)?;
     // This thread is the attempt's own. The task inherits its settings, and if there are any, the thread ends with the attempt.
-    share.apply(attempt.job.spec.nice);
+    share.apply();
     // The cgroup is made before the spawn: the agent may be moved for it, and only a process that starts where the agent then is
     // can be moved on to the task's cgroup.
     let cgroup = attempt.here.shares.bound_memory(attempt);
@@ -314,7 +317,9 @@ impl Running {
             return Some(ending.clone());
         }
         let most = attempt.job.spec.memory_bytes;
-        let used_bytes = if self.is_watched(attempt) { self.tree.resident_bytes() } else { 0 };
+        let measured = self.is_watched(attempt).then(|| self.tree.resident_bytes())?;
+        let used_bytes =
+            measured.inspect_err(|error| attempt.warn(format!("memory limits are not enforced: {error}"))).ok()?;
         (used_bytes > most).then_some(Ending::TooLarge { used_bytes })
     }
 
@@ -380,7 +385,7 @@ fn hear(mut stopped: &PipeReader, attempt: &Attempt) -> Ending {
 }
 
 fn signal_of(service: &Service) -> Signal {
-    Signal::from_named_raw(service.stop_signal).unwrap_or(Signal::TERM)
+    titan_platform::signals::from_linux_number(service.stop_signal).unwrap_or(Signal::TERM)
 }
 
 fn reason_of(outcome: &Outcome) -> String {
@@ -414,7 +419,8 @@ fn preemption(attempt: &Attempt) -> Option<Instant> {
 pub(super) fn wait<const COUNT: usize>(descriptors: [Option<BorrowedFd<'_>>; COUNT], span: Duration) -> [bool; COUNT] {
     let given = descriptors.iter().flatten();
     let mut polled: Vec<PollFd<'_>> = given.map(|given| PollFd::from_borrowed_fd(*given, PollFlags::IN)).collect();
-    let has_polled = poll(&mut polled, Timespec::try_from(span).ok().as_ref()).is_ok();
+    let timeout = Timespec::try_from(span).ok().map(|it| Timespec { tv_sec: it.tv_sec.min(MAX_POLL_SECONDS), ..it });
+    let has_polled = poll(&mut polled, timeout.as_ref()).is_ok();
     let mut ready = polled.iter().map(|polled| has_polled && !polled.revents().is_empty());
     descriptors.map(|descriptor| descriptor.is_some() && ready.next() == Some(true))
 }
@@ -496,12 +502,6 @@ fn micros(span: Duration) -> u64 {
 
 /// Formats a signal, such as `9 (SIGKILL)`.
 fn name(signal: i32) -> String {
-    // The first signal is 1.
-    const NAMES: [&str; 31] = [
-        "HUP", "INT", "QUIT", "ILL", "TRAP", "ABRT", "BUS", "FPE", "KILL", "USR1", "SEGV", "USR2", "PIPE", "ALRM",
-        "TERM", "STKFLT", "CHLD", "CONT", "STOP", "TSTP", "TTIN", "TTOU", "URG", "XCPU", "XFSZ", "VTALRM", "PROF",
-        "WINCH", "IO", "PWR", "SYS",
-    ];
-    let name = usize::try_from(signal - 1).ok().and_then(|place| NAMES.get(place));
-    name.map_or_else(|| signal.to_string(), |name| format!("{signal} (SIG{name})"))
+    let name = signal_hook::low_level::signal_name(signal);
+    name.map_or_else(|| signal.to_string(), |name| format!("{signal} ({name})"))
 }

@@ -12,6 +12,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, OnceLock};
 
+use titan_platform::Medium;
+use titan_platform::fs::medium;
 use titan_proto::id::{AttemptId, TaskId};
 
 use crate::cache::{self, remove};
@@ -67,7 +69,7 @@ impl ScratchRoot {
     /// Returns the directory for task directories. A project's copies avoid a `/tmp` in memory, unless `TMPDIR` asks for it.
     pub(super) fn parent_for(&self, is_project: bool, key: u64) -> io::Result<&Path> {
         let mut parent = self.folder()?;
-        let is_memory = || rustix::fs::statfs(parent).is_ok_and(|kind| machine::is_memory(&kind));
+        let is_memory = || medium(parent) == Medium::Memory;
         if is_project && std::env::var_os("TMPDIR").is_none() && is_memory() {
             let spare = || self.spare().filter(|spare| own_folder::make(spare).is_ok());
             parent = self.in_cache().or_else(spare).unwrap_or(parent);
@@ -81,8 +83,7 @@ impl ScratchRoot {
     /// Creates the directory in the host cache, if that is on a local disk.
     fn in_cache(&self) -> Option<&Path> {
         let (path, used) = &self.on_disk;
-        let cache = path.parent().filter(|cache| own_folder::is_ours(cache))?;
-        rustix::fs::statfs(cache).ok().filter(machine::is_local_disk)?;
+        path.parent().filter(|cache| own_folder::is_ours(cache) && medium(cache) == Medium::LocalDisk)?;
         create_locked(path, used).ok().map(|()| &**path)
     }
 
@@ -114,8 +115,8 @@ impl ScratchRoot {
             let name = entry.file_name();
             let Some(word) = name.to_str().and_then(|name| name.strip_prefix(PREFIX)) else { continue };
             // The word begins with the number of the process above the agent.
-            let is_there = |pid: u32| Path::new("/proc").join(pid.to_string()).exists();
-            let is_over = word.split('-').next().and_then(|pid| pid.parse().ok()).is_some_and(|pid| !is_there(pid));
+            let is_over =
+                word.split('-').next().and_then(|pid| pid.parse().ok()).is_some_and(|pid| !machine::has_process(pid));
             let path = entry.path();
             // A process in another container isn't seen, but its lock is.
             let is_free = || File::open(&path).is_ok_and(|folder| folder.try_lock().is_ok());

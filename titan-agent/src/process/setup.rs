@@ -10,15 +10,15 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use titan_platform::spawn::{Goes, Process, Program};
 use titan_proto::command::{PROJECT_DIRECTORY, SETUP_CHECK, SETUP_DIRECTORY, VENV_DIRECTORY};
 use titan_proto::message::{Fault, Outcome};
 
+use super::Attempt;
 use super::environment::{Environment, Inherited};
 use super::run::{is_stopped, wait};
-use super::spawn::{Goes, Process, Program};
 use super::start::Unspawned;
 use super::tree::Tree;
-use super::{Attempt, limits};
 use crate::files::place::PlaceError;
 use crate::files::workspace::Workspace;
 use crate::panics::lock;
@@ -165,7 +165,7 @@ fn program<'e>(
         stdin: None,
         writes: [Goes::Nowhere, Goes::To(stderr)],
         open_files: attempt.here.open_files,
-        oom_score: limits::oom_score(),
+        nice: 0,
         cgroup: None,
     })
 }

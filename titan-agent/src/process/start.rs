@@ -7,11 +7,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use rustix::io::Errno;
+use titan_platform::spawn::{Process, Program, SpawnError};
 use titan_proto::message::Outcome;
 
 use super::interpreter::{Problem, RunBy, may_be_script};
 use super::search::may_execute;
-use super::spawn::{Process, Program, SpawnError};
 use super::{Attempt, line};
 use crate::room;
 

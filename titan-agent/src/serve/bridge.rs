@@ -6,13 +6,13 @@ use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom, Write};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
-use std::os::unix::process::CommandExt;
 use std::process::{Command, ExitCode, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::io::retry_on_intr;
+use rustix::io::{ioctl_fionread, retry_on_intr};
+use titan_platform::executable;
 
 use super::meeting::Meeting;
 use super::{DETACHED, handover, surroundings};
@@ -48,7 +48,8 @@ fn has_hung_up(stream: BorrowedFd<'_>) -> io::Result<bool> {
     let mut polled = [PollFd::from_borrowed_fd(stream, PollFlags::IN)];
     let now = Timespec { tv_sec: 0, tv_nsec: 0 };
     retry_on_intr(|| poll(&mut polled, Some(&now)))?;
-    Ok(polled[0].revents() == PollFlags::HUP)
+    // macOS also reports the end of the stream as readable.
+    Ok(polled[0].revents().contains(PollFlags::HUP) && ioctl_fionread(stream) == Ok(0))
 }
 
 /// Prints the end of the agent's log. The agent has closed the connection: if it has ended, it may have said why.
@@ -108,11 +109,11 @@ fn start(meeting: &Meeting) -> io::Result<bool> {
 /// Otherwise the time is how long after that login it ends.
 pub fn lasting(name: &OsStr) -> io::Result<(Command, Option<Duration>)> {
     let (end_after_logout, needs_scope) = surroundings::after_logout(can_scope);
-    let mut command = Command::new(if needs_scope { "systemd-run" } else { "/proc/self/exe" });
-    match needs_scope {
-        false => command.arg0(name),
-        true => command.args(["--user", "--scope", "--quiet", "--"]).arg(std::env::current_exe()?),
-    };
+    if !needs_scope {
+        return Ok((executable::command(Some(name))?, end_after_logout));
+    }
+    let mut command = Command::new("systemd-run");
+    command.args(["--user", "--scope", "--quiet", "--"]).args(executable::invocation()?);
     Ok((command, end_after_logout))
 }
 

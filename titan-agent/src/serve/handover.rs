@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
-use rustix::io::retry_on_intr;
+use rustix::io::{FdFlags, fcntl_setfd, retry_on_intr};
 use rustix::net::{
-    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags,
-    recvmsg, sendmsg,
+    RecvAncillaryBuffer, RecvAncillaryMessage, SendAncillaryBuffer, SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
 };
+use titan_platform::network::RECEIVE_CLOEXEC;
 
 /// Byte with which the descriptors travel.
 const WORD: &[u8] = b"s";
@@ -44,7 +44,7 @@ pub(super) fn take(bridge: &UnixStream) -> io::Result<(Handed, Handed)> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))];
     let mut descriptors = RecvAncillaryBuffer::new(&mut space);
     let mut word = [0; WORD.len()];
-    retry_on_intr(|| recvmsg(bridge, &mut [IoSliceMut::new(&mut word)], &mut descriptors, RecvFlags::CMSG_CLOEXEC))?;
+    retry_on_intr(|| recvmsg(bridge, &mut [IoSliceMut::new(&mut word)], &mut descriptors, RECEIVE_CLOEXEC))?;
     let mut streams = descriptors.drain().flat_map(|message| match message {
         RecvAncillaryMessage::ScmRights(streams) => streams.collect::<Vec<_>>(),
         _ => Vec::new(),
@@ -57,6 +57,7 @@ pub(super) fn take(bridge: &UnixStream) -> io::Result<(Handed, Handed)> {
 
 impl Handed {
     fn new(stream: OwnedFd, bridge: &UnixStream) -> io::Result<Self> {
+        fcntl_setfd(&stream, FdFlags::CLOEXEC)?;
         // The bridge itself doesn't use the stream any more, so it can be made non-blocking. A thread that waits for the stream must
         // see the bridge's end as well.
         fcntl_setfl(&stream, fcntl_getfl(&stream)? | OFlags::NONBLOCK)?;

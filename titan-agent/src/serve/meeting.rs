@@ -136,7 +136,7 @@ impl Meeting {
 /// Returns true if the other end of a connection is this user's.
 pub fn is_own(stream: &UnixStream) -> bool {
     let user = rustix::process::geteuid();
-    rustix::net::sockopt::socket_peercred(stream).is_ok_and(|peer| peer.uid == user)
+    titan_platform::network::peer_uid(stream).is_ok_and(|peer| peer == user.as_raw())
 }
 
 #[cfg(test)]

@@ -35,6 +35,12 @@ use meeting::Meeting;
 /// Word that makes a process the one that runs apart from its streams.
 const DETACHED: &str = "detached";
 
+/// The name with which a host checks that it can run the agent. It has the form of a rendezvous name, so programs that embed Titan
+/// accept it.
+pub const SELF_CHECK: &str = "000000000000000000000001";
+/// The output of a successful check.
+pub const SELF_CHECK_PASSED: &str = "titan-agent-ok";
+
 /// Runs the agent as a program. After the word that makes a program an agent, the command line holds the name under which the agent is
 /// met. Without a name it serves its own streams and ends with them.
 pub fn main() -> ExitCode {
@@ -45,6 +51,7 @@ pub fn main() -> ExitCode {
     let words: Vec<&str> = words.iter().map(String::as_str).filter(|word| *word != watcher::WORD).collect();
     let result = match (std::env::var(watcher::VARIABLE), &words[..]) {
         (_, [titan_proto::helper::NAME]) => helper::serve().map(|()| ExitCode::SUCCESS),
+        (_, [SELF_CHECK]) => self_check(),
         (Ok(watched), [DETACHED, name]) => run(&watched, Meeting::named(name)),
         (Ok(watched), _) => run(&watched, None),
         (Err(_), [DETACHED, name]) => watcher::watch(Meeting::named(name).as_ref()),
@@ -64,11 +71,21 @@ pub fn main() -> ExitCode {
     })
 }
 
+/// Checks that this process can start itself again. Under a compatibility loader such as gcompat, it cannot.
+fn self_check() -> io::Result<ExitCode> {
+    let started_as = std::fs::canonicalize(std::env::args_os().next().unwrap_or_default())?;
+    if started_as != titan_platform::executable::path()? {
+        return Err(io::Error::other("the host runs the agent through an incompatible loader"));
+    }
+    println!("{SELF_CHECK_PASSED}");
+    Ok(ExitCode::SUCCESS)
+}
+
 /// Runs the agent itself, below its watcher. `watched` is the last word of the name of their scratch folder.
 fn run(watched: &str, meeting: Option<Meeting>) -> io::Result<ExitCode> {
     // Processes that lose their parents are found among our own children.
-    let _ = rustix::process::set_child_subreaper(Some(rustix::process::getpid()));
-    crate::descriptors::close_others_on_exec();
+    titan_platform::tree::adopt_orphans();
+    titan_platform::descriptors::close_others_on_exec();
     panics::end_process();
     own_file::prune_cache();
     let watcher = rustix::process::getppid();

@@ -15,6 +15,8 @@ use std::sync::mpsc::Sender;
 use std::time::{Duration, Instant};
 
 use rustix::process::Pid;
+use titan_platform::machine::{available_memory_bytes, load_average};
+use titan_platform::tree;
 use titan_proto::codec;
 use titan_proto::frame::Received;
 use titan_proto::id::AttemptId;
@@ -35,7 +37,7 @@ use crate::files::{Order, Staged, Told};
 use crate::machine;
 use crate::process::lease::Teller;
 use crate::process::output::Budget;
-use crate::process::{AttemptNews, Listener, ScratchRoot, end_everything, reap_orphans};
+use crate::process::{AttemptNews, Listener, ScratchRoot};
 
 /// Most happenings that wait for the deciding thread. Beyond that readers and kernels wait.
 const MAX_WAITING: usize = 1024;
@@ -219,7 +221,8 @@ impl Server {
         let exit = self.work(happenings);
         // Attempts that wait for a slot never begin.
         let here = self.executors.take().map(|executors| executors.here);
-        end_everything();
+        // If this fails, the watcher tries again and reports the error.
+        let _ = tree::kill_descendants();
         // Nothing reads the inbox any more, so threads that post to it must not wait for room.
         happenings.close();
         let exiting = here.as_ref().map(|here| here.shut_down());
@@ -400,7 +403,7 @@ impl Server {
 
     /// Does what is due now and then, whatever happens.
     fn look_around(&mut self) -> Result<(), String> {
-        reap_orphans();
+        tree::reap_orphans();
         if let Some(executors) = &self.executors {
             executors.look_around();
         }
@@ -466,7 +469,13 @@ impl Server {
 
     fn report_load(&mut self) {
         self.last_load = self.now();
-        let (load_hundredths, free_memory_bytes) = machine::load();
+        let measured = load_average().and_then(|average| Ok(((average * 100.0) as u32, available_memory_bytes()?)));
+        let (load_hundredths, free_memory_bytes) = measured.unwrap_or_else(|error| {
+            self.reports_load = false;
+            let text = format!("limits on load and free memory are not enforced: cannot measure them: {error}");
+            self.session.send(encode(&ToManager::Warning { text }));
+            (0, u64::MAX)
+        });
         self.session.send(encode(&ToManager::Load { load_hundredths, free_memory_bytes }));
     }
 

@@ -16,12 +16,14 @@ use crate::json;
 use crate::signals::{Signals, exit_code};
 use crate::tell::print;
 use titan_agent::gpu::detect::{Device, Inventory, Vendor};
+use titan_agent::machine;
 use titan_config::cluster::{Cluster, Host, Reach};
 use titan_config::text::{columns, printable};
 use titan_config::units::{human_duration, human_size};
 use titan_control::client::{Survey, survey};
 use titan_engine::launch::bootstrap::{self, Requirements};
 use titan_engine::launch::gate::jittered;
+use titan_engine::launch::prompt::Deadline;
 use titan_engine::launch::{LaunchError, LaunchErrorKind, Launching, Shell, launcher_for, script};
 
 /// Check each host's connectivity, latency and resources, without uploading anything
@@ -177,9 +179,9 @@ async fn until_let_in<T, F>(span: Duration, act: impl Fn() -> F) -> Result<T, La
 where
     F: Future<Output = Result<T, LaunchError>>,
 {
-    let deadline = tokio::time::Instant::now() + span;
+    let deadline = Deadline::after(span);
     let mut last = LaunchError::too_slow(span);
-    while let Ok(result) = tokio::time::timeout_at(deadline, act()).await {
+    while let Ok(result) = deadline.run(act()).await {
         match result {
             Err(error) if error.kind == LaunchErrorKind::Busy => last = error,
             result => return result,
@@ -192,11 +194,23 @@ where
 async fn look(host: &Host, launching: &Launching) -> Result<Seen, LaunchError> {
     let launcher = launcher_for(host, &launching.ssh);
     let mut shell = launcher.shell(launching).await?;
-    let facts = bootstrap::probe(&mut shell, &Requirements::of(host), &launching.binaries).await?;
-    let uname = facts.get("uname").cloned().unwrap_or_default();
-    launching.binaries.require(host.agent.as_deref(), &uname).await?;
+    let mut facts = bootstrap::probe(&mut shell, &Requirements::of(host), &launching.binaries).await?;
+    if host.reach == Reach::Local && host.agent.is_none() {
+        add_local_facts(&mut facts);
+    } else {
+        launching.binaries.require(host.agent.as_deref(), facts.get("uname").map_or("", String::as_str)).await?;
+    }
     let round_trip = round_trip(&mut shell).await?;
     Ok(Seen { login: shell.login, round_trip, facts, is_local: host.reach == Reach::Local })
+}
+
+/// Adds the facts that the probe can find only in `/proc`.
+fn add_local_facts(facts: &mut BTreeMap<String, String>) {
+    let load = titan_platform::machine::load_average().ok().map(|average| ("load", format!("{average:.2}")));
+    let known = [("cores", machine::cores().to_string()), ("memory_kib", (machine::memory_bytes() >> 10).to_string())];
+    for (name, value) in known.into_iter().chain(load) {
+        facts.entry(name.to_owned()).or_insert(value);
+    }
 }
 
 /// Measures the time from a line sent to the shell to its answer, and returns the shortest.

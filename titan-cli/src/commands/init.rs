@@ -8,7 +8,7 @@ use clap::Args;
 
 use super::hosts::look_and_print;
 use crate::exit::{self, Failure};
-use crate::host_selection::THIS_MACHINE;
+use crate::host_selection::{MOST_HOSTS, THIS_MACHINE, ranges};
 use titan_config::cluster::destination::Destination;
 use titan_config::cluster::{Cluster, Trust};
 
@@ -16,7 +16,7 @@ use titan_config::cluster::{Cluster, Trust};
 #[derive(Debug, Args)]
 #[command(after_help = INIT_EXAMPLES)]
 pub(crate) struct InitArgs {
-    /// Hosts to add, as ssh destinations such as render1 or ann@render1
+    /// Hosts to add, as ssh destinations such as render1, ann@render1 or `node[01-16]`
     #[arg(value_name = "HOST")]
     hosts: Vec<String>,
 }
@@ -63,10 +63,16 @@ pub(super) fn run(args: &InitArgs) -> Result<u8, Failure> {
 }
 
 fn checked(hosts: &[String]) -> Result<Vec<String>, Failure> {
-    for host in hosts.iter().filter(|host| *host != THIS_MACHINE) {
+    let mut checked = Vec::new();
+    for host in hosts {
+        let invalid =
+            |problem| Failure::plain(exit::USAGE, format!("'{}' {problem}", titan_config::text::shorten(host)));
+        checked.extend(ranges::expand(host, MOST_HOSTS).map_err(invalid)?);
+    }
+    for host in checked.iter().filter(|host| *host != THIS_MACHINE) {
         Destination::parse(host).map_err(|error| Failure::plain(exit::USAGE, error))?;
     }
-    Ok(hosts.to_vec())
+    Ok(checked)
 }
 
 fn document(hosts: &[String], comment: &str) -> String {

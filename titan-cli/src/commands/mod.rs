@@ -48,6 +48,9 @@ use crate::tell::{self, print};
 pub(crate) struct Cli {
     #[command(subcommand)]
     pub(crate) command: Option<Command>,
+    /// Fail instead of letting ssh ask for a password, a passphrase or a new host key
+    #[arg(long, global = true, hide_short_help = true, help_heading = "SSH")]
+    no_prompt: bool,
 }
 
 #[derive(Debug, Subcommand)]
@@ -96,6 +99,9 @@ impl Command {
 impl Cli {
     /// Runs the command, and returns its exit code.
     pub(crate) fn run(self) -> Result<u8, Failure> {
+        if !self.no_prompt {
+            titan_engine::launch::prompt::enable(crate::progress::prompts::on_prompt);
+        }
         let detached = self.command.as_ref().and_then(Command::detached).filter(|_| !background::is_here());
         if let (Some(_), Some(Command::Batch(args))) = (&detached, &self.command)
             && let Some(code) = batch::changed::change_running(args)?
@@ -151,16 +157,14 @@ Titan is a distributed job scheduler for machines you can reach over SSH.
 Run 'titan --help' to list the commands, or 'titan COMMAND -h' for options.
 ";
 
-/// Prints the version, the protocol, and the beginning of the hash that names this build's agent on hosts.
+/// Prints the version, and what an agent must share with this build: the protocol and the hash of the kernels.
 pub(crate) fn version() -> Result<u8, Failure> {
-    const SHOWN_CHARS: usize = 12;
-    let hash = titan_engine::launch::binaries::own_hash();
-    let agent = hash.as_ref().map_or("unknown", |hash| &hash[..SHOWN_CHARS]);
+    let agent = &titan_agent::kernels_hash()[..12];
     let (version, protocol) = (env!("CARGO_PKG_VERSION"), titan_proto::PROTOCOL_VERSION);
     print(format!("titan {version} (protocol {protocol}, agent {agent})\n"))
 }
 
-/// Checks whether only the version is asked for. Clap doesn't do this, since it would need the hash at every start, and that takes time.
+/// Checks whether only the version is asked for. Building clap's parser would take longer than printing it.
 pub(crate) fn is_version_asked_for() -> bool {
     let words: Vec<_> = std::env::args_os().skip(1).collect();
     words.len() == 1 && (words[0] == "--version" || words[0] == "-V")

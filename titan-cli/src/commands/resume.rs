@@ -178,7 +178,7 @@ fn check_folder(batch: &Batch, directory: &BatchDir) -> Result<(), Failure> {
 
 /// Opens the file with the values that an interrupted pipe didn't deliver.
 fn open_values(path: &Path) -> Result<File, Failure> {
-    let file = if path == "-" { crate::tell::stdin() } else { File::open(path) };
+    let file = crate::tell::open_values(path);
     file.map_err(|error| Failure::plain(exit::USAGE, format!("cannot read values from {}: {error}", path.display())))
 }
 

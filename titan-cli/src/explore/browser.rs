@@ -5,12 +5,10 @@ use std::process::Stdio;
 use std::thread;
 
 use titan_engine::launch::child::{detached, is_program};
+use titan_platform::{URL_OPENER, has_desktop};
 
 use super::answer::Site;
 use crate::tell::to_stderr;
-
-/// Program that opens an address as the person's desktop does.
-const OPENER: &str = "xdg-open";
 
 /// Opens the page if it may and can. Over ssh the browser is on another machine, and needs a way here.
 pub(super) fn show(port: u16, site: &Site, may_open: bool) {
@@ -19,8 +17,8 @@ pub(super) fn show(port: u16, site: &Site, may_open: bool) {
             "titan: to open the page, forward the port from the machine that runs your browser: {}",
             way_here(port, &connection)
         ));
-    } else if may_open && has_screen() && is_program(OPENER) {
-        let mut command = detached(OPENER);
+    } else if may_open && has_desktop() && is_program(URL_OPENER) {
+        let mut command = detached(URL_OPENER);
         command.arg(format!("http://127.0.0.1:{port}{}", site.path_for_once()));
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         if let Ok(mut child) = command.spawn() {
@@ -29,10 +27,6 @@ pub(super) fn show(port: u16, site: &Site, may_open: bool) {
         }
     }
     to_stderr("titan: press Ctrl-C or close the page to exit");
-}
-
-fn has_screen() -> bool {
-    ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(|name| env::var_os(name).is_some_and(|value| !value.is_empty()))
 }
 
 /// Returns the command that leads a port of the person's machine here. `connection` is what sshd says of the connection.

@@ -5,7 +5,7 @@ use std::io::{self, Read};
 use std::net::TcpStream;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 use std::sync::{Mutex, MutexGuard};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -114,8 +114,7 @@ impl Saver {
         if running.is_some() {
             return Err(io::Error::other("another file is being rendered; wait for it to finish"));
         }
-        // Not current_exe(): the file may have been replaced since titan started.
-        let mut command = Command::new("/proc/self/exe");
+        let mut command = titan_platform::executable::command(None)?;
         command.args(words).arg("--output").arg(file).arg("--quiet");
         let child = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?;
         *running = Some(Pid::from_child(&child));
@@ -207,6 +206,8 @@ impl Drop for Folder {
 
 #[cfg(test)]
 mod tests {
+    use std::process::Command;
+
     use serde_json::{Value, json};
 
     use super::super::view::tests::asked;

@@ -1,5 +1,5 @@
 //! `-S, --hosts LIST`: commas between `[SLOTS/][USER@]HOST[:PORT]`, and `:` for this machine. A HOST is an entry of the cluster file, or else
-//! a destination for ssh.
+//! a destination for ssh. It may contain [ranges](super::ranges).
 
 use std::collections::HashSet;
 
@@ -11,12 +11,13 @@ use titan_config::text::shorten;
 use titan_engine::batch::Origin;
 
 use super::file::ClusterFile;
+use super::ranges;
 use crate::exit::{self, Failure};
 
 /// Text that stands for this machine.
 pub(crate) const THIS_MACHINE: &str = ":";
 /// Most hosts that can be given; a longer list is a mistake.
-const MOST_HOSTS: usize = 10_000;
+pub(crate) const MOST_HOSTS: usize = 10_000;
 /// Number of host names that a message lists when none is near the one that was asked for.
 const NAMES_TOLD: usize = 8;
 
@@ -40,42 +41,52 @@ fn no_destination(error: &DestinationError) -> Failure {
 /// Parses all lists into hosts, in order.
 pub(super) fn parse(lists: &[String]) -> Result<Vec<Listed>, Failure> {
     let mut hosts = Vec::new();
-    for list in lists {
-        for item in list.split(',').map(|item| item.trim_matches(' ')) {
-            if item.is_empty() {
-                let hint = "(hint: use HOST, USER@HOST:PORT, or ':' for the local machine)";
-                return Err(wrong(&format!(" '{}' contains an empty host name {hint}", shorten(list))));
-            }
-            if hosts.len() == MOST_HOSTS {
-                return Err(wrong(&format!(" lists more than {MOST_HOSTS} hosts")));
-            }
-            hosts.push(parse_host(item)?);
-        }
-    }
+    lists.iter().try_for_each(|list| append(list, &mut hosts)).map_err(|problem| wrong(&problem))?;
     Ok(hosts)
 }
 
-fn parse_host(item: &str) -> Result<Listed, Failure> {
+/// Checks one list. The error follows the name of the option or file.
+pub(super) fn check(list: &str) -> Result<(), String> {
+    append(list, &mut Vec::new())
+}
+
+fn append(list: &str, hosts: &mut Vec<Listed>) -> Result<(), String> {
+    for item in ranges::split(list).map(|item| item.trim_matches(' ')) {
+        if item.is_empty() {
+            let hint = "(hint: use HOST, USER@HOST:PORT, or ':' for the local machine)";
+            return Err(format!(" '{}' contains an empty host name {hint}", shorten(list)));
+        }
+        let Listed { slots, host } = parse_host(item)?;
+        let expanded =
+            ranges::expand(&host, MOST_HOSTS).map_err(|problem| format!(": '{}' {problem}", shorten(item)))?;
+        hosts.extend(expanded.into_iter().map(|host| Listed { slots, host }));
+        if hosts.len() > MOST_HOSTS {
+            return Err(format!(" lists more than {MOST_HOSTS} hosts"));
+        }
+    }
+    Ok(())
+}
+
+fn parse_host(item: &str) -> Result<Listed, String> {
     let text = || shorten(item);
     let (slots, host) = match item.split_once('/') {
         Some((digits, host)) if digits.bytes().all(|digit| digit.is_ascii_digit()) => {
             let slots = digits.parse().ok().filter(|slots| (1..=MOST_SLOTS).contains(slots));
             let hint = format!("(hint: use SLOTS/HOST with SLOTS from 1 to {MOST_SLOTS})");
-            let refusal = || wrong(&format!(": '{}' has an invalid number of slots {hint}", text()));
-            (Some(slots.ok_or_else(refusal)?), host)
+            (Some(slots.ok_or_else(|| format!(": '{}' has an invalid number of slots {hint}", text()))?), host)
         }
         _ => (None, item),
     };
-    if host.is_empty() {
-        return Err(no_destination(&DestinationError::Empty { text: text(), part: "host" }));
-    }
-    if host.starts_with('-') {
-        return Err(no_destination(&DestinationError::LeadingDash { text: text() }));
-    }
-    if host.chars().any(char::is_control) {
-        return Err(no_destination(&DestinationError::Character { text: text(), what: "a control character" }));
-    }
-    Ok(Listed { slots, host: host.to_owned() })
+    let error = if host.is_empty() {
+        DestinationError::Empty { text: text(), part: "host" }
+    } else if host.starts_with('-') {
+        DestinationError::LeadingDash { text: text() }
+    } else if host.chars().any(char::is_control) {
+        DestinationError::Character { text: text(), what: "a control character" }
+    } else {
+        return Ok(Listed { slots, host: host.to_owned() });
+    };
+    Err(format!(": {error}"))
 }
 
 /// Returns the hosts of a list, in its order.

@@ -3,12 +3,14 @@
 //! # Layout
 //! - this file: the options, and the choice between them.
 //! - [`mod@file`]: finds the cluster file.
-//! - [`list`]: the hosts of `--hosts`. [`slurm`]: those of `--slurm`.
+//! - [`list`]: the hosts of `--hosts`; [`ranges`]: ranges in them. [`login_file`]: `--sshloginfile`. [`slurm`]: `--slurm`.
 //!
 //! Everything that isn't an argument of titan comes in as [`Surroundings`]: the same input gives the same selection.
 
 mod file;
 mod list;
+mod login_file;
+pub(crate) mod ranges;
 pub(crate) mod slurm;
 #[cfg(test)]
 mod tests;
@@ -25,7 +27,7 @@ use titan_engine::batch::{Batch, Choice, Origin};
 
 use crate::exit::{self, Failure};
 use file::ClusterFile;
-pub(crate) use list::THIS_MACHINE;
+pub(crate) use list::{MOST_HOSTS, THIS_MACHINE};
 
 /// Line for a command that runs on this machine because nobody named a host.
 pub(crate) const DEFAULT: &str = "hosts: localhost (no cluster file, no --hosts)";
@@ -33,7 +35,7 @@ pub(crate) const DEFAULT: &str = "hosts: localhost (no cluster file, no --hosts)
 const MOST_AGENTS: u32 = 1024;
 /// Not a doc comment: its brackets would be links.
 const HOSTS_HELP: &str = "Comma-separated list of hosts. Write each host as [SLOTS/][USER@]HOST[:PORT], or as `:` for \
-     localhost. With --cluster, use host names from the cluster file";
+     localhost. A host may contain ranges, as in `node[01-16]`. With --cluster, use host names from the cluster file";
 
 /// Where to run; the same for every command.
 #[derive(Debug, Clone, Default, Args)]
@@ -44,6 +46,9 @@ pub(crate) struct HostOptions {
     pub(crate) cluster: Option<PathBuf>,
     #[arg(short = 'S', long, alias = "sshlogin", value_name = "LIST", global = true, help = HOSTS_HELP)]
     pub(crate) hosts: Vec<String>,
+    /// File with one host per line, written as for --hosts
+    #[arg(long, visible_alias = "slf", value_name = "FILE", global = true)]
+    pub(crate) sshloginfile: Vec<PathBuf>,
     /// Run on the local machine. One agent uses all cores; if you specify N, then N agents share the cores
     #[arg(long, value_name = "N", num_args = 0..=1, value_parser = parse_local, global = true)]
     #[expect(clippy::option_option, reason = "not given, given, given with a number")]
@@ -71,7 +76,11 @@ pub(crate) struct HostOptions {
 impl HostOptions {
     /// Returns true if an option says which hosts to use.
     pub(crate) fn selects_hosts(&self) -> bool {
-        self.cluster.is_some() || !self.hosts.is_empty() || self.local.is_some() || self.slurm.is_some()
+        self.cluster.is_some() || self.lists_hosts() || self.local.is_some() || self.slurm.is_some()
+    }
+
+    fn lists_hosts(&self) -> bool {
+        !self.hosts.is_empty() || !self.sshloginfile.is_empty()
     }
 
     /// Returns the words that choose the same place, without what is found by itself.
@@ -79,6 +88,7 @@ impl HostOptions {
         let cluster =
             self.cluster.iter().flat_map(|file| ["--cluster".to_owned(), file.to_string_lossy().into_owned()]);
         let hosts = self.hosts.iter().flat_map(|list| ["--hosts".to_owned(), list.clone()]);
+        let files = self.sshloginfile.iter().map(|file| format!("--sshloginfile={}", file.display()));
         let local =
             self.local.map(|count| count.map_or_else(|| "--local".to_owned(), |count| format!("--local={count}")));
         let jobs = self.jobs.map(|jobs| format!("--jobs={jobs}"));
@@ -86,7 +96,7 @@ impl HostOptions {
             Some(options) => format!("--slurm={options}"),
             None => "--slurm".to_owned(),
         });
-        cluster.chain(hosts).chain(local).chain(slurm).chain(jobs).collect()
+        cluster.chain(hosts).chain(files).chain(local).chain(slurm).chain(jobs).collect()
     }
 }
 
@@ -131,7 +141,7 @@ impl Surroundings {
         Ok(Self {
             titan_cluster: env::var_os("TITAN_CLUSTER").map(PathBuf::from),
             current_dir,
-            config_dir: dirs::config_dir(),
+            config_dir: titan_platform::directories::config(),
             home: dirs::home_dir(),
             cores: thread::available_parallelism().map_or(1, |cores| u32::try_from(cores.get()).unwrap_or(u32::MAX)),
             found_before: None,
@@ -164,7 +174,8 @@ impl HostSelection {
         surroundings: &Surroundings,
         needs_host: bool,
     ) -> Result<Self, Failure> {
-        let list = list::parse(&options.hosts)?;
+        let listed = [options.hosts.clone(), login_file::read(&options.sshloginfile, surroundings)?].concat();
+        let list = list::parse(&listed)?;
         let is_chosen = options.local.is_some() || options.slurm.is_some();
         let only_local = options.cluster.is_none() && list.is_empty() && is_chosen;
         let file = if only_local { None } else { ClusterFile::find(options.cluster.as_deref(), surroundings)? };
@@ -201,7 +212,7 @@ impl HostSelection {
             host.workdir.get_or_insert_with(|| surroundings.current_dir.clone());
         }
         let mut choice = Choice {
-            hosts: options.hosts.clone(),
+            hosts: listed,
             local: options.local.map(Option::unwrap_or_default),
             jobs: options.jobs,
             slurm: options.slurm.clone().map(Option::unwrap_or_default),
@@ -227,6 +238,7 @@ impl HostSelection {
         let options = HostOptions {
             cluster: choice.file.clone().filter(|_| choice.origin == Some(Origin::Argument)),
             hosts: choice.hosts,
+            sshloginfile: Vec::new(),
             local: choice.local.map(|count| (count > 0).then_some(count)),
             jobs: jobs.or(choice.jobs),
             slurm: choice.slurm.map(|options| Some(options).filter(|options| !options.is_empty())),
@@ -280,14 +292,15 @@ fn source(options: &HostOptions, hosts: &[Host], file: Option<&ClusterFile>) -> 
         None => "the nodes of the current Slurm allocation".to_owned(),
     });
     let agents = [agents, lent].into_iter().flatten().reduce(|agents, lent| format!("{agents} and {lent}"));
+    let option = if options.hosts.is_empty() { "--sshloginfile" } else { "--hosts" };
     let hosts = match file {
         None if hosts.is_empty() => return agents.map(|agents| format!("hosts: {agents}")),
-        None => format!("--hosts ({count})"),
-        Some(file) if options.hosts.is_empty() => format!("{} ({count})", file.words()),
+        None => format!("{option} ({count})"),
+        Some(file) if !options.lists_hosts() => format!("{} ({count})", file.words()),
         Some(file) => match hosts.iter().filter(|host| file.cluster.find_host(&host.name).is_some()).count() {
-            0 => format!("--hosts ({count}; settings from {})", file.words()),
-            named if named == hosts.len() => format!("--hosts ({count} from {})", file.words()),
-            named => format!("--hosts ({count}, including {named} from {})", file.words()),
+            0 => format!("{option} ({count}; settings from {})", file.words()),
+            named if named == hosts.len() => format!("{option} ({count} from {})", file.words()),
+            named => format!("{option} ({count}, including {named} from {})", file.words()),
         },
     };
     let agents = agents.map(|agents| format!(" and {agents}")).unwrap_or_default();

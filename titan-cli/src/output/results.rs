@@ -73,7 +73,7 @@ impl ResultsFolder {
         let mut begin = || {
             file.set_len(0)?;
             file.write_all(rows)?;
-            file.sync_all()?;
+            titan_platform::fs::sync(&file)?;
             fs::rename(path.join(NEW_TABLE), &table)
         };
         begin().map_err(|error| named(&table, &error))?;

@@ -5,8 +5,7 @@ use std::io::{self, BufRead, BufReader, IsTerminal, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::FileTypeExt;
 
-use rustix::fs::sendfile;
-use rustix::io::Errno;
+use titan_platform::fs::copy_to_pipe;
 use titan_proto::capture::{Channel, HEADER_BYTES, NoRecord, parse_header};
 
 use crate::progress::Stage;
@@ -133,26 +132,9 @@ fn copy(result: File, channel: Channel, mut pipe: &File) -> io::Result<bool> {
         let (read, rest) = (here.len(), length as usize - here.len());
         let written = pipe.write_all(here);
         result.consume(read);
-        let sent = written.and_then(|()| send(result.get_mut(), pipe, rest));
+        let sent = written.and_then(|()| copy_to_pipe(result.get_mut(), pipe, rest));
         sent.map_err(|error| unwritten(channel, error))?;
     }
-}
-
-/// Copies the next `bytes` of a file to a pipe, without reading them into memory where the system can do that. Nobody may change the file
-/// afterwards, since the pipe refers to it.
-fn send(file: &mut File, mut pipe: &File, mut bytes: usize) -> io::Result<()> {
-    while bytes > 0 {
-        match sendfile(pipe, &*file, None, bytes) {
-            // A file that ends too early is treated as one that has ended. Its length was checked when it came.
-            Ok(0) => return Ok(()),
-            Ok(sent) => bytes -= sent,
-            Err(Errno::INTR) => {}
-            // The file is in a place where the system can't do that.
-            Err(Errno::INVAL | Errno::NOSYS) => return io::copy(&mut file.take(bytes as u64), &mut pipe).map(|_| ()),
-            Err(error) => return Err(error.into()),
-        }
-    }
-    Ok(())
 }
 
 #[cfg(test)]

@@ -115,6 +115,12 @@ impl Screen for Bars {
         }
     }
 
+    fn set_hidden(&mut self, is_hidden: bool) {
+        self.make_room();
+        let target = if is_hidden { ProgressDrawTarget::hidden() } else { ProgressDrawTarget::stderr_with_hz(RATE_HZ) };
+        self.all.set_draw_target(target);
+    }
+
     fn tick(&mut self, view: &View) {
         if self.cleared || self.begun.elapsed() < PATIENCE {
             return;

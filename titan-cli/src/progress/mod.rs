@@ -5,6 +5,7 @@
 //!   manager's reports.
 //! - [`canvas`]: a small picture above the bars; [`graphics`]: the same on terminals that show pictures.
 //! - [`bars`], [`plain`], [`events`]: the ways of showing; `screen`: the thread that they write on.
+//! - [`prompts`]: pauses the display while ssh prompts.
 //! - [`examples`]: an example of each kind of failure.
 //! - [`summary`]: the lines at the end.
 //! - [`watched`]: bars for a batch that another titan runs.
@@ -15,6 +16,7 @@ mod events;
 pub(crate) mod examples;
 mod graphics;
 mod plain;
+pub(crate) mod prompts;
 mod reports;
 mod screen;
 pub(crate) mod summary;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, Sender};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use kernels::Piece;
 use titan_manager::Counts;
@@ -14,6 +14,9 @@ use titan_engine::tally::HostTally;
 
 /// Longest time that the end waits for lines that are still to be written.
 const LAST_SPAN: Duration = Duration::from_secs(2);
+
+/// Time without other output after which the user is reminded of a prompt that has scrolled away.
+const REMINDER_DELAY: Duration = Duration::from_secs(1);
 
 /// A way of showing progress. By itself it shows lines, and no progress.
 pub(super) trait Screen: Send {
@@ -29,6 +32,8 @@ pub(super) trait Screen: Send {
     fn interrupted(&mut self) {}
     /// Takes away what would be in the way of others who write to the terminal. The next tick may show it again.
     fn make_room(&mut self) {}
+    /// Stops or restarts drawing.
+    fn set_hidden(&mut self, _is_hidden: bool) {}
     /// Ends the show: removes everything that isn't to stay.
     fn clear(&mut self) {}
 }
@@ -42,7 +47,58 @@ pub(super) struct View {
     pub(super) hosts: Vec<HostTally>,
 }
 
-type Act = Box<dyn FnOnce(&mut dyn Screen) + Send>;
+/// A screen, and the prompt for which it is paused. Lines and the output of tasks still pass, so that a prompt never blocks a task.
+struct Pausable {
+    screen: Box<dyn Screen>,
+    prompt: Option<Prompt>,
+}
+
+struct Prompt {
+    reminder: String,
+    /// When something was last written after the prompt or its reminder.
+    covered_at: Option<Instant>,
+}
+
+impl Pausable {
+    fn note_output(&mut self) {
+        self.prompt.iter_mut().for_each(|prompt| prompt.covered_at = Some(Instant::now()));
+    }
+}
+
+impl Screen for Pausable {
+    fn say(&mut self, line: &str) {
+        self.note_output();
+        self.screen.say(line);
+    }
+
+    fn tick(&mut self, view: &View) {
+        let Some(prompt) = &mut self.prompt else { return self.screen.tick(view) };
+        if prompt.covered_at.take_if(|at| at.elapsed() >= REMINDER_DELAY).is_some() {
+            self.screen.say(&prompt.reminder);
+        }
+    }
+
+    fn show(&mut self, piece: &Piece) {
+        self.screen.show(piece);
+    }
+
+    fn interrupted(&mut self) {
+        if self.prompt.is_none() {
+            self.screen.interrupted();
+        }
+    }
+
+    fn make_room(&mut self) {
+        self.note_output();
+        self.screen.make_room();
+    }
+
+    fn clear(&mut self) {
+        self.screen.clear();
+    }
+}
+
+type Act = Box<dyn FnOnce(&mut Pausable) + Send>;
 
 /// Handle to the thread, on which everything that concerns the screen happens in turn.
 #[derive(Clone)]
@@ -53,17 +109,36 @@ pub(crate) struct Stage {
 }
 
 impl Stage {
-    pub(super) fn open(mut screen: Box<dyn Screen>) -> Self {
+    pub(super) fn open(screen: Box<dyn Screen>) -> Self {
+        let mut screen = Pausable { screen, prompt: None };
         let (acts, received) = mpsc::channel::<Act>();
-        let show = move || received.into_iter().for_each(|act| act(&mut *screen));
+        let show = move || received.into_iter().for_each(|act| act(&mut screen));
         // Without the thread there is nothing to see, but the batch runs.
         let _ = thread::Builder::new().name("screen".to_owned()).spawn(show);
-        Self { acts, is_behind: Arc::default() }
+        let stage = Self { acts, is_behind: Arc::default() };
+        super::prompts::register(&stage);
+        stage
+    }
+
+    /// Hides the progress and shows a line, before ssh prompts.
+    pub(super) fn pause(&self, announcement: String, reminder: String) {
+        let _ = self.acts.send(Box::new(move |pausable| {
+            pausable.screen.set_hidden(true);
+            pausable.screen.say(&announcement);
+            pausable.prompt = Some(Prompt { reminder, covered_at: None });
+        }));
+    }
+
+    pub(super) fn resume(&self) {
+        let _ = self.acts.send(Box::new(|pausable| {
+            pausable.prompt = None;
+            pausable.screen.set_hidden(false);
+        }));
     }
 
     /// Does something with the screen, after all that was asked for before.
     pub(super) fn act(&self, act: impl FnOnce(&mut dyn Screen) + Send + 'static) {
-        let _ = self.acts.send(Box::new(act));
+        let _ = self.acts.send(Box::new(|pausable| act(pausable)));
     }
 
     /// Shows a part of a small picture.

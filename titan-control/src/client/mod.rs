@@ -23,6 +23,7 @@ use std::time::Duration;
 use titan_config::Error;
 use titan_config::cluster::Cluster;
 use titan_config::text::printable;
+use titan_engine::launch::prompt::Deadline;
 use titan_engine::launch::{Direct, Transport};
 use titan_engine::request::{Request, Response};
 use titan_engine::state::detached::{Detached, Protocol};
@@ -91,7 +92,7 @@ impl Client {
     pub async fn status(&self) -> Result<View, Error> {
         let Owner::Hosts(detached) = self.owner() else { return View::of(&self.batch) };
         let replicas = self.replicas(&detached)?;
-        let status = timeout(STATUS_TIMEOUT.max(detached.ssh.start_timeout), replicas.status()).await;
+        let status = Deadline::after(STATUS_TIMEOUT.max(detached.ssh.start_timeout)).run(replicas.status()).await;
         match status.unwrap_or_else(|_| Err(Unavailable::Unreachable("no host responded".to_owned()))) {
             Ok(live) => {
                 Detached::cache_status(&self.batch.path, &live);

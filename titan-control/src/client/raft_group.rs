@@ -11,6 +11,7 @@ use titan_config::cluster::Host;
 use titan_engine::driver::notification::Notification;
 use titan_engine::faults::lock;
 use titan_engine::launch::Transport;
+use titan_engine::launch::prompt::Deadline;
 use titan_engine::request::{Request, Response};
 use titan_engine::state::detached::Detached;
 use titan_engine::state::live::{Live, LiveGroup};
@@ -18,7 +19,7 @@ use titan_engine::system::BoxFuture;
 use titan_proto::codec;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::replicas::{Item, ManagerLog, Origin, Replicas, Unavailable};
 use crate::connection::{BY_BATCH_PREFIX, Connection, Connector, daemon_name};
@@ -108,14 +109,16 @@ impl RaftGroup {
             calls.spawn(async move { (describe(&connector, &host, &name).await, host.name) });
         }
         let (mut poll, mut needs_start) = (Poll { best: None, problems: BTreeMap::new() }, false);
-        let mut deadline = Instant::now() + self.detached.ssh.start_timeout * 2;
-        while let Ok(Some(Ok((answer, host)))) = timeout_at(deadline, calls.join_next()).await {
+        let mut deadline = Deadline::after(self.detached.ssh.start_timeout * 2);
+        while let Ok(Some(Ok((answer, host)))) = deadline.run(calls.join_next()).await {
             match answer {
                 Ok((connection, status, was_staged)) => {
                     needs_start |= was_staged;
-                    deadline = deadline.min(
-                        Instant::now() + if is_leader(&status) { GRACE_AFTER_LEADER } else { GRACE_AFTER_FOLLOWER },
-                    );
+                    // Once the leader has answered, another password is not worth waiting for.
+                    deadline = deadline.min(match is_leader(&status) {
+                        true => Deadline::fixed(GRACE_AFTER_LEADER),
+                        false => Deadline::after(GRACE_AFTER_FOLLOWER),
+                    });
                     poll.add(connection, status);
                 }
                 Err(problem) => drop(poll.problems.insert(host, problem)),

@@ -62,7 +62,7 @@ impl Directory {
         let temporary = self.0.join(format!("{MEMBERSHIP}.new"));
         let mut file = make_file(&temporary)?;
         file.write_all(&codec::encode_long(membership).map_err(io::Error::other)?)?;
-        file.sync_all()?;
+        titan_platform::fs::sync(&file)?;
         fs::rename(&temporary, self.0.join(MEMBERSHIP))?;
         disk::sync(&self.0)?;
         disk::sync(folder_of(&self.0))
@@ -93,8 +93,9 @@ pub(super) struct Root(PathBuf);
 
 impl Root {
     pub(super) fn find() -> io::Result<Self> {
-        if let Some(root) =
-            dirs::state_dir().map(|state| state.join("titan/daemons")).filter(|root| make_folders(root).is_ok())
+        if let Some(root) = titan_platform::directories::state()
+            .map(|state| state.join("titan/daemons"))
+            .filter(|root| make_folders(root).is_ok())
         {
             return Ok(Self(root));
         }

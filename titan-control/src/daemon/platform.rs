@@ -115,7 +115,7 @@ impl Platform for HostPlatform {
 
     fn open_agent(&self, AgentStart { meeting, env, workdir }: AgentStart) -> BoxFuture<'_, io::Result<Stream>> {
         Box::pin(async move {
-            let mut command = Command::new("/proc/self/exe");
+            let mut command = Command::from(titan_platform::executable::command(None)?);
             command.arg(AGENT_WORD).arg(meeting).envs(env);
             if let Some(workdir) = workdir {
                 command.current_dir(expand_home(&workdir));

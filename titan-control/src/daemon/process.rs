@@ -7,19 +7,20 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
-use std::process::{Command, ExitCode, Stdio};
+use std::process::{ExitCode, Stdio};
 use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use rustix::io::{FdFlags, fcntl_setfd};
-use titan_agent::descriptors::close_others_on_exec;
 use titan_agent::serve::lasting;
 use titan_agent::serve::meeting::{Meeting, is_own};
 use titan_config::Error;
 use titan_engine::launch::Direct;
 use titan_engine::launch::local::AGENT_WORD;
 use titan_engine::system::Os;
+use titan_platform::descriptors::close_others_on_exec;
+use titan_platform::executable;
 use titan_raft::Stream;
 use tokio::net::UnixListener;
 use tokio::sync::mpsc;
@@ -123,7 +124,7 @@ fn supervise(name: &str, meeting: &Meeting) -> io::Result<()> {
     fcntl_setfd(&alive, FdFlags::empty())?;
     loop {
         let started = Instant::now();
-        let child = Command::new("/proc/self/exe").args([AGENT_WORD, name, SERVE]).stdin(Stdio::null()).spawn();
+        let child = executable::command(None)?.args([AGENT_WORD, name, SERVE]).stdin(Stdio::null()).spawn();
         close_stdout()?;
         if child?.wait()?.code().is_some() {
             break;

@@ -1,4 +1,5 @@
-//! Decides when to relaunch a host's agent after a failure, and when to give up.
+//! Decides when to relaunch a host's agent after a failure, and when to give up. A launch does not always contact the
+//! host: after a refused login, the ssh launcher waits much longer (`launch/access.rs`).
 
 use std::time::Duration;
 

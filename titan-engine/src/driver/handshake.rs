@@ -12,9 +12,11 @@ use titan_proto::handshake::{GOODBYE, HandshakeError, Hello, Opening, Role, Surr
 use titan_proto::id::{Epoch, SessionId};
 use titan_proto::message::{Configure, ToAgent};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, timeout};
 
 use super::host::HostTask;
+use crate::launch::binaries::install_hint;
+use crate::launch::prompt::Deadline;
 use crate::launch::{LaunchError, LaunchErrorKind, Link};
 use crate::state::leftovers::kept_key;
 
@@ -60,7 +62,11 @@ pub async fn read_hello(link: &mut Link) -> Result<(Hello, Decoder), LaunchError
                 // An agent with a session was left by another build of titan. It exits now, and the next one is of this
                 // build.
                 let kind = if hello.session.is_some() { LaunchErrorKind::Busy } else { refusal.kind };
-                return Err(LaunchError { kind, ..refusal });
+                // An installed agent is left over from another version.
+                let is_installed = hello.target != titan_agent::machine::target() && hello.session.is_none();
+                let target =
+                    ["x86_64-linux", "aarch64-linux"].into_iter().find(|it| is_installed && *it == hello.target);
+                return Err(LaunchError { kind, hint: target.map(install_hint), ..refusal });
             }
             let mut decoder = Decoder::default();
             decoder.push(&bytes[length..]);
@@ -127,7 +133,7 @@ impl HostTask {
     }
 
     /// Launches an agent, or connects to the running one, and reads its hello.
-    pub(super) async fn launch(&self, deadline: Instant) -> Result<Agent, LaunchError> {
+    pub(super) async fn launch(&self, deadline: Deadline) -> Result<Agent, LaunchError> {
         let common = &self.common;
         let started_at = Instant::now();
         let attempt = async {
@@ -136,7 +142,7 @@ impl HostTask {
             let (hello, decoder) = read_hello(&mut link).await?;
             Ok(Agent { link, hello, decoder, took: started_at.elapsed() })
         };
-        timeout_at(deadline, attempt).await.unwrap_or_else(|_| Err(LaunchError::too_slow(common.start_timeout)))
+        deadline.run(attempt).await.unwrap_or_else(|_| Err(LaunchError::too_slow(common.start_timeout)))
     }
 
     /// Returns the first message to a new worker.

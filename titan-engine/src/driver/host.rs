@@ -12,7 +12,7 @@ use titan_proto::handshake::Hello;
 use titan_proto::id::{BatchId, Epoch, SessionId};
 use tokio::io::AsyncWriteExt;
 use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep};
 
 use super::ack_gate::AckGate;
 use super::allocations::Wanted;
@@ -23,6 +23,7 @@ use super::messages::HostEvent;
 use super::notification::Notification;
 use super::session::{INITIAL_DELAY, SessionEnd};
 use crate::launch::gate::jittered;
+use crate::launch::prompt::Deadline;
 use crate::launch::{LaunchError, Launcher, Launching};
 use crate::state::checkpoints::Checkpoints;
 use crate::state::journal::Journal;
@@ -169,7 +170,7 @@ impl HostTask {
 
     /// Reconnects to the agent once to shut it down.
     async fn shut_down(&self) {
-        if let Ok(agent) = self.launch(Instant::now() + CLOSE_TIMEOUT).await {
+        if let Ok(agent) = self.launch(Deadline::after(CLOSE_TIMEOUT)).await {
             shut_down_agent(agent.link, agent.hello, self.common.epoch).await;
         }
     }
@@ -185,7 +186,7 @@ impl HostTask {
         };
         self.launcher.reserve(&self.common.launching, &on_queued).await?;
         self.wait_while_paused().await;
-        let deadline = Instant::now() + self.common.start_timeout;
+        let deadline = Deadline::after(self.common.start_timeout);
         loop {
             let mut agent = self.launch(deadline).await?;
             let Hello { session, epoch, .. } = agent.hello;
@@ -194,7 +195,7 @@ impl HostTask {
             }
             let hello = self.hello(new_session_id(), 0, false);
             let _ = agent.link.writer.write_all(&hello.encode()).await;
-            let _ = timeout_at(deadline, agent.link.guard.closed()).await;
+            let _ = deadline.run(agent.link.guard.closed()).await;
         }
     }
 

@@ -28,6 +28,7 @@ use super::notification::Notification;
 use super::offers::Offers;
 use super::result_writer::ResultWriter;
 use crate::launch::gate::jittered;
+use crate::launch::prompt::Deadline;
 use crate::launch::{AllocationTerms, LaunchError, LaunchErrorKind, Link};
 
 /// Lower limit of the idle timeout of a connection.
@@ -201,7 +202,7 @@ impl HostTask {
             let launched = async {
                 sleep(jittered(wait)).await;
                 self.wait_while_paused().await;
-                self.launch(Instant::now() + self.common.start_timeout).await
+                self.launch(Deadline::after(self.common.start_timeout)).await
             };
             let launched = tokio::select! {
                 launched = launched => launched,

@@ -3,9 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
+use titan_config::paths::at;
 use titan_manager::journal::{Past, PlacedContent, PlacedFile};
 use titan_proto::id::{JobId, TaskId};
 
@@ -23,6 +25,25 @@ struct State {
     conflicts: Vec<Conflict>,
     /// Paths that two tasks have written.
     contested: BTreeSet<PathBuf>,
+    /// Built when it is first needed.
+    inodes: Option<InodeIndex>,
+}
+
+/// Finds the outputs by inode.
+#[derive(Debug)]
+struct InodeIndex {
+    paths: BTreeMap<Inode, Vec<u8>>,
+    unindexed: Vec<Vec<u8>>,
+}
+
+/// A device and an inode number.
+pub(crate) type Inode = (u64, u64);
+
+/// Returns the inode at a path, if that is its only link. Another path to it then differs only in spelling: in case on a
+/// case-insensitive file system, or by a symlinked directory.
+pub(crate) fn sole_inode(path: &Path) -> Option<Inode> {
+    let metadata = path.symlink_metadata().ok().filter(|metadata| metadata.nlink() == 1 && !metadata.is_dir())?;
+    Some((metadata.dev(), metadata.ino()))
 }
 
 /// A path. The first `anchor` bytes come before its place in a task directory.
@@ -60,6 +81,7 @@ impl Committed {
                 anchor: *anchor as usize,
                 is_directory,
             });
+            state.inodes.iter_mut().for_each(|index| index.unindexed.push(path.clone()));
             let owner = state.owners.entry(path.clone()).or_insert((task, *content));
             if owner.0 == task || matches!(owner.1, PlacedContent::UnchangedInput(_)) {
                 *owner = (task, *content);
@@ -70,6 +92,22 @@ impl Committed {
     /// Returns the task that wrote a path, and what it wrote.
     pub(crate) fn owner(&self, path: &Path) -> Option<(TaskId, PlacedContent)> {
         lock(&self.0).owners.get(path.as_os_str().as_bytes()).copied()
+    }
+
+    /// Like [`Self::owner`], but also finds a file below `root` that was written under another spelling of its path.
+    pub(crate) fn owner_of_file(&self, root: &Path, path: &Path) -> Option<(TaskId, PlacedContent)> {
+        self.owner(path).or_else(|| {
+            let inode = sole_inode(&at(root, path))?;
+            let inode_at = |path: &[u8]| sole_inode(&at(root, Path::new(OsStr::from_bytes(path))));
+            let State { owners, inodes, .. } = &mut *lock(&self.0);
+            let index = inodes.get_or_insert_with(|| InodeIndex {
+                paths: BTreeMap::new(),
+                unindexed: owners.keys().cloned().collect(),
+            });
+            index.paths.extend(index.unindexed.drain(..).filter_map(|path| Some((inode_at(&path)?, path))));
+            // An inode number is reused after its file was replaced.
+            owners.get(index.paths.get(&inode).filter(|other| inode_at(other) == Some(inode))?).copied()
+        })
     }
 
     pub(crate) fn add_conflicts(&self, conflicts: &[Conflict]) {

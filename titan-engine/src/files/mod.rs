@@ -23,6 +23,7 @@ use titan_proto::files::{OutputPattern, is_inside, without_escapes};
 use titan_proto::id::JobId;
 
 pub use committed::{Committed, Conflict};
+pub(crate) use committed::{Inode, sole_inode};
 use titan_config::as_text;
 use titan_config::text::printable;
 

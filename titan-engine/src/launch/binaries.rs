@@ -1,11 +1,13 @@
-//! Finds the agent for each target: titan's own executable for titan's own target, files that were put beside it for
-//! others, and the file that a host's `agent` key names.
+//! Finds the agent for each target: Titan's own executable if that is a Linux program, installed files for the other targets, and the
+//! file that a host's `agent` key names.
 
 use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use sha2::{Digest, Sha256};
+use titan_platform::{directories, executable};
 use tokio::sync::OnceCell;
 
 use super::LaunchError;
@@ -19,6 +21,18 @@ pub struct Binary {
     pub hash: String,
     /// Output of `uname -sm` on the hosts where the agent runs, such as `Linux x86_64`.
     pub uname: &'static str,
+    /// Its shared libraries and, last, its loader. They are sent to a host whose own do not fit.
+    pub libraries: Vec<Library>,
+}
+
+/// A shared library or loader of this machine.
+#[derive(Debug, Clone)]
+pub struct Library {
+    /// The name of its file on hosts.
+    pub name: String,
+    pub parcel: Parcel,
+    /// SHA-256 in hexadecimal.
+    pub hash: String,
 }
 
 /// A target that agents exist for.
@@ -36,6 +50,9 @@ const TARGETS: [Target; 2] = [
 
 /// Largest file that can be an agent. An agent has a few megabytes, and some hundred with all debug information.
 const MAX_BINARY_BYTES: u64 = 1 << 30;
+
+/// Maximum total size of the libraries. A program with more, such as CUDA, relies on those of its hosts.
+const MAX_LIBRARY_BYTES: u64 = 256 << 20;
 
 /// Agents that can be sent. They are read once, and only if one is needed.
 #[derive(Debug, Default)]
@@ -83,29 +100,59 @@ async fn blocking<T: Send + 'static>(
 }
 
 fn find_all() -> Result<Vec<Binary>, LaunchError> {
-    // Not current_exe(): the file may have been replaced since titan started.
-    let own = read_binary(Path::new("/proc/self/exe"))?;
-    let mut found = vec![];
-    for target in TARGETS.iter().filter(|target| target.uname != own.uname) {
-        if let Some(path) = places(target.name).into_iter().find(|path| path.is_file()) {
+    let own = executable::linux_image().map(|path| read_binary(&path)).transpose()?;
+    let mut found = Vec::from_iter(own.map(|own| Binary { libraries: read_libraries(), ..own }));
+    for target in &TARGETS {
+        let is_missing = found.iter().all(|binary| binary.uname != target.uname);
+        if is_missing && let Some(path) = places(target.name).into_iter().find(|path| path.is_file()) {
             found.push(read_binary(&path)?);
         }
     }
-    found.insert(0, own);
     Ok(found)
 }
 
-/// Returns the hash of this build's own agent.
-pub fn own_hash() -> Option<String> {
-    read_binary(Path::new("/proc/self/exe")).ok().map(|binary| binary.hash)
+/// Returns this program's libraries, or none if they cannot all be sent. A host that needs them then reports what it lacks.
+fn read_libraries() -> Vec<Library> {
+    let files = executable::libraries();
+    let total_bytes: u64 =
+        files.iter().filter_map(|(_, path)| path.metadata().ok()).map(|metadata| metadata.len()).sum();
+    if total_bytes > MAX_LIBRARY_BYTES {
+        return Vec::new();
+    }
+    let read = |(name, path): (OsString, PathBuf)| {
+        let bytes = fs::read(path).ok()?;
+        Some(Library { name: name.into_string().ok()?, hash: sha256(&bytes), parcel: Parcel::new(bytes) })
+    };
+    files.into_iter().map(read).collect::<Option<_>>().unwrap_or_default()
 }
 
-/// Returns the paths at which an agent for another target is looked for.
-pub fn places(target: &str) -> Vec<PathBuf> {
+/// Returns the hashes of all agents that this build would send.
+pub fn hashes() -> Result<Vec<String>, LaunchError> {
+    Ok(find_all()?.into_iter().map(|binary| binary.hash).collect())
+}
+
+/// Returns the paths at which an installed agent is looked for.
+fn places(target: &str) -> Vec<PathBuf> {
     let name = format!("titan-agent-{target}");
-    let beside = std::env::current_exe().ok().and_then(|exe| Some(exe.parent()?.join(&name)));
-    let data = dirs::data_dir().map(|folder| folder.join("titan").join(&name));
+    let beside = executable::path().ok().map(|path| path.with_file_name(&name));
+    let data = directories::data().map(|data| data.join("titan").join(&name));
     beside.into_iter().chain(data).collect()
+}
+
+/// Returns the advice to run the command that builds and installs the agent for a target such as `aarch64-linux`.
+pub fn install_hint(target: &str) -> String {
+    const SCRIPT: &str = "packaging/install-agent";
+    let architecture = target.trim_end_matches("-linux");
+    // Cargo keeps the sources of an installed program, unless its cache is cleaned.
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name(SCRIPT);
+    match script.to_str().filter(|_| script.is_file()) {
+        Some(script) => format!("build and install the agent: {} {architecture}", super::script::quote(script)),
+        None => format!("build and install the agent in Titan's source directory: {SCRIPT} {architecture}"),
+    }
+}
+
+pub(super) fn sha256(bytes: &[u8]) -> String {
+    Sha256::digest(bytes).iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 fn read_binary(path: &Path) -> Result<Binary, LaunchError> {
@@ -122,8 +169,7 @@ fn read_binary(path: &Path) -> Result<Binary, LaunchError> {
     let Some(target) = target_of(&bytes) else {
         return Err(failed("not a Linux executable for x86-64 or aarch64".to_owned()));
     };
-    let hash = Sha256::digest(&bytes).iter().map(|byte| format!("{byte:02x}")).collect();
-    Ok(Binary { parcel: Parcel::new(bytes), hash, uname: target.uname })
+    Ok(Binary { hash: sha256(&bytes), parcel: Parcel::new(bytes), uname: target.uname, libraries: Vec::new() })
 }
 
 /// Returns the target of a 64-bit little-endian ELF file.
@@ -143,10 +189,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn this_very_program_is_an_agent_for_its_own_target() {
-        let own = read_binary(Path::new("/proc/self/exe")).unwrap();
-        assert_eq!(target_name(own.uname), Some(titan_agent::machine::target().as_str()));
-        assert_eq!(own.hash.len(), 64);
+    fn this_program_is_an_agent_for_its_own_target_if_it_is_a_linux_program() {
+        let own =
+            find_all().unwrap().into_iter().find(|it| target_name(it.uname) == Some(&titan_agent::machine::target()));
+        assert_eq!(own.map(|own| own.hash.len()), executable::linux_image().map(|_| 64));
     }
 
     #[test]

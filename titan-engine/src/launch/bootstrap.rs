@@ -87,23 +87,31 @@ async fn converse(
     requirements: &Requirements,
 ) -> Result<u64, Stop> {
     say(shell, text.as_bytes()).await;
-    let mut upload = None;
+    let (mut upload, mut earlier_bytes) = (None, 0);
     loop {
         let line = lines.next(&mut shell.reader).await?;
         shell.is_there();
         let (word, rest) = line.split_once(' ').unwrap_or((&line, ""));
+        let sent_bytes = earlier_bytes + upload.as_ref().map_or(0, Upload::sent_bytes);
         match word {
-            "have" | "placed" => return Ok(upload.as_ref().map_or(0, Upload::sent_bytes)),
-            "want" => {
-                let (packing, uname) = match rest.split_once(' ') {
-                    Some(("gzip", uname)) => (Packing::Gzip, uname),
-                    Some(("plain", uname)) => (Packing::Plain, uname),
-                    _ => return Err(Stop::Because(LaunchError::strange(&requirements.host, &line))),
+            "have" | "placed" => return Ok(sent_bytes),
+            "want" | "library" => {
+                let strange = || Stop::Because(LaunchError::strange(&requirements.host, &line));
+                let (packing, file) = match rest.split_once(' ') {
+                    Some(("gzip", file)) => (Packing::Gzip, file),
+                    Some(("plain", file)) => (Packing::Plain, file),
+                    _ => return Err(strange()),
                 };
-                let fits = |binary: &&Binary| binary.uname == uname;
-                let missing = || Stop::Because(LaunchError::no_agent_for(uname));
-                let binary = binaries.iter().find(fits).ok_or_else(missing)?;
-                send_piece(upload.insert(binary.parcel.upload(packing)), shell).await;
+                let parcel = if word == "want" {
+                    let binary = binaries.iter().find(|binary| binary.uname == file);
+                    &binary.ok_or_else(|| Stop::Because(LaunchError::no_agent_for(file)))?.parcel
+                } else {
+                    // Only Titan's own executable has libraries.
+                    let mut libraries = binaries.iter().flat_map(|binary| &binary.libraries);
+                    &file.parse().ok().and_then(|index| libraries.nth(index)).ok_or_else(strange)?.parcel
+                };
+                earlier_bytes = sent_bytes;
+                send_piece(upload.insert(parcel.upload(packing)), shell).await;
             }
             "got" if let Some(upload) = &mut upload => send_piece(upload, shell).await,
             "target" => return Err(Stop::Because(LaunchError::no_agent_for(rest))),

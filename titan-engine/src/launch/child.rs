@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::process::Stdio;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, LazyLock, Mutex};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process_group};
@@ -129,15 +129,9 @@ pub fn is_program(name: &str) -> bool {
 }
 
 /// Prepares a program to run in a session of its own: no terminal reaches it, and it reaches none to ask anything.
-/// Where there is no `setsid` it is at least outside the terminal's foreground group.
 pub fn detached(program: &str) -> Command {
-    static SETSID: LazyLock<bool> = LazyLock::new(|| is_program("setsid"));
-    let mut command = Command::new(if *SETSID { "setsid" } else { program });
-    match *SETSID {
-        // The new process isn't a group's leader, so `setsid` becomes the program without a process between.
-        true => command.arg(program),
-        false => command.process_group(0),
-    };
+    let mut command = Command::new(program);
+    titan_platform::signals::start_new_session(command.as_std_mut());
     command.env("SSH_ASKPASS_REQUIRE", "never");
     command
 }
@@ -150,7 +144,7 @@ pub(super) fn widen(pipes: [BorrowedFd<'_>; 2]) {
         return;
     }
     for pipe in pipes {
-        let _ = rustix::pipe::fcntl_setpipe_size(pipe, PIPE_BYTES);
+        titan_platform::fs::enlarge_pipe(pipe, PIPE_BYTES);
     }
 }
 

@@ -25,33 +25,33 @@ const fn complaint(says: &'static str, means: &'static str, hint: &'static str, 
 const COMPLAINTS: &[Complaint] = &[
     complaint(
         "IDENTIFICATION HAS CHANGED",
-        "the host key has changed",
+        CHANGED_HOST_KEY,
         "if the change is expected, remove the old key: {forget}, then run: ssh {} true",
         LaunchErrorKind::Rejected,
     ),
     complaint(
         "host key is known for",
-        "unknown host key",
+        UNKNOWN_HOST_KEY,
         "verify and accept the host key: ssh {} true",
         LaunchErrorKind::Rejected,
     ),
     complaint(
         "Host key verification failed",
-        "unknown host key",
+        UNKNOWN_HOST_KEY,
         "verify and accept the host key: ssh {} true",
         LaunchErrorKind::Rejected,
     ),
     complaint(
         "Too many authentication failures",
-        "ssh offered too many keys",
+        TOO_MANY_KEYS,
         "specify the correct key in ~/.ssh/config (IdentityFile, IdentitiesOnly yes)",
         LaunchErrorKind::Rejected,
     ),
     complaint(
         "Permission denied",
-        "authentication failed (no key was accepted, or a password is required)",
-        "install your key with ssh-copy-id {}, or open an ssh ControlMaster connection and set \
-         control = \"user\" in [ssh]",
+        DENIED,
+        "install your key with ssh-copy-id {}; to use a password, run Titan at a terminal or open an ssh \
+         ControlMaster connection",
         LaunchErrorKind::Rejected,
     ),
     complaint("Temporary failure in name resolution", NAMELESS, NAMELESS_HINT, LaunchErrorKind::Transient),
@@ -108,10 +108,41 @@ const COMPLAINTS: &[Complaint] = &[
     complaint("Connection reset by", ENDED, ENDED_HINT, LaunchErrorKind::Busy),
 ];
 
+const CHANGED_HOST_KEY: &str = "the host key has changed";
+const UNKNOWN_HOST_KEY: &str = "unknown host key";
+const TOO_MANY_KEYS: &str = "ssh offered too many keys";
+const DENIED: &str = "authentication failed (no key was accepted, or a password is required)";
 const NAMELESS: &str = "temporary DNS failure";
 const NAMELESS_HINT: &str = "check the local network connection and any required VPN, then run: ssh {} true";
 const ENDED: &str = "sshd closed the connection";
 const ENDED_HINT: &str = "for details, run: ssh {} true";
+
+/// Why a login was refused.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum RefusalCause {
+    /// A second factor counts as a password.
+    Credentials {
+        accepts_key: bool,
+        accepts_password: bool,
+    },
+    UnknownHostKey,
+    Other,
+}
+
+impl RefusalCause {
+    /// Classifies an error from [`explain`]. Returns `None` if sshd was not reached.
+    pub(super) fn of(error: &LaunchError) -> Option<Self> {
+        if let Some((_, message)) = error.reason.split_once(DENIED) {
+            // ssh lists the methods that could continue. Without that list, something else was denied, such as a local file.
+            let (_, methods) = message.split_once("Permission denied (")?;
+            let accepts_password = ["password", "keyboard-interactive"].iter().any(|method| methods.contains(method));
+            return Some(Self::Credentials { accepts_key: methods.contains("publickey"), accepts_password });
+        }
+        let causes =
+            [(UNKNOWN_HOST_KEY, Self::UnknownHostKey), (CHANGED_HOST_KEY, Self::Other), (TOO_MANY_KEYS, Self::Other)];
+        causes.into_iter().find(|(reason, _)| error.reason.contains(reason)).map(|(_, cause)| cause)
+    }
+}
 
 impl Complaint {
     /// Finds the first known message in a text, and its line.
@@ -227,6 +258,22 @@ mod tests {
         assert_eq!(said("kex_exchange_identification: read: Connection reset by peer").kind, LaunchErrorKind::Busy);
         let error = said("ssh: connect to host 10.1.2.3 port 22: No route to host\r\n");
         assert_eq!(error.reason, "the host is unreachable: connect to host 10.1.2.3 port 22: No route to host");
+    }
+
+    #[test]
+    fn refusals_are_told_from_hosts_that_were_not_reached() {
+        let cause = |log: &str| RefusalCause::of(&said(log));
+        let credentials =
+            |accepts_key, accepts_password| Some(RefusalCause::Credentials { accepts_key, accepts_password });
+        assert_eq!(cause("me@a: Permission denied (publickey,gssapi-with-mic)."), credentials(true, false));
+        assert_eq!(cause("me@a: Permission denied (keyboard-interactive)."), credentials(false, true));
+        assert_eq!(cause("Host key verification failed."), Some(RefusalCause::UnknownHostKey));
+        assert_eq!(
+            cause("Received disconnect from a port 22:2: Too many authentication failures"),
+            Some(RefusalCause::Other)
+        );
+        assert_eq!(cause("ssh: connect to host a port 22: Permission denied"), None);
+        assert_eq!(cause("ssh: Could not resolve hostname a: Name or service not known"), None);
     }
 
     #[test]

@@ -13,7 +13,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::state::temporaries::Temporaries;
 use titan_config::Error;
-use titan_config::cluster::{Cluster, Reach};
+use titan_config::cluster::{Cluster, Reach, SshOptions};
 
 /// Script of the guard. It waits until titan is gone, for whatever reason, then ends the processes that are still noted
 /// and removes the folder.
@@ -47,8 +47,12 @@ impl ControlDirectory {
         if !cluster.hosts.iter().any(|host| matches!(host.reach, Reach::Ssh { .. } | Reach::Slurm(_))) {
             return Ok(None);
         }
-        let runtime = dirs::runtime_dir().filter(|folder| folder.is_dir());
-        let candidates = match &cluster.ssh.control_directory {
+        Self::new(&cluster.ssh, name, temporaries).map(Some)
+    }
+
+    pub(super) fn new(options: &SshOptions, name: &str, temporaries: Option<&Temporaries>) -> Result<Self, Error> {
+        let runtime = titan_platform::directories::runtime().filter(|folder| folder.is_dir());
+        let candidates = match &options.control_directory {
             Some(folder) => vec![folder.clone()],
             None => runtime.into_iter().chain([PathBuf::from("/tmp"), PathBuf::from("/var/tmp")]).collect(),
         };
@@ -61,7 +65,7 @@ impl ControlDirectory {
             }
             let make = || Self::create(folder.clone());
             match temporaries.map_or_else(make, |temporaries| temporaries.make(&folder, make)) {
-                Ok(control) => return Ok(Some(control)),
+                Ok(control) => return Ok(control),
                 Err(error) => problem = format!("{}: {error}", folder.display()),
             }
         }
@@ -132,10 +136,9 @@ impl Drop for Noted {
     }
 }
 
-/// True if the path is short enough for the sockets in it. A socket's address holds 108 bytes, and ssh adds 17 of its own.
+/// True if the path is short enough for the sockets in it. A name takes up to 10 bytes with its slash, and ssh appends 17.
 fn is_short_enough(path: &Path) -> bool {
-    const MAX_PATH_BYTES: usize = 80;
-    path.as_os_str().len() <= MAX_PATH_BYTES
+    path.as_os_str().len() + 10 + 17 <= titan_platform::network::MAX_SOCKET_PATH_BYTES
 }
 
 #[cfg(test)]

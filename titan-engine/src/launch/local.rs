@@ -1,9 +1,8 @@
 //! An agent on this machine: titan's own executable, without a shell between.
 
-use std::path::Path;
-
 use titan_agent::descriptors;
 use titan_agent::serve::surroundings;
+use titan_platform::executable;
 use tokio::process::Command;
 
 use super::bootstrap::Requirements;
@@ -27,10 +26,11 @@ impl Local {
 
     fn start(&self, launching: &Launching, rendezvous: &str) -> Result<Link, LaunchError> {
         let Requirements { agent, env, workdir, .. } = &self.requirements;
-        // Not current_exe(): the file may have been replaced since titan started.
-        let program = agent.as_deref().unwrap_or(Path::new("/proc/self/exe"));
+        let command =
+            agent.as_ref().map_or_else(|| executable::command(None), |agent| Ok(std::process::Command::new(agent)));
         // Not detached: the agent makes a session of its own.
-        let mut command = Command::new(program);
+        let mut command = Command::from(command.map_err(|error| LaunchError::no_program("titan", &error))?);
+        let program = command.as_std().get_program().to_owned();
         command.arg(AGENT_WORD).arg(rendezvous).envs(env);
         if let Some(locale) = &launching.locale {
             command.env(surroundings::LOCALE, locale.lines_for(env));

@@ -5,9 +5,13 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
+use super::access::{Access, Refusal};
+use super::complaints::RefusalCause;
+use super::script::quote;
 use super::ssh_options::{Destination, SSH, UserConfig};
-use super::{LaunchError, child, complaints};
+use super::{LaunchError, child, complaints, keys};
 use titan_config::cluster::SshOptions;
+use titan_config::text::printable;
 
 /// Exit code of ssh when the login has failed. All other codes come from the other end.
 const FAILED: i32 = 255;
@@ -50,7 +54,31 @@ impl Login {
                 return error;
             }
         }
-        complaints::explain(&self.destination.typed(), &said, beside)
+        self.record(complaints::explain(&self.destination.typed(), &said, beside), &self.config).await
+    }
+
+    /// Records the error if it is a refusal, and completes its hint. `config` is that of the host that has refused.
+    async fn record(&self, mut error: LaunchError, config: &UserConfig) -> LaunchError {
+        let Some(cause) = RefusalCause::of(&error) else { return error };
+        let agent_keys = keys::in_agent().await;
+        let can_prompt = match cause {
+            RefusalCause::Credentials { accepts_key, accepts_password } => {
+                let locked = if accepts_key { keys::find_locked(config, &agent_keys).await } else { None };
+                if let Some(key) = &locked {
+                    let key = quote(&printable(&key.to_string_lossy()));
+                    error.hint = Some(format!("your key is protected by a passphrase; unlock it with: ssh-add {key}"));
+                }
+                accepts_password || locked.is_some()
+            }
+            RefusalCause::UnknownHostKey => config.asks_about_host_keys(),
+            RefusalCause::Other => false,
+        };
+        Access::of(&self.destination, &self.options).record_refusal(Refusal {
+            error: error.clone(),
+            can_prompt,
+            agent_keys,
+        });
+        error
     }
 
     async fn ask_hops(&self) -> Option<LaunchError> {
@@ -65,7 +93,7 @@ impl Login {
             if let Some((log, beside)) = self.ask("ControlMaster=no", hop, &config, &options).await {
                 let error = complaints::explain(&hop.typed(), &log, &beside);
                 let reason = format!("jump host {}: {}", **hop, error.reason);
-                return Some(LaunchError { reason, ..error });
+                return Some(self.record(LaunchError { reason, ..error }, &config).await);
             }
         }
         None
@@ -75,7 +103,7 @@ impl Login {
     /// makes its way, and a plain login keeps them. Returns None if this login works.
     async fn ask_again(&self) -> Option<LaunchError> {
         let (log, beside) = self.ask("ControlPath=none", &self.destination, &self.config, &self.options).await?;
-        Some(complaints::explain(&self.destination.typed(), &log, &beside))
+        Some(self.record(complaints::explain(&self.destination.typed(), &log, &beside), &self.config).await)
     }
 
     /// Logs in and does nothing. Returns None if that works, otherwise ssh's own messages and those that came beside

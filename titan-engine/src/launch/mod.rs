@@ -3,6 +3,8 @@
 //!
 //! # Layout
 //! - [`local`], [`ssh`], [`user_ssh`], [`command`]: the kinds of launchers.
+//! - [`master`]: Titan's own ssh connections. [`access`]: remembers refused and interactive logins.
+//! - [`prompt`]: lends the terminal to ssh. [`keys`]: finds locked keys.
 //! - [`slurm`]: nodes that Slurm allocates.
 //! - [`bootstrap`] and `script`: turn a shell into an agent, for all kinds that give a shell.
 //! - [`binaries`]: finds the agent for each target. [`parcel`]: sends it.
@@ -13,6 +15,7 @@
 //! - [`helper`]: requests to a host outside a session.
 //! - [`gate`]: limits the logins to one sshd at once.
 
+mod access;
 pub mod binaries;
 pub mod bootstrap;
 pub mod child;
@@ -23,10 +26,13 @@ mod control;
 mod fuzz;
 pub mod gate;
 pub(crate) mod helper;
+mod keys;
 pub mod local;
 pub(crate) mod locale;
 mod login;
+mod master;
 pub(crate) mod parcel;
+pub mod prompt;
 pub mod reasons;
 pub mod script;
 mod slurm;

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use super::binaries::{places, target_name};
+use super::binaries::{install_hint, target_name};
 use super::complaints::{self, MAX_WORDS_CHARS};
 use super::script::NO_LOADER;
 use titan_config::text::printable;
@@ -62,8 +62,8 @@ const AGENT_SAYS: &[(&str, &str, &str)] = &[
 ];
 
 /// Remedy if the host's C library lacks something that the agent needs.
-const STATIC: &str = "build a static agent: RUSTFLAGS='-C target-feature=+crt-static' cargo build --release -p titan-agent \
-    --target x86_64-unknown-linux-gnu, then set the host's 'agent' key to its path";
+const STATIC: &str =
+    "remove the host's 'agent' key, or set it to a static agent, such as one from packaging/install-agent";
 
 impl LaunchError {
     pub(super) fn new(reason: impl AsRef<str>, hint: Option<String>, kind: LaunchErrorKind) -> Self {
@@ -90,7 +90,7 @@ impl LaunchError {
 
     /// An agent's file on this machine can't be sent.
     pub fn agent_file(path: &Path, reason: &str) -> Self {
-        let hint = "check the host's 'agent' key, or build the agent: cargo build --release -p titan-agent".to_owned();
+        let hint = "check the host's 'agent' key, or build the agent with packaging/install-agent".to_owned();
         Self::new(
             format!("cannot upload the agent {}: {reason}", path.display()),
             Some(hint),
@@ -126,9 +126,8 @@ impl LaunchError {
     fn unfit(said: &str) -> Option<Self> {
         if let Some((_, loader)) = said.split_once(NO_LOADER) {
             let loader = loader.lines().next().unwrap_or_default().trim();
-            let hint = if loader.contains("aarch64") { STATIC.replace("x86_64", "aarch64") } else { STATIC.to_owned() };
             let reason = format!("the agent's dynamic loader {loader} is missing on the host");
-            return Some(Self::new(reason, Some(hint), LaunchErrorKind::Permanent));
+            return Some(Self::new(reason, Some(STATIC.to_owned()), LaunchErrorKind::Permanent));
         }
         let (_, reason, hint) = AGENT_SAYS.iter().find(|(says, ..)| complaints::line_with(says, said).is_some())?;
         Some(Self::new(*reason, Some((*hint).to_owned()), LaunchErrorKind::Permanent))
@@ -140,13 +139,9 @@ impl LaunchError {
             let reason = format!("unsupported platform '{uname}': agents require Linux on x86_64 or aarch64");
             return Self::new(reason, None, LaunchErrorKind::Permanent);
         };
-        let place = places(target).first().map(|path| path.display().to_string()).unwrap_or_default();
-        let triple = target.replace("-linux", "-unknown-linux-gnu");
-        let build = "RUSTFLAGS='-C target-feature=+crt-static' cargo build --release -p titan-agent --target";
-        let hint = format!("build the agent: {build} {triple}, then copy it to {place}");
         Self::new(
             format!("no agent binary for {target} was found on the local machine"),
-            Some(hint),
+            Some(install_hint(target)),
             LaunchErrorKind::Permanent,
         )
     }
@@ -243,13 +238,13 @@ mod tests {
         let error = LaunchError::agent_ended(&said);
         assert_eq!(error.reason, "the agent's dynamic loader /lib/ld-linux-aarch64.so.1 is missing on the host");
         let hint = error.hint.unwrap();
-        assert!(hint.contains("+crt-static") && hint.contains("--target aarch64-unknown-linux-gnu"), "{hint}");
+        assert!(hint.contains("static agent") && hint.contains("packaging/install-agent"), "{hint}");
     }
 
     #[test]
     fn another_system_is_named_and_another_processor_gets_its_build_command() {
         assert!(LaunchError::no_agent_for("Darwin arm64").reason.contains("'Darwin arm64'"));
         let arm = LaunchError::no_agent_for("Linux aarch64");
-        assert!(arm.hint.is_some_and(|hint| hint.contains("--target aarch64-unknown-linux-gnu")));
+        assert!(arm.hint.is_some_and(|hint| hint.ends_with("packaging/install-agent' aarch64")));
     }
 }

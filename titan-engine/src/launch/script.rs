@@ -3,7 +3,8 @@
 //! agent's.
 //!
 //! The script reports in lines that begin with a marker, since rc files may print anything before:
-//! `have`, `want gzip|plain UNAME`, `got`, `placed`, `target UNAME`, `nowhere REASONS`, `failed REASON`.
+//! `have`, `want gzip|plain UNAME`, `library gzip|plain INDEX`, `got`, `placed`, `target UNAME`,
+//! `nowhere REASONS`, `failed REASON`.
 
 #[cfg(test)]
 mod tests;
@@ -11,6 +12,9 @@ mod tests;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
+
+use titan_agent::serve::{SELF_CHECK, SELF_CHECK_PASSED};
+use titan_platform::bundle::{EXTENSION, LOADER};
 
 use super::binaries::Binary;
 
@@ -29,6 +33,8 @@ const CANDIDATES: &str = r#""${XDG_CACHE_HOME:-$HOME/.cache}/titan" "/var/tmp/ti
 /// A host that lacks the agent gets it in pieces. Each piece is a line with its length and its packing, then as many
 /// bytes. The line of the last piece also has the `cksum` of the whole. Nothing follows a piece until the host has said
 /// `got`, since some `head`s read ahead. The host looks for a place while the first piece is on its way.
+///
+/// If a dynamically linked agent does not run with the host's libraries, its own are sent in the same way.
 ///
 /// If the pieces don't arrive within `upload_span`, their sender is gone, and the host gives up. Where `timeout` ends
 /// only what it has started, a piece that is being taken may need another such span.
@@ -53,22 +59,41 @@ pub fn start(
 {prologue}
 u=$(id -u)
 find_cached
-{enter}if [ -n "$d" ]; then say have; become "$d/agent-$h"; fi
-x=
+{enter}x=
 trap '' 13
 trap '[ -z "$x" ] || rm -f "$x"' 0
 trap 'exit 1' 1 2 15
 if command -v gzip >/dev/null; then z=gzip; else z=plain; fi
+v=have
+if [ -z "$d" ]; then
 say want "$z" "$t"
 find_place
 if [ -z "$d" ]; then say nowhere "$why"; exit 0; fi
+receive "$d/agent-$h"
+v=placed
+fi
+f="$d/agent-$h"
+set -- "$f"
+case "$t" in
+{bundles}esac
+trap - 0 1 2 13 15
+say "$v"
+become "$@"
+}}
+receive() {{
 {{ s=$(take); }} 3>&1
 if [ -z "$s" ]; then say failed "the agent upload to $d is incomplete"; exit 0; fi
 if ! whole; then say failed "the uploaded agent is corrupt"; exit 0; fi
-mv -f "$x" "$d/agent-$h" || {{ say failed "cannot install the agent in $d"; exit 0; }}
-trap - 0 1 2 13 15
-say placed
-become "$d/agent-$h"
+mv -f "$x" "$1" || {{ say failed "cannot install the agent in $d"; exit 0; }}
+}}
+runs() {{
+{{ [ "$("$@" agent {SELF_CHECK} </dev/null)" = {SELF_CHECK_PASSED} ]; }} 2>/dev/null
+}}
+library() {{
+x="$d/.agent-$w"; n=$3; h=$4
+{{ mkdir -p "$f.{EXTENSION}" && printf '' >"$x" && chmod 700 "$x"; }} 2>/dev/null || {{ say failed "cannot install the agent's libraries in $d"; exit 0; }}
+say library "$z" "$1"
+receive "$f.{EXTENSION}/$2"
 }}
 take() {{
 within='within() {{ case "$l" in new) timeout {seconds} "$@";; old) timeout -t {seconds} "$@";; *) "$@";; esac; }}'
@@ -96,7 +121,7 @@ titan_file=$1
 trap 'miss_loader "$titan_file" >&2' 0
 # This one forgets the trap when it can't become the agent, but may be told to go on.
 [ -z "$BASH_VERSION" ] || shopt -s execfail 2>/dev/null
-{exports}exec "$1" agent {rendezvous}
+{exports}exec "$@" agent {rendezvous}
 trap - 0
 miss_loader "$titan_file" >&2
 exit 126
@@ -112,6 +137,24 @@ titan_start; }}
         functions = functions(),
         enter = enter.unwrap_or_default(),
         seconds = upload_span.as_secs().max(1),
+        bundles = binaries.iter().filter(|binary| !binary.libraries.is_empty()).map(bundle_case).collect::<String>(),
+    )
+}
+
+/// Returns the branch of a `case` that makes the positional parameters start the agent with its own libraries, if the host's do not fit.
+fn bundle_case(binary: &Binary) -> String {
+    let libraries = binary.libraries.iter().enumerate();
+    let uploads: String = libraries
+        .map(|(index, it)| format!("library {index} {} {} {}\n", quote(&it.name), it.parcel.len(), it.hash))
+        .collect();
+    format!(
+        r#"'{}') if ! runs "$f"; then
+set -- "$f.{EXTENSION}/{LOADER}" --library-path "$f.{EXTENSION}" "$f"
+if ! runs "$@"; then
+{uploads}fi
+fi;;
+"#,
+        binary.uname
     )
 }
 
@@ -126,10 +169,12 @@ pub fn probe(marker: &str, binaries: &[Binary]) -> String {
 {prologue}
 u=$(id -u)
 say fact uname "$(uname -s) $(uname -m)"
-say fact system "$(. /etc/os-release 2>/dev/null; echo "${{PRETTY_NAME:-}}")"
+say fact system "$([ ! -r /etc/os-release ] || . /etc/os-release; echo "${{PRETTY_NAME:-$(uname -sr)}}")"
+if [ -r /proc/meminfo ]; then
 say fact cores "$(nproc 2>/dev/null || grep -c ^processor /proc/cpuinfo)"
 while read k v w; do [ "$k" = MemTotal: ] && say fact memory_kib "$v"; done </proc/meminfo
 read v w </proc/loadavg && say fact load "$v"
+fi
 g=$({gpus} | tr '\n' '{LINE_SEPARATOR}')
 [ -z "$g" ] || say fact gpus "$g"
 find_cached
@@ -147,7 +192,7 @@ titan_probe; }}
 
 /// Returns a command that removes the agent of that hash, as if it had never been there.
 pub fn forget(hash: &str) -> String {
-    format!(r#"u=$(id -u); for d in {CANDIDATES}; do rm -f "$d/agent-{hash}"; done"#)
+    format!(r#"u=$(id -u); for d in {CANDIDATES}; do rm -rf "$d/agent-{hash}" "$d/agent-{hash}.{EXTENSION}"; done"#)
 }
 
 /// Returns a script that lists all folders that titan keeps on a host: `fact cacheN KIB PATH` for each, then `end`.

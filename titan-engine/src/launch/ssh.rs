@@ -1,47 +1,115 @@
-//! Reaches a host by the system's own ssh, with one master and one channel for each host. Nothing ever prompts.
+//! Reaches a host with the system's ssh. The first of these that works is used:
 //!
-//! The master is started here rather than by the openssh crate, so that it is never in the terminal's foreground group
-//! and a start that is given up leaves no login behind. The channel is the crate's (native-mux): it needs no process,
-//! and is binary safe both ways.
+//! 1. a master that logs in without a prompt, with one channel;
+//! 2. the user's own open ControlMaster;
+//! 3. a master that the user authenticates at the terminal.
+//!
+//! The channel of a master comes from the openssh crate (native-mux): it needs no process, and is binary safe both ways.
 
-use std::fs::{self, File};
 use std::os::fd::AsFd;
-use std::path::PathBuf;
-use std::process::Stdio;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-use super::bootstrap::{self, Requirements};
-use super::control::Noted;
-use super::login::Login;
-use super::ssh_options::{Destination, SSH, UserConfig};
-use super::{BoxFuture, LaunchError, Launcher, Launching, Link, LinkGuard, Shell, StderrTail, child, complaints};
 use titan_config::cluster::Host;
 
-/// Seconds that a master outlives its last channel if titan can't end it, as after SIGKILL of titan.
-const IDLE_S: u32 = 10;
+use super::access::{Access, Refusal};
+use super::bootstrap::{self, Requirements};
+use super::master::Master;
+use super::prompt::Turn;
+use super::ssh_options::{Destination, UserConfig};
+use super::{
+    BoxFuture, LaunchError, Launcher, Launching, Link, LinkGuard, Shell, StderrTail, child, complaints, user_ssh,
+};
+
 /// Command that gives a shell under every login shell.
 pub(crate) const SHELL_COMMAND: &str = "exec /bin/sh";
 
 /// A host that is reached by ssh, over a master that titan starts.
 pub(crate) struct Ssh {
+    name: String,
     destination: Destination,
     requirements: Requirements,
 }
 
 impl Ssh {
     pub(crate) fn new(host: &Host) -> Self {
-        Self { destination: Destination::of(host), requirements: Requirements::of(host) }
+        Self { name: host.name.clone(), destination: Destination::of(host), requirements: Requirements::of(host) }
     }
 
     async fn open(&self, launching: &Launching) -> Result<Shell, LaunchError> {
-        let config = self.destination.user_config(&launching.ssh).await?;
-        let permit = launching.gates.enter(&config.gate(), launching.ssh.max_logins).await;
-        let (begun, sent) = (Instant::now(), config.sent());
-        let master = Master::start(&self.destination, config, launching).await?;
-        drop(permit);
-        let session = Arc::new(openssh::Session::resume_mux(master.socket.clone().into_boxed_path(), None));
+        let (destination, options) = (&self.destination, &launching.ssh);
+        let (config, access) = (destination.user_config(options).await?, Access::of(destination, options));
+        if let Some(master) = access.authenticated().await {
+            return self.open_channel(master, &config, Instant::now()).await;
+        }
+        let needed_master = access.needed_master();
+        if needed_master.is_some() && needed_master == destination.open_master(&config, options).await {
+            return user_ssh::join(destination, config, launching).await;
+        }
+        let refusal = match access.refusal().await {
+            Some(refusal) => refusal,
+            None => {
+                let permit = launching.gates.enter(&config.gate(), options.max_logins).await;
+                let (begun, started) = (Instant::now(), Master::start(destination, config.clone(), launching).await);
+                drop(permit);
+                match started {
+                    Ok(master) => {
+                        access.record_success();
+                        return self.open_channel(Arc::new(master), &config, begun).await;
+                    }
+                    Err(error) => access.refusal().await.ok_or(error)?,
+                }
+            }
+        };
+        if let Some(pid) = destination.open_master(&config, options).await {
+            access.record_needed_master(pid);
+            return user_ssh::join(destination, config, launching).await;
+        }
+        let master = self.authenticate(&access, refusal, &config, launching).await?;
+        self.open_channel(master, &config, Instant::now()).await
+    }
+
+    /// Lets the user log in at the terminal.
+    async fn authenticate(
+        &self,
+        access: &Access,
+        refusal: Refusal,
+        config: &UserConfig,
+        launching: &Launching,
+    ) -> Result<Arc<Master>, LaunchError> {
+        if !refusal.can_prompt || !config.allows_prompts() {
+            return Err(refusal.error);
+        }
+        let give_up = |refusal: Refusal| {
+            access.record_refusal(Refusal { can_prompt: false, ..refusal.clone() });
+            Err(refusal.error)
+        };
+        let Some(turn) = Turn::wait().await else { return give_up(refusal) };
+        // Another launch may have prompted for the same destination meanwhile.
+        if let Some(master) = access.authenticated().await {
+            return Ok(master);
+        }
+        let refusal = access.refusal().await.unwrap_or(refusal);
+        let Some(mut prompt) = refusal.can_prompt.then(|| turn.begin(&self.name)).flatten() else {
+            return Err(refusal.error);
+        };
+        match Master::start_at(&mut prompt, &self.destination, config, &launching.ssh).await {
+            Ok(master) => {
+                let master = Arc::new(master);
+                access.keep(Arc::clone(&master));
+                Ok(master)
+            }
+            Err(error) => give_up(Refusal { error, ..refusal }),
+        }
+    }
+
+    async fn open_channel(
+        &self,
+        master: Arc<Master>,
+        config: &UserConfig,
+        begun: Instant,
+    ) -> Result<Shell, LaunchError> {
+        let session = Arc::new(openssh::Session::resume_mux(master.socket().into(), None));
         let mut command = session.arc_raw_command(SHELL_COMMAND);
         command.stdin(openssh::Stdio::piped()).stdout(openssh::Stdio::piped()).stderr(openssh::Stdio::piped());
         let failed = |error: openssh::Error| complaints::explain(&self.destination.typed(), &chain(&error), "");
@@ -56,7 +124,7 @@ impl Ssh {
             writer: Box::new(stdin),
             stderr: StderrTail::read(stderr),
             guard: Box::new(SshGuard { child: Some(child), _master: master }),
-            sent,
+            sent: config.sent(),
             login: begun.elapsed(),
             begun,
             permit: None,
@@ -77,7 +145,7 @@ impl Launcher for Ssh {
 
 struct SshGuard {
     child: Option<openssh::Child<Arc<openssh::Session>>>,
-    _master: Master,
+    _master: Arc<Master>,
 }
 
 impl LinkGuard for SshGuard {
@@ -86,62 +154,6 @@ impl LinkGuard for SshGuard {
             let Some(child) = self.child.take() else { return true };
             child.wait().await.is_ok_and(|status| status.code().is_some())
         })
-    }
-}
-
-/// An ssh master. It ends when this is dropped.
-struct Master {
-    socket: PathBuf,
-    /// The master's process. None until it has logged in.
-    process: Option<Noted>,
-}
-
-impl Master {
-    async fn start(destination: &Destination, config: UserConfig, launching: &Launching) -> Result<Self, LaunchError> {
-        static NUMBER: AtomicU64 = AtomicU64::new(0);
-        let name = NUMBER.fetch_add(1, Ordering::Relaxed).to_string();
-        let folder = launching.control()?;
-        let (socket, beside) = (folder.file(&name), folder.file(&format!("{name}.banner")));
-        let mut master = Self { socket, process: None };
-        let attempt = Login::new(destination, config, &launching.ssh, folder.file(&format!("{name}.log")));
-        let mut command = child::detached(SSH);
-        // These come first, since ssh takes the first value of each option.
-        command.args(["-M", "-f", "-N", "-T", "-S"]).arg(&master.socket);
-        command.args(["-o", &format!("ControlPersist={IDLE_S}s")]).args(attempt.arguments());
-        let banner = File::create(&beside).map_or_else(|_| Stdio::null(), Stdio::from);
-        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(banner).kill_on_drop(true);
-        // The command returns when ssh has logged in and gone to the background.
-        let mut login = command.spawn().map_err(|error| LaunchError::no_program(SSH, &error))?;
-        let noted_login = login.id().map(|pid| folder.note(&name, pid));
-        let status = login.wait().await.map_err(|error| LaunchError::no_program(SSH, &error))?;
-        drop(noted_login);
-        let said = fs::read(&beside).unwrap_or_default();
-        let _ = fs::remove_file(&beside);
-        if !status.success() {
-            return Err(attempt.why(&String::from_utf8_lossy(&said)).await);
-        }
-        master.process = master.ask_pid().await.map(|pid| folder.note(&name, pid));
-        Ok(master)
-    }
-
-    /// Asks for the pid of the background process, which only that process knows.
-    async fn ask_pid(&self) -> Option<u32> {
-        let mut command = child::detached(SSH);
-        command.arg("-S").arg(&self.socket).args(["-O", "check", "--", "master"]);
-        let output = command.stdin(Stdio::null()).kill_on_drop(true).output().await.ok()?;
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
-        said.split_once("pid=")?.1.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()
-    }
-}
-
-impl Drop for Master {
-    fn drop(&mut self) {
-        // Not `ssh -O exit`: a master whose network is gone would wait until its last words are sent. As long as its
-        // socket is there, the pid is still its own.
-        if let Some(process) = self.process.take().filter(|_| self.socket.exists()) {
-            process.kill();
-        }
-        let _ = fs::remove_file(&self.socket);
     }
 }
 

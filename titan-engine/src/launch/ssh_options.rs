@@ -3,14 +3,17 @@
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::ops::Deref;
+use std::path::PathBuf;
 use std::process::Stdio;
 
 use super::locale::{is_locale, own_variables};
-use super::{LaunchError, child, complaints};
+use super::{LaunchError, child, complaints, master};
 use titan_config::cluster::{Host, Reach, SshOptions, destination};
 
 /// Name of the program.
 pub const SSH: &str = "ssh";
+/// Default keepalive interval of a connection that the user has authenticated. ssh gives up after three.
+const KEEPALIVE_SECONDS: u32 = 15;
 
 /// The user's own configuration for one destination, as `ssh -G` prints it. Options that this ssh doesn't know are missing.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -58,12 +61,36 @@ impl Destination {
         format!("{port}{user}{}", self.host)
     }
 
-    /// Returns the arguments that both ways share, the destination last.
+    /// Returns the arguments for a login that asks nothing, the destination last.
     pub fn arguments(&self, options: &SshOptions) -> Vec<OsString> {
+        [vec!["-o".into(), "BatchMode=yes".into()], self.common_arguments(options)].concat()
+    }
+
+    /// Returns the arguments for a login at the terminal, the destination last.
+    pub(super) fn interactive_arguments(&self, config: &UserConfig, options: &SshOptions) -> Vec<OsString> {
+        let first = [
+            config.asks_about_host_keys().then(|| "StrictHostKeyChecking=ask".to_owned()),
+            // The connection timeout keeps running while a jump host prompts.
+            config.has_proxy().then(|| format!("ConnectTimeout={}", options.start_timeout.as_secs() + 1)),
+            // This connection is reused, so it has to notice by itself that it is dead.
+            (config.get("serveraliveinterval") == Some("0"))
+                .then(|| format!("ServerAliveInterval={KEEPALIVE_SECONDS}")),
+        ];
+        let first = first.into_iter().flatten().flat_map(|option| ["-o".to_owned(), option]);
+        first.chain(config.arguments()).map(OsString::from).chain(self.common_arguments(options)).collect()
+    }
+
+    /// Returns the pid of the user's ControlMaster for this destination, if one is open.
+    pub(super) async fn open_master(&self, config: &UserConfig, options: &SshOptions) -> Option<u32> {
+        config.get("controlpath")?;
+        let arguments = config.arguments().into_iter().map(OsString::from).chain(self.arguments(options));
+        master::pid_of(arguments.collect()).await
+    }
+
+    fn common_arguments(&self, options: &SshOptions) -> Vec<OsString> {
         let mut words: Vec<OsString> = Vec::new();
         let mut option = |flag: &str, value: OsString| words.extend([OsString::from(flag), value]);
         let set = |key: &str, value: &dyn std::fmt::Display| OsString::from(format!("{key}={value}"));
-        option("-o", "BatchMode=yes".into());
         // Reasons of failures are read from ssh's messages.
         option("-o", "LogLevel=INFO".into());
         // Forwardings in the user's configuration aren't meant for this login.
@@ -105,7 +132,7 @@ impl Destination {
     pub async fn user_config(&self, options: &SshOptions) -> Result<UserConfig, LaunchError> {
         let mut command = child::detached(SSH);
         // Without -N, ssh refuses a configuration that sends it to the background, even if it is only asked for it.
-        command.args(["-G", "-N"]).args(self.arguments(options)).stdin(Stdio::null()).kill_on_drop(true);
+        command.args(["-G", "-N"]).args(self.common_arguments(options)).stdin(Stdio::null()).kill_on_drop(true);
         let output = command.output().await.map_err(|error| LaunchError::no_program(SSH, &error))?;
         if !output.status.success() {
             return Err(complaints::explain(&self.typed(), &String::from_utf8_lossy(&output.stderr), ""));
@@ -158,12 +185,30 @@ impl UserConfig {
     }
 
     /// Returns how host keys are checked: strictly, unless the user's own configuration says otherwise. `ask` counts as
-    /// strict, since nobody can be asked.
+    /// strict, since this login cannot prompt.
     fn host_key_checking(&self) -> &str {
         match self.get("stricthostkeychecking") {
             Some(theirs @ ("accept-new" | "no" | "off" | "false")) => theirs,
             _ => "yes",
         }
+    }
+
+    /// Returns false if the user's configuration sets `BatchMode`.
+    pub(super) fn allows_prompts(&self) -> bool {
+        self.get("batchmode") != Some("yes")
+    }
+
+    pub(super) fn asks_about_host_keys(&self) -> bool {
+        self.get("stricthostkeychecking") == Some("ask")
+    }
+
+    /// Returns the private keys that ssh tries.
+    pub(super) fn identity_files(&self) -> Vec<PathBuf> {
+        let expand = |path: &str| match path.strip_prefix("~/").or(path.strip_prefix("%d/")) {
+            Some(rest) => Some(std::env::home_dir()?.join(rest)),
+            None => Some(path.into()),
+        };
+        self.all("identityfile").filter_map(expand).collect()
     }
 
     /// True if the way leads through another host or program.

@@ -3,10 +3,11 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use super::access::Access;
 use super::bootstrap::{self, Requirements};
 use super::login::Login;
 use super::ssh::SHELL_COMMAND;
-use super::ssh_options::{Destination, SSH};
+use super::ssh_options::{Destination, SSH, UserConfig};
 use super::{BoxFuture, LaunchError, Launcher, Launching, Link, Shell, child};
 use titan_config::cluster::Host;
 
@@ -22,18 +23,42 @@ impl UserSsh {
     }
 
     async fn open(&self, launching: &Launching) -> Result<Shell, LaunchError> {
-        let config = self.destination.user_config(&launching.ssh).await?;
-        let permit = launching.gates.enter(&config.gate(), launching.ssh.max_logins).await;
-        static NUMBER: AtomicU64 = AtomicU64::new(0);
-        let folder = launching.control()?;
-        let log = folder.file(&format!("login-{}.log", NUMBER.fetch_add(1, Ordering::Relaxed)));
-        let sent = config.sent();
-        let login = Login::new(&self.destination, config, &launching.ssh, log);
-        let mut command = child::detached(SSH);
-        command.arg("-T").args(login.arguments()).arg(SHELL_COMMAND);
-        let shell = child::spawn(command, SSH, Some(folder))?;
-        Ok(Shell { permit: Some(permit), sent, login_by_ssh: Some(login), ..shell })
+        let (destination, options) = (&self.destination, &launching.ssh);
+        let config = destination.user_config(options).await?;
+        if let Some(refusal) = Access::of(destination, options).refusal().await
+            && destination.open_master(&config, options).await.is_none()
+        {
+            return Err(refusal.error);
+        }
+        spawn(destination, config, launching, &[]).await
     }
+}
+
+/// Opens a shell through the user's ControlMaster, also if the configuration would start a new one.
+pub(super) async fn join(
+    destination: &Destination,
+    config: UserConfig,
+    launching: &Launching,
+) -> Result<Shell, LaunchError> {
+    spawn(destination, config, launching, &["-o", "ControlMaster=no"]).await
+}
+
+async fn spawn(
+    destination: &Destination,
+    config: UserConfig,
+    launching: &Launching,
+    options: &[&str],
+) -> Result<Shell, LaunchError> {
+    static NUMBER: AtomicU64 = AtomicU64::new(0);
+    let permit = launching.gates.enter(&config.gate(), launching.ssh.max_logins).await;
+    let directory = launching.control()?;
+    let log = directory.file(&format!("login-{}.log", NUMBER.fetch_add(1, Ordering::Relaxed)));
+    let sent = config.sent();
+    let login = Login::new(destination, config, &launching.ssh, log);
+    let mut command = child::detached(SSH);
+    command.arg("-T").args(options).args(login.arguments()).arg(SHELL_COMMAND);
+    let shell = child::spawn(command, SSH, Some(directory))?;
+    Ok(Shell { permit: Some(permit), sent, login_by_ssh: Some(login), ..shell })
 }
 
 impl Launcher for UserSsh {

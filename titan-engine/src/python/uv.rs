@@ -156,6 +156,7 @@ fn platform(python: &Python) -> Platform {
             "{machine}-manylinux_2_{}",
             MANYLINUX_MINORS.into_iter().find(|known| *known <= minor).unwrap_or(minor)
         ),
+        None if machine.ends_with("_darwin") => machine.replace("arm64", "aarch64").replace("_darwin", "-apple-darwin"),
         None => format!("{machine}-unknown-linux-musl"),
     };
     (super::version(python), name)
@@ -210,6 +211,7 @@ mod tests {
         assert_eq!(name("x86_64", Some(36)), "x86_64-manylinux_2_36");
         assert_eq!(name("aarch64", Some(30)), "aarch64-manylinux_2_28");
         assert_eq!(name("x86_64", Some(99)), "x86_64-manylinux_2_40");
+        assert_eq!(name("arm64_darwin", None), "aarch64-apple-darwin");
         assert_eq!(name("../x86_64", None), "x86_64-unknown-linux-musl");
     }
 }

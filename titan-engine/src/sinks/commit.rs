@@ -2,7 +2,7 @@
 //! are synced; existing files stay until then. After a crash, the next process repeats this from the stored result.
 //! Only results that passed `files::check` get here.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fs::{self, DirBuilder, File, FileTimes, Metadata, OpenOptions, Permissions};
 use std::io::{self, BufWriter, Read, Write};
@@ -18,7 +18,7 @@ use titan_proto::files::{BlobId, Content, Entry, EntryKind, EntryReader};
 use titan_proto::id::TaskId;
 
 use super::conflicts::{Conflicts, Resolution};
-use crate::files::{Conflict, Output, TaskFiles};
+use crate::files::{Conflict, Inode, Output, TaskFiles, sole_inode};
 use crate::state::dir::BatchDir;
 use crate::state::disk::{sync_files, sync_folders_of};
 use crate::state::journal::Journal;
@@ -132,14 +132,17 @@ impl Committer {
         let unpacked = self.unpack(result, &files.outputs, &mut pending);
         let put_all = |()| {
             sync_files(&pending.iter().filter_map(Pending::written).cloned().collect::<Vec<_>>())?;
+            let mut written = BTreeMap::new();
             for file in &mut pending {
                 // This comes right before the rename, so that an edit made meanwhile is seen.
-                conflicts.extend(self.resolve((task, files.is_synced), file));
+                conflicts.extend(self.resolve((task, files.is_synced), file, &written));
                 if file.temporary.is_some() && files.outputs == [Output::everything()] {
                     let saved = self.conflicts.back_up(&self.root, task, &file.target, file.content());
                     saved.map_err(|error| named(&file.target, &error))?;
                 }
+                let inode = file.temporary.as_deref().filter(|_| !file.is_skipped).and_then(sole_inode);
                 self.put(file).map_err(|error| named(&file.target, &error))?;
+                written.extend(inode.map(|inode| (inode, (file.target.clone(), file.content()))));
             }
             // The innermost folders come first, since what is put into a folder changes its time.
             pending.iter().rev().try_for_each(|file| self.end(file).map_err(|error| named(&file.target, &error)))?;
@@ -164,9 +167,20 @@ impl Committer {
         Ok((placed, conflicts))
     }
 
-    fn resolve(&self, task: (TaskId, bool), file: &mut Pending) -> Option<Conflict> {
+    /// `written` has the files that this task has already put in place. Two of its paths may name the same local file.
+    fn resolve(
+        &self,
+        task: (TaskId, bool),
+        file: &mut Pending,
+        written: &BTreeMap<Inode, (PathBuf, PlacedContent)>,
+    ) -> Option<Conflict> {
         file.temporary.as_ref()?;
-        match self.conflicts.resolve(&self.root, task, &file.target, &file.entry, file.content()) {
+        let twin = sole_inode(&at(&self.root, &file.target)).and_then(|inode| written.get(&inode));
+        let resolution = match twin.filter(|(path, content)| *path != file.target && *content != file.content()) {
+            Some(_) => self.conflicts.rename(task.0, &file.target, Some(task.0)),
+            None => self.conflicts.resolve(&self.root, task, &file.target, &file.entry, file.content()),
+        };
+        match resolution {
             Resolution::Write => {}
             Resolution::Skip => file.is_skipped = true,
             Resolution::Rename(conflict) => {

@@ -54,19 +54,12 @@ impl Conflicts {
         entry: &Entry,
         content: PlacedContent,
     ) -> Resolution {
-        let (place, owner) = (at(root, target), self.committed.owner(target));
+        let (place, owner) = (at(root, target), self.committed.owner_of_file(root, target));
         let other = owner.filter(|(owner, _)| *owner != task);
         let Some(metadata) = (is_synced || other.is_some()).then(|| fs::symlink_metadata(&place).ok()).flatten() else {
             return Resolution::Write;
         };
-        let rename = |other| {
-            Resolution::Rename(Conflict {
-                task,
-                path: target.to_owned(),
-                saved_as: self.other_name(target, task),
-                other,
-            })
-        };
+        let rename = |other| self.rename(task, target, other);
         match (other, content) {
             (Some(_), PlacedContent::UnchangedInput(_)) => return Resolution::Skip,
             // A symlink such as `latest` holds no work.
@@ -92,6 +85,10 @@ impl Conflicts {
             }
         };
         if is_ours { Resolution::Write } else { rename(None) }
+    }
+
+    pub(super) fn rename(&self, task: TaskId, target: &Path, other: Option<TaskId>) -> Resolution {
+        Resolution::Rename(Conflict { task, path: target.to_owned(), saved_as: self.other_name(target, task), other })
     }
 
     /// Saves a local file that a synced task is about to replace without having seen it. The task may have meant to append to it.

@@ -90,7 +90,7 @@ impl Outputs {
             encoded.map_err(|error| named(&file.named_as, &error))?;
         }
         for file in &written {
-            let flushed = File::open(&file.temporary).and_then(|open| open.sync_all());
+            let flushed = File::open(&file.temporary).and_then(|open| titan_platform::fs::sync(&open));
             flushed.map_err(|error| named(&file.named_as, &error))?;
         }
         for file in &written {

@@ -86,7 +86,7 @@ impl Detached {
         let temporary = batch.join(format!("{name}.new"));
         let mut file = make_file(&temporary)?;
         file.write_all(&serde_json::to_vec(self)?)?;
-        file.sync_all()?;
+        titan_platform::fs::sync(&file)?;
         fs::rename(&temporary, batch.join(name))?;
         // The rename is visible, so other processes act on it: an error must not report it as undone.
         let _ = disk::sync(batch);

@@ -193,7 +193,7 @@ impl BatchDir {
     /// if nobody was told of the result or a computation had made it.
     fn check_results(&self, past: &mut Past) -> io::Result<()> {
         let spool = &self.spool;
-        if past.boot != self.boot() && past.boot != Boot::Replicated {
+        if (past.boot != self.boot() || past.boot == Boot::Unknown) && past.boot != Boot::Replicated {
             // Unfinished results weren't synced to the disk before the machine stopped.
             spool.remove_parts();
         }

@@ -1,12 +1,14 @@
 //! Syncs files that must survive a power failure.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::thread;
 
-use rustix::io::Errno;
+use rustix::io::{Errno, retry_on_intr};
+use titan_platform::fs::{FSYNC_FLUSHES_DISK, sync_file_system};
 
 use titan_config::paths::{folder_of, named};
 
@@ -29,32 +31,48 @@ pub fn sync_folders_of<'p>(files: impl IntoIterator<Item = &'p PathBuf>) -> io::
 }
 
 fn sync_each(paths: &[&Path]) -> io::Result<()> {
-    match paths {
-        [] => Ok(()),
-        [only] => sync(only),
-        [first, ..] if paths.len() > MAX_SINGLE => sync_all_around(first),
-        many => thread::scope(|scope| {
-            let sync_part = |part: &[&Path]| part.iter().try_for_each(|path| sync(path));
-            let parts = many.chunks(many.len().div_ceil(SYNCED_AT_ONCE));
-            let started = parts.map(|part| {
-                let thread = thread::Builder::new().spawn_scoped(scope, move || sync_part(part));
-                thread.map_err(|_| part)
-            });
-            started.collect::<Vec<_>>().into_iter().try_for_each(|started| match started {
-                Ok(thread) => thread.join().expect("it calls only the system"),
-                // No more threads can be had, so this one does it.
-                Err(part) => sync_part(part),
-            })
-        }),
+    if paths.len() <= 1 {
+        return paths.iter().try_for_each(|path| sync(path));
     }
+    let directory = folder_of(paths[0]);
+    if let Some(synced) = (paths.len() > MAX_SINGLE).then(|| sync_file_system(directory)).flatten() {
+        return synced.map_err(|error| named(directory, &error));
+    }
+    fsync_concurrently(paths)?;
+    if FSYNC_FLUSHES_DISK {
+        return Ok(());
+    }
+    // A flush is slow, but covers everything that was written to its device.
+    let device = |path: &Path| File::open(path).and_then(|file| file.metadata()).ok().map(|metadata| metadata.dev());
+    let by_device: BTreeMap<Option<u64>, &Path> = paths.iter().map(|path| (device(path), *path)).collect();
+    by_device.into_values().try_for_each(sync)
+}
+
+fn fsync_concurrently(paths: &[&Path]) -> io::Result<()> {
+    let fsync = |file: &File| Ok(retry_on_intr(|| rustix::fs::fsync(file))?);
+    let sync_part = |part: &[&Path]| part.iter().try_for_each(|path| sync_with(path, fsync));
+    thread::scope(|scope| {
+        let started = paths.chunks(paths.len().div_ceil(SYNCED_AT_ONCE)).map(|part| {
+            let thread = thread::Builder::new().spawn_scoped(scope, move || sync_part(part));
+            thread.map_err(|_| part)
+        });
+        started.collect::<Vec<_>>().into_iter().try_for_each(|started| match started {
+            Ok(thread) => thread.join().expect("it calls only the system"),
+            // No more threads can be had, so this one does it.
+            Err(part) => sync_part(part),
+        })
+    })
 }
 
 /// Syncs a file or a folder. A folder that can't be synced is no error, since it is as safe as its file system can make
 /// it: shares of VirtualBox and older servers of SMB don't support that (fsync(2): EINVAL), and a folder that may be
 /// written and not read can't even be opened.
 pub fn sync(path: &Path) -> io::Result<()> {
-    let synced = File::open(path).and_then(|file| file.sync_all());
-    match synced {
+    sync_with(path, titan_platform::fs::sync)
+}
+
+fn sync_with(path: &Path, sync: impl Fn(&File) -> io::Result<()>) -> io::Result<()> {
+    match File::open(path).and_then(|file| sync(&file)) {
         Ok(()) => Ok(()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         Err(error) if is_unsyncable(&error) && path.is_dir() => Ok(()),
@@ -65,13 +83,6 @@ pub fn sync(path: &Path) -> io::Result<()> {
 fn is_unsyncable(error: &io::Error) -> bool {
     let known = [Errno::INVAL, Errno::NOTSUP, Errno::OPNOTSUPP, Errno::NOSYS, Errno::ACCESS];
     Errno::from_io_error(error).is_some_and(|errno| known.contains(&errno))
-}
-
-/// Syncs the file system that a file is on.
-fn sync_all_around(path: &Path) -> io::Result<()> {
-    let folder = folder_of(path);
-    let file = File::open(folder).map_err(|error| named(folder, &error))?;
-    rustix::fs::syncfs(file).map_err(|error| named(folder, &error.into()))
 }
 
 #[cfg(test)]

@@ -92,7 +92,7 @@ impl Store {
             let problem = |error| Error::asked(format!("--batch-dir {}: {error}", folder.display()));
             return absolute.map(|folder| Self::at(&folder)).map_err(problem);
         }
-        let state = dirs::state_dir().ok_or_else(|| {
+        let state = titan_platform::directories::state().ok_or_else(|| {
             let hint = "set HOME or XDG_STATE_HOME to a directory that you own";
             Error::here("cannot determine the state directory").with_remedy(hint)
         })?;

@@ -238,7 +238,9 @@ impl Packs {
         let path = self.path(location.pack);
         match self.packs.get_mut(&location.pack) {
             Some(pack) if !pack.is_synced => {
-                File::open(&path).and_then(|file| file.sync_all()).map_err(|error| named(&path, &error))?;
+                File::open(&path)
+                    .and_then(|file| titan_platform::fs::sync(&file))
+                    .map_err(|error| named(&path, &error))?;
                 pack.is_synced = true;
                 Ok(())
             }

@@ -99,7 +99,7 @@ impl Specification {
         let write = || {
             let mut file = File::options().write(true).create_new(true).mode(0o600).open(&temporary)?;
             file.write_all(&self.encode()?)?;
-            file.sync_all()?;
+            titan_platform::fs::sync(&file)?;
             std::fs::rename(&temporary, &path)
         };
         write().map_err(|error| named(&path, &error))

@@ -164,7 +164,7 @@ impl Spool {
         }
         match result {
             StoredResult::Small(_) => Ok(self.packs().sync(task)?),
-            StoredResult::Long(file) => Ok(file.sync_all()?),
+            StoredResult::Long(file) => Ok(titan_platform::fs::sync(&file)?),
         }
     }
 

@@ -1,17 +1,16 @@
 //! A file that is flushed to disk incrementally, so that the final sync is fast. If file descriptors are scarce, it is
 //! closed between writes.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
 use std::num::NonZeroU64;
-use std::os::fd::AsRawFd;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock};
 use std::thread;
 
-use rustix::fs::{Advice, fadvise};
 use titan_agent::descriptors;
+use titan_platform::fs::{path_of, start_writeback, sync};
 
 /// Bytes of a file that are sent to the disk together.
 const WRITEBACK_BYTES: u64 = 4 << 20;
@@ -58,8 +57,7 @@ impl Counted {
 
     /// Returns the file's present path. None: it has no name any more.
     fn path(&self) -> Option<PathBuf> {
-        let path = fs::read_link(format!("/proc/self/fd/{}", self.0.as_raw_fd())).ok()?;
-        path.exists().then_some(path)
+        path_of(&self.0).ok().filter(|path| path.exists())
     }
 }
 
@@ -84,7 +82,7 @@ impl Steady {
         if Arc::strong_count(&SYNCING) <= SYNCED_AT_ONCE {
             let (folder, counted) = (self.folder.clone(), Arc::clone(&SYNCING));
             let sync = move || {
-                let _ = File::open(folder).and_then(|folder| folder.sync_all());
+                let _ = File::open(folder).and_then(|folder| sync(&folder));
                 drop(counted);
             };
             let _ = thread::Builder::new().name("sync".to_owned()).spawn(sync);
@@ -117,9 +115,7 @@ impl Write for Steady {
         if let Some(more) =
             NonZeroU64::new(self.written_bytes - self.begun_bytes).filter(|more| more.get() >= WRITEBACK_BYTES)
         {
-            // This asks for room in memory. Bytes that aren't on the disk yet stay there, but the system begins to
-            // write them.
-            let _ = fadvise(&*file, self.begun_bytes, Some(more), Advice::DontNeed);
+            start_writeback(file, self.begun_bytes, more);
             self.begun_bytes = self.written_bytes;
         }
         if self.written_bytes - self.synced_bytes >= SYNC_BYTES {
@@ -138,6 +134,8 @@ impl Write for Steady {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]

@@ -48,7 +48,7 @@ pub struct Os;
 
 impl System for Os {
     fn boot_id(&self) -> String {
-        titan_agent::machine::boot()
+        titan_platform::machine::boot_id().unwrap_or_default()
     }
 
     fn uptime(&self) -> Duration {

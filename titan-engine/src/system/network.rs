@@ -2,19 +2,12 @@
 //! immediately, so a laptop that wakes up gets its hosts back quickly.
 
 use std::future;
-use std::io;
-use std::os::fd::OwnedFd;
 use std::thread;
 use std::time::Duration;
 
-use rustix::io::{Errno, retry_on_intr};
-use rustix::net::netlink::SocketAddrNetlink;
-use rustix::net::{AddressFamily, RecvFlags, SocketFlags, SocketType, bind, recv, socket_with};
+use titan_platform::network::Monitor;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
-
-/// Netlink groups for links, addresses and routes (`RTMGRP_*` in `linux/rtnetlink.h`).
-const GROUPS: u32 = 0x1 | 0x10 | 0x40 | 0x100 | 0x400;
 
 /// Minimum interval between two reported changes. On machines with containers, interfaces change constantly, which must
 /// not cause more frequent retries.
@@ -34,12 +27,18 @@ impl Network {
         Self { changes: watch::Sender::new(()).subscribe(), told: None }
     }
 
-    /// Starts listening on a thread that lives as long as the process. If netlink is unavailable, no change is ever
+    /// Starts listening on a thread that lives as long as the process. If the system cannot be monitored, no change is ever
     /// reported.
     pub(super) fn listen() -> Self {
         let (sender, changes) = watch::channel(());
-        if let Ok(socket) = open() {
-            let listen = move || while wait_for_message(&socket) && sender.send(()).is_ok() {};
+        if let Ok(mut monitor) = Monitor::open() {
+            let listen = move || {
+                while let Ok(has_changed) = monitor.wait()
+                    && !sender.is_closed()
+                {
+                    sender.send_if_modified(|()| has_changed);
+                }
+            };
             let _ = thread::Builder::new().name("network".to_owned()).spawn(listen);
         }
         Self { changes, told: None }
@@ -62,26 +61,12 @@ impl Network {
     }
 }
 
-fn open() -> io::Result<OwnedFd> {
-    // Protocol 0 is NETLINK_ROUTE.
-    let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, None)?;
-    bind(&socket, &SocketAddrNetlink::new(0, GROUPS))?;
-    Ok(socket)
-}
-
-/// Waits for a message. Its content is irrelevant, and a buffer overrun counts as one too.
-fn wait_for_message(socket: &OwnedFd) -> bool {
-    let mut buffer = [0; 4 << 10];
-    let heard = retry_on_intr(|| recv(socket, &mut buffer[..], RecvFlags::empty()));
-    matches!(heard, Ok(_) | Err(Errno::NOBUFS))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn the_kernel_can_be_asked() {
-        assert!(open().is_ok());
+        assert!(Monitor::open().is_ok());
     }
 }

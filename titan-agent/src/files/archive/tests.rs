@@ -43,8 +43,6 @@ fn an_archive_cannot_write_outside_its_directory_or_through_a_symlink() {
 
 #[test]
 fn what_the_mask_has_taken_is_told_as_asked_for_and_what_a_program_chose_as_it_is() {
-    assert_eq!(mask_in("Name:\tx\nUmask:\t0027\nState:\tR\n"), Some(0o027));
-    assert_eq!(mask_in("Name:\tx\n"), None);
     for (mode, mask, asked) in [
         (0o644, 0o022, 0o666),
         (0o755, 0o022, 0o777),

@@ -10,13 +10,13 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use rustix::process::{Signal, kill_process_group};
+use titan_platform::spawn::{Goes, Program};
 use titan_proto::id::TaskId;
 use titan_proto::message::Outcome;
 use titan_proto::service::{Alive, Check, Endpoint, Service};
 
 use super::super::environment::Environment;
 use super::super::run::wait;
-use super::super::spawn::{Goes, Program};
 use super::super::{Attempt, AttemptNews, Order, Stop, Teller, command};
 use super::remember;
 

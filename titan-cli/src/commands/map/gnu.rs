@@ -19,7 +19,7 @@ const IDLE: [&str; 5] = ["bar", "eta", "will-cite", "cleanup", "group"];
 pub(crate) struct GnuOptions(Option<(String, &'static str)>);
 
 /// Returns the options that titan doesn't have, with titan's way. The id of each is its name in the refusal.
-fn refused() -> [(Arg, &'static str); 17] {
+fn refused() -> [(Arg, &'static str); 16] {
     let flag = |name: &'static str| Arg::new(name).long(name.trim_matches('-')).action(ArgAction::SetTrue);
     let text = |name| flag(name).action(ArgAction::Set).value_parser(value_parser!(OsString));
     let fixed = "pass a fixed number of values per task, such as -n 100";
@@ -35,7 +35,6 @@ fn refused() -> [(Arg, &'static str); 17] {
         (flag("--tmux"), "use -v to follow the tasks, or --results DIR to save their output"),
         (flag("--ungroup").short('u'), "use --line-buffer to stream output line by line"),
         (flag("--nonall").alias("onall"), "use --each-host to run the command once on every host"),
-        (text("--sshloginfile").alias("slf"), "list the hosts in a cluster file: --cluster cluster.toml"),
         (text("-L").short('L').long("max-lines"), fixed),
         (text("--tagstring"), "use --tag to prefix each line with the task's values"),
         (flag("--plus"), "use -s with shell parameter expansion: x={}; echo \"${x%.tar.gz}\""),

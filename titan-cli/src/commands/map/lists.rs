@@ -47,8 +47,7 @@ fn open_pipe(name: &Path) -> Result<(String, File), Failure> {
     if is_stdin && io::stdin().is_terminal() {
         crate::tell::to_stderr("titan: reading values from the terminal, one per line; press Ctrl-D to finish");
     }
-    let opened = if is_stdin { crate::tell::stdin() } else { File::open(name) };
-    match opened {
+    match crate::tell::open_values(name) {
         Ok(pipe) => Ok((shown, pipe)),
         Err(error) => Err(unread(&shown, &error).into()),
     }

@@ -196,7 +196,7 @@ fn keep_stdin(directory: &BatchDir) -> Result<(), Failure> {
     let keep = || {
         let mut file = titan_engine::state::make_file(&directory.path().join("stdin"))?;
         io::copy(&mut io::stdin().lock(), &mut file)?;
-        file.sync_all()
+        titan_platform::fs::sync(&file)
     };
     keep().map_err(|error: io::Error| {
         Failure::plain(exit::CANNOT_WRITE, format!("cannot save stdin for the tasks: {error}"))

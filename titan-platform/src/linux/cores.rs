@@ -12,11 +12,11 @@ const FOLDER: &str = "/sys/devices/system/cpu";
 
 /// Cores that a task has for itself until this is dropped.
 #[derive(Debug, Default)]
-pub(super) struct Cores(Vec<(usize, File)>);
+pub struct Cores(Vec<(usize, File)>);
 
 impl Cores {
     /// Reserves that many of the cores that this process may use, or none.
-    pub(super) fn keep(count: usize) -> Self {
+    pub fn keep(count: usize) -> Self {
         if count == 0 {
             return Self::default();
         }
@@ -35,7 +35,7 @@ impl Cores {
     }
 
     /// Keeps this thread, and what it starts, on the reserved cores.
-    pub(super) fn apply(&self) {
+    pub fn apply(&self) {
         if self.0.is_empty() {
             return;
         }

@@ -12,7 +12,7 @@ fn program<'e>(path: &CStr, words: &[&CStr]) -> Program<'e> {
         stdin: None,
         writes: [Goes::Captured, Goes::Captured],
         open_files: None,
-        oom_score: c"700",
+        nice: 0,
         cgroup: None,
     }
 }
@@ -73,8 +73,19 @@ fn it_may_open_as_many_files_as_it_is_told() {
 }
 
 #[test]
+fn niceness_applies_to_the_child_only() {
+    let own = rustix::process::getpriority_process(None).unwrap();
+    let script = if cfg!(target_os = "linux") { c"/usr/bin/nice" } else { c"/bin/ps -o nice= -p $$" };
+    let printed = ended(&Program { nice: 3, ..shell(script) }).1;
+    assert_eq!(printed.trim(), (own + 3).min(19).to_string());
+    assert_eq!(rustix::process::getpriority_process(None).unwrap(), own);
+}
+
+#[test]
+#[cfg(all(target_os = "linux", not(feature = "portable")))]
 fn it_is_easier_to_take_and_in_its_cgroup_before_it_begins() {
-    assert_eq!(ended(&shell(c"cat /proc/self/oom_score_adj")).1, "700\n");
+    let own: i32 = std::fs::read_to_string("/proc/self/oom_score_adj").unwrap().trim().parse().unwrap();
+    assert_eq!(ended(&shell(c"cat /proc/self/oom_score_adj")).1, format!("{}\n", (own + 500).min(1_000)));
     let mut procs = tempfile::tempfile().unwrap();
     let process = Program { cgroup: Some(procs.try_clone().unwrap()), ..shell(c":") }.spawn().unwrap();
     process.wait().unwrap();
@@ -85,6 +96,7 @@ fn it_is_easier_to_take_and_in_its_cgroup_before_it_begins() {
 }
 
 #[test]
+#[cfg(target_os = "linux")]
 fn what_is_not_captured_goes_nowhere_and_nothing_is_read() {
     let script = c"for n in 0 1 2; do test /proc/$$/fd/$n -ef /dev/null || exit 1; done; ! echo written 2>&- >&0";
     let process = Program { writes: [Goes::Nowhere, Goes::Nowhere], ..shell(script) }.spawn().unwrap();
@@ -101,12 +113,13 @@ fn what_goes_to_a_file_is_there() {
 }
 
 #[test]
+#[cfg(target_os = "linux")]
 fn a_process_leads_a_group_and_has_its_signals_as_they_are_by_default() {
-    let before = block_signals();
+    let blocked = crate::signals::AllBlocked::new();
     let script =
         c"ps=/proc/self; read -r stat < $ps/stat; echo $stat; while read -r line; do echo \"$line\"; done < $ps/status";
     let (_, printed) = ended(&shell(script));
-    set_signals(&before);
+    drop(blocked);
     let fields: Vec<&str> = printed.split_ascii_whitespace().collect();
     assert_eq!(fields[0], fields[4], "it isn't its group");
     let set = |name| printed.lines().find_map(|line: &str| line.strip_prefix(name)).unwrap().trim();
@@ -117,6 +130,7 @@ fn a_process_leads_a_group_and_has_its_signals_as_they_are_by_default() {
 }
 
 #[test]
+#[cfg(target_os = "linux")]
 fn signals_that_this_thread_takes_are_the_same_afterwards() {
     let mine = || std::fs::read_to_string("/proc/thread-self/status").unwrap();
     let blocked = |status: String| status.lines().find(|line| line.starts_with("SigBlk:")).map(str::to_owned);
@@ -126,6 +140,7 @@ fn signals_that_this_thread_takes_are_the_same_afterwards() {
 }
 
 #[test]
+#[cfg(target_os = "linux")]
 fn a_file_that_cannot_be_executed_is_an_error_and_leaves_no_process() {
     let problem = |program: Program<'_>| match program.spawn().unwrap_err() {
         SpawnError::Process(error) => ("process", error.raw_os_error().unwrap()),

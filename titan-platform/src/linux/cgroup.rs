@@ -10,9 +10,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, getpid, getppid, getuid};
-use titan_proto::id::AttemptId;
 
 use super::tree;
+use crate::Exhausted;
 
 /// Longest time for systemd to make a scope and to move the agent there.
 const SCOPE_SPAN: Duration = Duration::from_secs(5);
@@ -23,14 +23,14 @@ const LEAVE_SPAN: Duration = Duration::from_secs(2);
 
 /// A cgroup that is divided among tasks.
 #[derive(Debug)]
-pub(super) struct Cgroups {
+pub struct Cgroups {
     base: PathBuf,
     word: String,
 }
 
 impl Cgroups {
     /// Finds such a cgroup, or has one made, and moves the agent to a leaf of it. None: this user may not limit memory.
-    pub(super) fn find(word: &str) -> Option<Self> {
+    pub fn find(word: &str) -> Option<Self> {
         let root = mount()?;
         if !has_memory(&root.join("cgroup.controllers")) {
             return None;
@@ -61,7 +61,9 @@ impl Cgroups {
             return Ok(());
         }
         let watcher = getppid().ok_or(io::ErrorKind::NotFound)?;
-        let is_ours = |pid: &Pid| *pid == watcher || *pid == getpid() || tree::descendants().contains(pid);
+        let is_ours = |pid: &Pid| {
+            *pid == watcher || *pid == getpid() || tree::descendants(getpid()).is_ok_and(|all| all.contains(pid))
+        };
         let inside = tree::pids_in(&self.base.join("cgroup.procs"));
         if !inside.iter().all(is_ours) {
             return Err(io::ErrorKind::ResourceBusy.into());
@@ -70,8 +72,8 @@ impl Cgroups {
     }
 
     /// Makes a cgroup for an attempt with that much memory.
-    pub(super) fn make(&self, attempt: AttemptId, memory_bytes: u64) -> io::Result<TaskCgroup> {
-        let made = TaskCgroup { folder: self.named(&attempt.to_string()) };
+    pub fn make(&self, attempt: &str, memory_bytes: u64) -> io::Result<TaskCgroup> {
+        let made = TaskCgroup { folder: self.named(attempt) };
         fs::create_dir(&made.folder)?;
         fs::write(made.folder.join("memory.max"), memory_bytes.to_string())?;
         // Memory that a task asked for may not come from a disk, so there is no swap. When memory ends, the kernel kills the whole task,
@@ -89,33 +91,25 @@ impl Cgroups {
 
 /// Cgroup of one task.
 #[derive(Debug)]
-pub(super) struct TaskCgroup {
+pub struct TaskCgroup {
     folder: PathBuf,
 }
 
 impl TaskCgroup {
     /// Opens its `cgroup.procs` for writing. A process that writes `0` there belongs to the cgroup, and so does everything that it starts.
-    pub(super) fn procs(&self) -> io::Result<File> {
+    pub fn procs(&self) -> io::Result<File> {
         File::options().write(true).open(self.folder.join("cgroup.procs"))
     }
 
     /// Tells whose memory had ended when the kernel killed something of the task. None: it has killed nothing.
-    pub(super) fn ended_for(&self) -> Option<Exhausted> {
+    pub fn ended_for(&self) -> Option<Exhausted> {
         exhausted(&fs::read_to_string(self.folder.join("memory.events")).unwrap_or_default())
     }
 
-    pub(super) fn kill(&self) {
+    /// Kills all processes in the cgroup.
+    pub fn kill(&self) {
         kill(&self.folder);
     }
-}
-
-/// Owner of the memory that has ended.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Exhausted {
-    /// The task, which wanted more than it had asked for.
-    Task,
-    /// The machine, or the group of everything that runs where the agent does.
-    Machine,
 }
 
 /// Evaluates the cgroup's counters: `oom_kill` counts processes that were killed in it, whoever's memory had ended; `oom` counts only the
@@ -135,7 +129,7 @@ impl Drop for TaskCgroup {
 }
 
 /// Removes the cgroups that an agent has made. The agent's watcher calls this after the agent's end.
-pub(super) fn clean_up(word: &str) {
+pub fn clean_up(word: &str) {
     let Some(here) = mount().and_then(|root| own(&root)) else { return };
     let prefix = prefix(word);
     let is_named = |path: &Path| path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(&prefix));
