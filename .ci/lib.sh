@@ -7,7 +7,7 @@ export CARGO_TERM_COLOR=never CARGO_INCREMENTAL="${CARGO_INCREMENTAL:-0}" TITAN_
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 tools=$target/ci-tools
 PATH=$tools/bin:$PATH
-export TITAN_TEST_WHEELS=$tools/wheels
+export TITAN_TEST_WHEELS=$tools/wheels TITAN_TEST_ROOTS=$tools/roots
 
 # Runs the function stage_NAME for each name, also after a failure, and ends with a summary. Fails if any stage has failed.
 run_stages() {
@@ -67,6 +67,7 @@ install_test_programs() {
     fi
     compgen -G "$TITAN_TEST_WHEELS/numpy-*" >/dev/null ||
         /usr/bin/python3 -m pip download --quiet --only-binary :all: --dest "$TITAN_TEST_WHEELS" 'numpy==2.2.*'
+    .ci/roots busybox
 }
 
 # Builds everything that tests run, so that nothing is compiled beside them.

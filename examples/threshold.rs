@@ -15,10 +15,12 @@ const CANDIDATES: u64 = 8;
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     titan::init();
     let args: Vec<String> = std::env::args().skip(1).collect();
-    let [command, low, high] = &args[..] else { return Err("usage: threshold COMMAND LOW HIGH".into()) };
+    let [command, low, high, hosts @ ..] = &args[..] else {
+        return Err("usage: threshold COMMAND LOW HIGH [HOST...]".into());
+    };
     let (mut low, mut high): (u64, u64) = (low.parse()?, high.parse()?);
 
-    let cluster = Cluster::local(); // or Cluster::read("cluster.toml")?
+    let cluster = if hosts.is_empty() { Cluster::local() } else { Cluster::from_hosts(hosts)? };
     let mut tasks = Command::shell(command).start(&cluster)?;
     while low < high {
         let gap = high - low;

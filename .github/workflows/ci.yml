@@ -24,3 +24,24 @@ jobs:
         with:
           name: logs
           path: target/ci-logs
+
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v4
+      - uses: arduino/setup-protoc@v1
+        with:
+          version: 3.20.x
+          repo-token: ${{ github.token }}
+      - run: rustup default 1.95
+      - run: cargo test --locked --package titan-platform --package kernels --lib -- --skip escape::tests
+      - run: cargo install --locked --path titan-cli
+      - name: Run kernels and commands
+        run: |
+          titan hosts --local
+          titan run mandelbrot --size 32x32 -o image.png
+          cmp image.png tests/stored/format-2/image/expected
+          titan map --detach --managers local -i {} -o {}.copy cp {} {}.copy ::: image.png
+          titan attach
+          cmp image.png image.png.copy

@@ -11,7 +11,7 @@ permissions:
 jobs:
   full:
     runs-on: ubuntu-24.04
-    timeout-minutes: 150
+    timeout-minutes: 240
     container:
       image: rust:1.95-bookworm
       # The tests create namespaces and cgroups, and need an init process that reaps orphans.
@@ -19,6 +19,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - uses: mamba-org/setup-micromamba@v2
       - run: .ci/full
       - if: failure() || cancelled()
         uses: actions/upload-artifact@v4

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
-use rustix::termios::{Winsize, tcsetwinsize};
+use rustix::termios::{LocalModes, Winsize, tcgetattr, tcsetwinsize};
 
 /// Columns and lines of the terminal.
 const SIZE: (u16, u16) = (100, 30);
@@ -74,6 +74,11 @@ impl Terminal {
     /// Gives a command all three streams on this terminal, and a `TERM` whose features every terminal has.
     pub fn seat<'c>(&self, command: &'c mut Command) -> &'c mut Command {
         command.env("TERM", "xterm").stdin(self.stream()).stdout(self.stream()).stderr(self.stream())
+    }
+
+    /// Returns true if typed characters are shown.
+    pub fn echoes(&self) -> bool {
+        tcgetattr(&self.theirs).expect("it is a terminal").local_modes.contains(LocalModes::ECHO)
     }
 
     /// Types these bytes.

@@ -223,6 +223,7 @@ impl Host {
             ("HOME_FLAGS", flags.to_owned()),
             ("SHARED_FLAGS", if self.spec.noexec_everywhere { ",noexec" } else { "" }.to_owned()),
             ("START_SSHD", yes_or_no(self.spec.sshd)),
+            ("ROOT", self.spec.root.as_ref().map(|root| root.display().to_string()).unwrap_or_default()),
             ("SSHD", sshd.display().to_string()),
         ]
     }

@@ -33,6 +33,11 @@ else
     if [ -n "$HOME_FLAGS" ]; then mount -o "remount,bind,$HOME_FLAGS" "$home"; fi
 fi
 
+if [ -n "$ROOT" ]; then
+    mount -t tmpfs -o mode=755 tmpfs /mnt
+    cp -a "$ROOT/." /mnt
+fi
+
 # Last, because the test's own folder is in /tmp.
 mount -t tmpfs -o mode=700 tmpfs /root
 mount -t tmpfs -o mode=755 tmpfs /run
@@ -41,6 +46,12 @@ for shared in /tmp /var/tmp /dev/shm; do
 done
 mount -t proc proc /proc
 cd /
+if [ -n "$ROOT" ]; then
+    for directory in /dev /home /proc /tmp /var/tmp; do
+        mkdir -p "/mnt$directory"
+        mount --rbind "$directory" "/mnt$directory"
+    done
+fi
 
 mkdir /run/sshd
 if [ "$START_SSHD" = yes ]; then

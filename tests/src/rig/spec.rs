@@ -79,6 +79,7 @@ pub struct HostSpec {
     pub(super) sshd_lines: String,
     pub(super) sshd: bool,
     pub(super) powered: bool,
+    pub(super) root: Option<PathBuf>,
 }
 
 impl HostSpec {
@@ -94,6 +95,7 @@ impl HostSpec {
             sshd_lines: String::new(),
             sshd: true,
             powered: true,
+            root: None,
         }
     }
 
@@ -139,6 +141,12 @@ impl HostSpec {
     pub fn password_only(mut self) -> Self {
         self.key_accepted = false;
         self
+    }
+
+    /// Confines logins to a copy of this root file system, with its `/bin/sh` and its libraries.
+    pub fn root_file_system(mut self, root: PathBuf) -> Self {
+        self.root = Some(root);
+        self.shell(Shell::Other("/bin/sh".into())).sshd_line("ChrootDirectory /mnt")
     }
 
     /// A line for `sshd_config`, before the rig's own: `MaxStartups 2`.

@@ -204,6 +204,8 @@ fn may_stay(path: &Path) -> bool {
     path.ends_with(".cache")
         || is_folder_of_agents(path)
         || is_agent()
+        || path.parent().is_some_and(|parent| parent.extension().is_some_and(|it| it == "lib") && may_stay(parent))
+        || path.ancestors().any(|directory| directory.ends_with("home/.local/state/titan/control-masters"))
         || is_blobs(path)
         || is_shard(path)
         || is_blob()

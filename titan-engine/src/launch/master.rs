@@ -154,7 +154,8 @@ impl Drop for Foreground {
 /// Returns the pid of the master that ssh finds with these arguments.
 pub(super) async fn pid_of(arguments: Vec<OsString>) -> Option<u32> {
     let mut command = child::detached(SSH);
-    command.args(["-O", "check"]).args(arguments).stdin(Stdio::null()).kill_on_drop(true);
+    // With `ControlMaster yes` in the configuration, ssh would ignore the socket and log in.
+    command.args(["-O", "check", "-o", "ControlMaster=no"]).args(arguments).stdin(Stdio::null()).kill_on_drop(true);
     let stderr = String::from_utf8_lossy(&command.output().await.ok()?.stderr).into_owned();
     stderr.split_once("pid=")?.1.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()
 }
