@@ -86,7 +86,7 @@ pub(crate) fn leave_word(batch: &Path, words: &str) -> io::Result<()> {
 pub(crate) fn fetch(batch: &Stored, batch_dir: Option<&Path>) -> io::Result<Child> {
     let mut command = titan_platform::executable::command(std::env::args_os().next().as_deref())?;
     command.args([WORD, "attach", batch.id.as_str()]);
-    command.args((!titan_engine::launch::prompt::is_enabled()).then_some("--no-prompt"));
+    titan_engine::launch::share_logins(&mut command);
     command.args(batch_dir.into_iter().flat_map(|folder| [OsStr::new("--batch-dir"), folder.as_os_str()]));
     command.stdin(Stdio::piped()).stdout(Stdio::null()).spawn()
 }

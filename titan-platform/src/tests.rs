@@ -134,3 +134,14 @@ fn a_shielded_command_survives_an_interrupt() {
     signals::shield_from_terminal(command.args(["-c", "kill -INT $$; kill -HUP $$"]));
     assert!(command.status().unwrap().success());
 }
+
+#[test]
+#[cfg(any(not(target_os = "linux"), feature = "portable"))]
+fn what_a_session_leader_has_left_is_killed() {
+    let mut command = Command::new("/bin/bash");
+    signals::start_new_session(command.args(["-c", "set -m; sleep 600 &"]).stdout(Stdio::piped()));
+    let mut child = command.spawn().unwrap();
+    child.wait().unwrap();
+    tree::kill_leftovers(Pid::from_child(&child)).unwrap();
+    assert_eq!(child.stdout.take().unwrap().read(&mut [0]).unwrap(), 0, "sleep has closed the pipe");
+}

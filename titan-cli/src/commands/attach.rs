@@ -96,6 +96,10 @@ pub(super) fn run(args: &AttachArgs) -> Result<u8, Failure> {
             batch.id
         ));
     }
+    if titan_engine::launch::prompt::is_enabled() && io::stderr().is_terminal() && Detached::of(&batch.path).is_some() {
+        // The download runs without a terminal, so any prompt has to come first.
+        titan_engine::runtime::block_on(async { client::Client::new(&batch).status().await.map(drop) })?;
+    }
     let progress = (!args.quiet && io::stderr().is_terminal()).then(|| {
         let name = batch.heading.as_ref().map_or("", |heading| heading.name.as_str());
         Arc::new(Mutex::new(Watched::new(name)))

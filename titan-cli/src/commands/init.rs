@@ -64,7 +64,7 @@ pub(super) fn run(args: &InitArgs) -> Result<u8, Failure> {
 
 fn checked(hosts: &[String]) -> Result<Vec<String>, Failure> {
     let mut checked = Vec::new();
-    for host in hosts {
+    for host in hosts.iter().flat_map(|list| ranges::split(list)) {
         let invalid =
             |problem| Failure::plain(exit::USAGE, format!("'{}' {problem}", titan_config::text::shorten(host)));
         checked.extend(ranges::expand(host, MOST_HOSTS).map_err(invalid)?);

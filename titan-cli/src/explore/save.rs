@@ -115,6 +115,7 @@ impl Saver {
             return Err(io::Error::other("another file is being rendered; wait for it to finish"));
         }
         let mut command = titan_platform::executable::command(None)?;
+        titan_engine::launch::share_logins(&mut command);
         command.args(words).arg("--output").arg(file).arg("--quiet");
         let child = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?;
         *running = Some(Pid::from_child(&child));

@@ -1,5 +1,5 @@
 //! `-S, --hosts LIST`: commas between `[SLOTS/][USER@]HOST[:PORT]`, and `:` for this machine. A HOST is an entry of the cluster file, or else
-//! a destination for ssh. It may contain [ranges](super::ranges).
+//! a destination for ssh. It may contain [`ranges`].
 
 use std::collections::HashSet;
 

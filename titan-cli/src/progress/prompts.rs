@@ -20,7 +20,10 @@ pub(crate) fn on_prompt(host: Option<&str>) {
     let host = host.map(printable);
     match (&*lock(&STAGE), host) {
         (Some(stage), Some(host)) => {
-            stage.pause(announcement(&host), format!("titan: ssh is still waiting for your answer for {host}"))
+            stage.pause(
+                announcement(&host),
+                format!("titan: the ssh prompt for {host} above is still waiting for your answer"),
+            );
         }
         (Some(stage), None) => stage.resume(),
         (None, Some(host)) => to_stderr(&announcement(&host)),

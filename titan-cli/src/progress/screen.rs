@@ -16,7 +16,8 @@ use titan_engine::tally::HostTally;
 const LAST_SPAN: Duration = Duration::from_secs(2);
 
 /// Time without other output after which the user is reminded of a prompt that has scrolled away.
-const REMINDER_DELAY: Duration = Duration::from_secs(1);
+const REMINDER_DELAY: Duration = Duration::from_millis(500);
+const REMINDER_INTERVAL: Duration = Duration::from_secs(15);
 
 /// A way of showing progress. By itself it shows lines, and no progress.
 pub(super) trait Screen: Send {
@@ -57,6 +58,7 @@ struct Prompt {
     reminder: String,
     /// When something was last written after the prompt or its reminder.
     covered_at: Option<Instant>,
+    reminded_at: Option<Instant>,
 }
 
 impl Pausable {
@@ -73,7 +75,9 @@ impl Screen for Pausable {
 
     fn tick(&mut self, view: &View) {
         let Some(prompt) = &mut self.prompt else { return self.screen.tick(view) };
-        if prompt.covered_at.take_if(|at| at.elapsed() >= REMINDER_DELAY).is_some() {
+        let is_due = prompt.reminded_at.is_none_or(|at| at.elapsed() >= REMINDER_INTERVAL);
+        if prompt.covered_at.take_if(|at| is_due && at.elapsed() >= REMINDER_DELAY).is_some() {
+            prompt.reminded_at = Some(Instant::now());
             self.screen.say(&prompt.reminder);
         }
     }
@@ -125,7 +129,7 @@ impl Stage {
         let _ = self.acts.send(Box::new(move |pausable| {
             pausable.screen.set_hidden(true);
             pausable.screen.say(&announcement);
-            pausable.prompt = Some(Prompt { reminder, covered_at: None });
+            pausable.prompt = Some(Prompt { reminder, covered_at: None, reminded_at: None });
         }));
     }
 

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::PathBuf;
+use std::process::Command;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -99,8 +100,18 @@ impl Access {
 
     /// Returns the connection that the user has authenticated, if it is still open.
     pub(super) async fn authenticated(&self) -> Option<Arc<Master>> {
-        let master = self.with(|state| state.authenticated.clone())?;
+        let master = self.with(|state| state.authenticated.clone()).or_else(|| self.inherited())?;
         master.is_open().await.then_some(master)
+    }
+
+    fn inherited(&self) -> Option<Arc<Master>> {
+        let socket = std::env::var_os(self.variable())?;
+        Some(Arc::new(Master::of_parent(socket.into())))
+    }
+
+    /// Returns the name of the variable that passes this destination's socket to a child process.
+    fn variable(&self) -> String {
+        format!("TITAN_SSH_SOCKET_{}", self.0)
     }
 
     /// Returns the pid of the user's ControlMaster that an earlier command had to use.
@@ -117,6 +128,13 @@ impl Access {
 
     fn marker(&self) -> Option<PathBuf> {
         Some(titan_platform::directories::state()?.join("titan/control-masters").join(&self.0))
+    }
+}
+
+/// Lets a Titan child process, which cannot prompt, use the connections that the user has authenticated.
+pub fn share_logins(child: &mut Command) {
+    for (key, state) in lock(&DESTINATIONS).iter() {
+        child.envs(state.authenticated.iter().map(|master| (Access(key.clone()).variable(), master.socket())));
     }
 }
 

@@ -50,8 +50,8 @@ const COMPLAINTS: &[Complaint] = &[
     complaint(
         "Permission denied",
         DENIED,
-        "install your key with ssh-copy-id {}; to use a password, run Titan at a terminal or open an ssh \
-         ControlMaster connection",
+        "install your key with ssh-copy-id {}; to use a password, open an ssh ControlMaster connection, \
+         or run Titan without --no-prompt and with stderr on a terminal",
         LaunchErrorKind::Rejected,
     ),
     complaint("Temporary failure in name resolution", NAMELESS, NAMELESS_HINT, LaunchErrorKind::Transient),

@@ -29,7 +29,7 @@ const AUTHENTICATED_IDLE_TIMEOUT: &str = "ControlPersist=1h";
 /// An ssh master. Dropping it kills its process.
 pub(super) struct Master {
     socket: PathBuf,
-    /// `None` until it has logged in.
+    /// `None` until it has logged in, and if it belongs to the parent process.
     process: Option<Noted>,
 }
 
@@ -90,6 +90,10 @@ impl Master {
         }
     }
 
+    pub(super) fn of_parent(socket: PathBuf) -> Self {
+        Self { socket, process: None }
+    }
+
     pub(super) fn socket(&self) -> &Path {
         &self.socket
     }
@@ -133,8 +137,8 @@ impl Drop for Master {
         // the pid is still its own.
         if let Some(process) = self.process.take().filter(|_| self.socket.exists()) {
             process.kill();
+            let _ = fs::remove_file(&self.socket);
         }
-        let _ = fs::remove_file(&self.socket);
     }
 }
 

@@ -53,6 +53,7 @@ pub use crate::state::temporaries::Temporaries;
 use titan_config::Error;
 use titan_config::cluster::{Cluster, Control, Host, Reach, SshOptions};
 
+pub use access::share_logins;
 pub use binaries::Binaries;
 pub use child::StderrTail;
 pub use control::ControlDirectory;

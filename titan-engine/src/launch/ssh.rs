@@ -84,7 +84,11 @@ impl Ssh {
             access.record_refusal(Refusal { can_prompt: false, ..refusal.clone() });
             Err(refusal.error)
         };
-        let Some(turn) = Turn::wait().await else { return give_up(refusal) };
+        let Some(turn) = Turn::wait().await else {
+            let hint =
+                Some("ssh did not ask for this host, because the prompt for another one was not answered".to_owned());
+            return give_up(Refusal { error: LaunchError { hint, ..refusal.error }, ..refusal });
+        };
         // Another launch may have prompted for the same destination meanwhile.
         if let Some(master) = access.authenticated().await {
             return Ok(master);

@@ -7,9 +7,7 @@ use std::io;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use rustix::process::{
-    Pid, Signal, getpgrp, getpid, getsid, kill_process, kill_process_group, test_kill_process_group,
-};
+use rustix::process::{Pid, Signal, getpgrp, getpid, kill_process, kill_process_group, test_kill_process_group};
 
 use super::ps::{self, Entry};
 
@@ -133,7 +131,7 @@ pub fn kill_descendants() -> io::Result<()> {
 pub fn kill_leftovers(child: Pid) -> io::Result<()> {
     for _ in 0..MAX_KILL_PASSES {
         let table = ps::table(Duration::ZERO)?;
-        let members = with_descendants(&table, |entry| getsid(Some(entry.pid)) == Ok(child));
+        let members = with_descendants(&table, |entry| is_in_session(entry.pid, child));
         let others = members.iter().filter(|entry| entry.pid != getpid());
         if others.filter(|entry| kill_process(entry.pid, Signal::KILL).is_ok()).count() == 0 {
             break;
@@ -141,4 +139,11 @@ pub fn kill_leftovers(child: Pid) -> io::Result<()> {
         std::thread::sleep(KILL_INTERVAL);
     }
     Ok(())
+}
+
+fn is_in_session(pid: Pid, leader: Pid) -> bool {
+    #[expect(unsafe_code, reason = "rustix cannot represent the session 0, which processes started by the kernel have")]
+    // SAFETY: the call has no preconditions.
+    let session = unsafe { libc::getsid(pid.as_raw_pid()) };
+    session == leader.as_raw_pid()
 }

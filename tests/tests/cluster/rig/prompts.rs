@@ -82,6 +82,18 @@ fn each_host_of_a_detached_batch_prompts_once_and_in_turn() {
 }
 
 #[test]
+fn attach_prompts_for_the_password_of_the_manager() {
+    let Some(scene) = scene_of([password_host("alpha")]) else { return };
+    let detach = ["map", "-S", "alpha", "--detach", "echo", "task", ":::", "one"];
+    for (arguments, last) in [(&detach[..], "titan attach"), (&["attach"], "task one")] {
+        let mut session = Session::titan(&scene, arguments);
+        session.log_in();
+        assert_eq!(session.expect(0, last).matches("password: ").count(), 1);
+    }
+    scene.assert_clean(CLEAN_SPAN);
+}
+
+#[test]
 fn an_unanswered_prompt_does_not_delay_the_other_hosts() {
     let Some(scene) = scene_of([password_host("alpha"), HostSpec::new("beta")]) else { return };
     let cluster = scene.write_cluster(&ClusterText::of(&["alpha", "beta"], "").ssh("start_timeout = '1h'"));
