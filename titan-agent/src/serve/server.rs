@@ -10,6 +10,7 @@ mod starts;
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 use std::os::unix::net::{UnixListener, UnixStream};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::mpsc::Sender;
 use std::time::{Duration, Instant};
@@ -68,13 +69,14 @@ pub(super) fn serve_streams(scratch: &str) -> Result<Exit, String> {
     let happenings = Inbox::new(MAX_WAITING);
     let mut server = Server::new(scratch, happenings.poster(), false);
     server.open_line((io::stdin(), io::stdout()), None)?;
-    server.run(&happenings)
+    server.run(&happenings, None)
 }
 
 /// Serves everybody who connects: one session over as many connections as it takes.
 pub(super) fn serve_all(listener: UnixListener, scratch: &str) -> Result<Exit, String> {
     let happenings = Inbox::new(MAX_WAITING);
     let accepted = happenings.poster();
+    let address = listener.local_addr().map_err(|error| error.to_string())?;
     spawn("listener", move || {
         for bridge in listener.incoming().flatten().filter(meeting::is_own) {
             let streams = match handover::take(&bridge) {
@@ -89,7 +91,7 @@ pub(super) fn serve_all(listener: UnixListener, scratch: &str) -> Result<Exit, S
             }
         }
     })?;
-    Server::new(scratch, happenings.poster(), true).run(&happenings)
+    Server::new(scratch, happenings.poster(), true).run(&happenings, address.as_pathname())
 }
 
 /// The deciding thread.
@@ -217,8 +219,10 @@ impl Server {
         self.decide(Event::ChannelClosed)
     }
 
-    fn run(mut self, happenings: &Inbox<Happening>) -> Result<Exit, String> {
+    fn run(mut self, happenings: &Inbox<Happening>, socket: Option<&Path>) -> Result<Exit, String> {
         let exit = self.work(happenings);
+        // A bridge that arrives during the cleanup must wait for a new agent, since this one would close its connection unanswered.
+        let _ = socket.map(std::fs::remove_file);
         // Attempts that wait for a slot never begin.
         let here = self.executors.take().map(|executors| executors.here);
         // If this fails, the watcher tries again and reports the error.

@@ -47,7 +47,14 @@ pub(crate) struct HostOptions {
     #[arg(short = 'S', long, alias = "sshlogin", value_name = "LIST", global = true, help = HOSTS_HELP)]
     pub(crate) hosts: Vec<String>,
     /// File with one host per line, written as for --hosts
-    #[arg(long, visible_alias = "slf", value_name = "FILE", global = true)]
+    #[arg(
+        long,
+        visible_alias = "slf",
+        value_name = "FILE",
+        global = true,
+        help_heading = "SSH",
+        hide_short_help = true
+    )]
     pub(crate) sshloginfile: Vec<PathBuf>,
     /// Run on the local machine. One agent uses all cores; if you specify N, then N agents share the cores
     #[arg(long, value_name = "N", num_args = 0..=1, value_parser = parse_local, global = true)]
