@@ -21,7 +21,9 @@ fn scene_with_root(name: &str) -> Option<Scene> {
 }
 
 fn assert_everything_works(scene: &Scene) {
-    scene.run_on_each(&["old", "new"]).assert_whole();
+    for host in ["old", "new"] {
+        scene.run(&ClusterText::of(&[host], "")).assert_whole();
+    }
     assert!(!scene.rig.host("new").files().iter().any(|path| path.ends_with("ld.so")), "its own libraries fit");
     let cached = scene.run(&ClusterText::of(&["old"], ""));
     assert_eq!(cached.assert_whole().host("old")["sent_bytes"], 0);
