@@ -50,6 +50,12 @@ pub struct Request {
     pub slots: u32,
 }
 
+impl Request {
+    /// Internal option that is set if the video goes to an encoder, which is told that the colors are BT.709. Without it they are
+    /// BT.601, because YUV4MPEG2 cannot name a color matrix and players assume that one.
+    pub const ENCODED: &str = "encoded";
+}
+
 /// An option that sets a parameter.
 #[derive(Debug, Clone, Copy)]
 pub struct OptionSpec {
@@ -134,6 +140,21 @@ pub trait Plan: Send {
         None
     }
 
+    /// Width and height in pixels, if this output is a PNG image. Titan converts such an output according to the file extension.
+    fn image_size(&self, _output: &str) -> Option<(u32, u32)> {
+        None
+    }
+
+    /// Data that planning has computed and that tasks need too. Local agents pass it to [`Compute::preload`].
+    fn precomputed(&self) -> Option<Vec<u8>> {
+        None
+    }
+
+    /// Messages for the user about what the plan has chosen or ignored.
+    fn notices(&self) -> Vec<String> {
+        Vec::new()
+    }
+
     /// Returns option values that were expensive to compute. Adding them to the request produces the same plan faster.
     fn found(&self) -> Vec<(&'static str, String)> {
         Vec::new()
@@ -148,6 +169,9 @@ pub trait Plan: Send {
 
 /// A plan loaded on a host.
 pub trait Compute: Send + Sync {
+    /// Takes the data of [`Plan::precomputed`]. It saves time and never changes a result.
+    fn preload(&self, _precomputed: &[u8]) {}
+
     /// Computes one task on the calling thread, checking `cancel` at least every 100 ms.
     ///
     /// # Errors

@@ -28,6 +28,19 @@ pub(crate) fn named(request: &Request, option: &str, names: &[&str]) -> Result<u
     number.ok_or_else(|| refused(option, format!("unknown {option} '{name}'"), &suggestion(name, names)))
 }
 
+/// Returns the index of an item that a file lists. The item is given by its name, in any case, or by its number from 1.
+pub(crate) fn choose(option: &str, name: &str, names: &[&str]) -> Result<usize, OptionError> {
+    /// Maximum number of names in a hint.
+    const SHOWN: usize = 40;
+    let by_number = || number(name).filter(|number| (1..=names.len()).contains(number)).map(|number| number - 1);
+    names.iter().position(|known| known.eq_ignore_ascii_case(name)).or_else(by_number).ok_or_else(|| {
+        let shown: Vec<String> = names.iter().take(SHOWN).map(|name| name.replace(char::is_control, " ")).collect();
+        let more = if names.len() > SHOWN { ", …" } else { "" };
+        let hint = format!("expected a number from 1 to {}, or one of {}{more}", names.len(), shown.join(", "));
+        refused(option, format!("unknown {option} '{name}'"), &hint)
+    })
+}
+
 /// Returns a hint with the name that was probably meant, or with all names.
 fn suggestion(name: &str, names: &[&str]) -> String {
     let nearest = names.iter().min_by_key(|known| strsim::damerau_levenshtein(name, known));

@@ -227,3 +227,44 @@ fn results_fit_the_memory_that_is_asked_for() {
     let plan = small("7x3", &["output", "counts"]);
     assert!((0..plan.tasks()).all(|task| plan.result_bytes(task) < plan.task_memory_bytes()));
 }
+
+#[test]
+fn an_orbit_from_planning_gives_the_same_result() {
+    let center = kernels::mandelbrot::views::find("amulet").unwrap().center;
+    let other = plan(&[("center", center), ("width", "1e-20"), ("size", "40x30")], &[]).precomputed().unwrap();
+    for (kernel, width) in [("mandelbrot", "width"), ("zoom", "to")] {
+        let options = [("center", center), (width, "1e-30"), ("size", "40x30"), ("seconds", "1")];
+        let plan = in_memory::plan(kernel, &options, &["output"]);
+        let result = |precomputed: &[u8]| {
+            let compute = in_memory::loaded(kernel, plan.as_ref());
+            compute.preload(precomputed);
+            compute.compute(plan.tasks() - 1, &Cancel::default()).unwrap()
+        };
+        assert_eq!([result(&plan.precomputed().unwrap()), result(&other)], [result(&[]), result(b"nonsense")]);
+    }
+}
+
+#[test]
+fn a_quarter_turn_rotates_the_pixels() {
+    for view in ["seahorse", "amulet"] {
+        let draw = |angle| {
+            let options = [("view", view), ("size", "40x40"), ("rotate", angle), ("from-count", "0")];
+            decoded(file(&in_order(plan(&options, &["output"]).as_ref()).0, "output"))
+        };
+        assert!(draw("90") == image::imageops::rotate270(&draw("0")), "{view}");
+    }
+}
+
+#[test]
+fn density_and_offset_move_along_the_gradient() {
+    let draw = |colors: &[(&str, &str)]| {
+        let options = [&[("view", "seahorse"), ("size", "40x30")], colors].concat();
+        decoded(file(&in_order(plan(&options, &["output"]).as_ref()).0, "output"))
+    };
+    let kfp =
+        |divisor, offset| format!("IterDiv: {divisor}\nColorOffset: {offset}\nColors: 0,0,0,255,128,0,255,255,255,\n");
+    assert!(draw(&[("color-offset", "1")]) == draw(&[]) && draw(&[("color-offset", "0.5")]) != draw(&[]));
+    assert!(draw(&[("color-density", "2")]) != draw(&[]));
+    let adjusted = draw(&[("palette", &kfp(1, 0)), ("color-density", "0.25"), ("color-offset", "0.5")]);
+    assert!(adjusted == draw(&[("palette", &kfp(4, 512))]) && adjusted != draw(&[("palette", &kfp(1, 512))]));
+}

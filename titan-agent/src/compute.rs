@@ -142,7 +142,9 @@ fn undescribed() -> Result<Arc<dyn Compute>, String> {
 
 fn load(name: &str, params: &[u8]) -> Result<Arc<dyn Compute>, String> {
     match kernels::find(name) {
-        Some(kernel) => kernel.load(params).map(Arc::from).map_err(|error| error.to_string()),
+        Some(kernel) => {
+            kernel.load(params).inspect(|compute| preload(&**compute)).map(Arc::from).map_err(|error| error.to_string())
+        }
         None => Err(format!("the agent does not include kernel '{name}'")),
     }
 }
@@ -165,5 +167,14 @@ fn compute(kernel: &dyn Compute, task: u32, running: &Running) -> Computed {
         Ok(Err(ComputeError::Cancelled)) => Computed::Cancelled,
         Ok(Err(error)) => Computed::Failed { reason: error.to_string() },
         Err(text) => Computed::Failed { reason: format!("the kernel panicked: {text}") },
+    }
+}
+
+/// Environment variable that names a file with what planning has computed on this machine.
+pub const PRECOMPUTED_VARIABLE: &str = "TITAN_PRECOMPUTED";
+
+fn preload(compute: &dyn Compute) {
+    if let Some(data) = std::env::var_os(PRECOMPUTED_VARIABLE).and_then(|path| std::fs::read(path).ok()) {
+        compute.preload(&data);
     }
 }

@@ -39,6 +39,8 @@ mod room;
 pub mod serve;
 mod venv;
 
+pub use compute::PRECOMPUTED_VARIABLE;
+
 /// Returns the name of this build: its version and the hash of its kernels.
 pub fn build() -> String {
     format!("{}+{}", env!("CARGO_PKG_VERSION"), &kernels_hash()[..8])

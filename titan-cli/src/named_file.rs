@@ -5,6 +5,7 @@ use std::io::{self, Read};
 use std::path::Path;
 
 use kernels::OptionSpec;
+use kernels::picture::png;
 use titan_config::suggest::nearest;
 use titan_config::text::printable;
 use titan_config::toml_file::anchor::Anchor;
@@ -41,6 +42,18 @@ pub(crate) fn text_or_name(spec: &OptionSpec, word: &str, anchor: Anchor<'_>) ->
             said.split(" (os error").next().unwrap_or_default()
         )
     })?;
+    // A PNG image stands for the parameters in its comment.
+    if bytes.starts_with(&png::SIGNATURE) {
+        let missing = || {
+            format!(
+                "{shown} contains no parameters (hint: use a PNG rendered by Titan 0.3 or later, or by Kalles Fraktaler)"
+            )
+        };
+        return png::comment(&bytes).map(|text| text + "\n").ok_or_else(missing);
+    }
+    if [&b"\xff\xd8\xff"[..], b"RIFF", b"II*\0", b"MM\0*"].iter().any(|signature| bytes.starts_with(signature)) {
+        return Err(format!("{shown} contains no parameters (hint: only PNG images store them; see --save-location)"));
+    }
     if bytes.len() as u64 > MOST_BYTES {
         return Err(format!(
             "{shown} is larger than {} (hint: check that this is the right file)",

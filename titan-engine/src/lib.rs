@@ -13,6 +13,7 @@ pub mod ending;
 pub mod faults;
 pub mod fetch;
 pub mod files;
+pub mod image_format;
 pub mod intake;
 pub mod launch;
 pub mod python;

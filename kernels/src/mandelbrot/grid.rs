@@ -1,7 +1,8 @@
 //! Places of pixels in the plane: the one definition that every host follows to the bit.
 //!
 //! Pixel (i, j) of a W x H picture has re = centre + (i + 0.5 - W/2) * step and im = centre - (j + 0.5 - H/2) * step
-//! with step = width / W, all in f64, with a multiplication and then an addition (never fused).
+//! with step = width / W, all in f64, with a multiplication and then an addition (never fused). In a rotated image, the two
+//! offsets from the center are rotated before they are multiplied by the step.
 
 /// A rectangle of pixels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -23,6 +24,31 @@ impl Rect {
     }
 }
 
+/// The counterclockwise rotation of an image's content around its center.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct Rotation {
+    sin: f64,
+    cos: f64,
+}
+
+impl Rotation {
+    /// No rotation.
+    pub const NONE: Self = Self { sin: 0.0, cos: 1.0 };
+
+    /// Makes a rotation by an angle in degrees. Multiples of 90 are exact.
+    pub fn degrees(angle: f64) -> Self {
+        let angle = angle.rem_euclid(360.0);
+        let (sin, cos) = libm::sincos((angle % 90.0).to_radians());
+        (0..(angle / 90.0) as u32).fold(Self { sin, cos }, |Self { sin, cos }, _| Self { sin: cos, cos: -sin })
+    }
+
+    /// Converts an offset in the image (right, up) to one in the complex plane.
+    #[inline(always)]
+    pub(super) fn to_plane(self, right: f64, up: f64) -> (f64, f64) {
+        (right * self.cos + up * self.sin, up * self.cos - right * self.sin)
+    }
+}
+
 /// A picture's grid of points.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Grid {
@@ -31,6 +57,7 @@ pub struct Grid {
     step: f64,
     half_width: f64,
     half_height: f64,
+    rotation: Rotation,
 }
 
 impl Grid {
@@ -42,7 +69,14 @@ impl Grid {
             step: width / f64::from(columns),
             half_width: f64::from(columns) / 2.0,
             half_height: f64::from(rows) / 2.0,
+            rotation: Rotation::NONE,
         }
+    }
+
+    /// Returns the grid of the rotated image.
+    #[must_use]
+    pub fn rotated(self, rotation: Rotation) -> Self {
+        Self { rotation, ..self }
     }
 
     /// The distance between neighbouring pixels.
@@ -50,16 +84,12 @@ impl Grid {
         self.step
     }
 
-    /// Real part of column `i`.
+    /// The point in column `i` and row `j`.
     #[inline(always)]
-    pub fn re(&self, i: u32) -> f64 {
-        self.center_re + (f64::from(i) + 0.5 - self.half_width) * self.step
-    }
-
-    /// Imaginary part of row `j`.
-    #[inline(always)]
-    pub fn im(&self, j: u32) -> f64 {
-        self.center_im - (f64::from(j) + 0.5 - self.half_height) * self.step
+    pub fn point(&self, i: u32, j: u32) -> (f64, f64) {
+        let (right, up) = (f64::from(i) + 0.5 - self.half_width, self.half_height - (f64::from(j) + 0.5));
+        let (re, im) = self.rotation.to_plane(right, up);
+        (self.center_re + re * self.step, self.center_im + im * self.step)
     }
 }
 
@@ -70,8 +100,13 @@ mod tests {
     #[test]
     fn the_centre_lies_between_the_middle_pixels_and_row_0_is_on_top() {
         let grid = Grid::new((-0.5, 0.25), 3.0, (4, 2));
-        assert_eq!([grid.re(1), grid.re(2)], [-0.875, -0.125]);
-        assert_eq!([grid.im(0), grid.im(1)], [0.625, -0.125]);
+        assert_eq!([grid.point(1, 0), grid.point(2, 1)], [(-0.875, 0.625), (-0.125, -0.125)]);
         assert_eq!(grid.step(), 0.75);
+    }
+
+    #[test]
+    fn a_quarter_turn_puts_the_positive_real_axis_on_top() {
+        let top = |angle| Grid::new((0.0, 0.0), 3.0, (3, 3)).rotated(Rotation::degrees(angle)).point(1, 0);
+        assert_eq!([0.0, 90.0, -90.0, 540.0].map(top), [(0.0, 1.0), (1.0, 0.0), (-1.0, 0.0), (0.0, -1.0)]);
     }
 }

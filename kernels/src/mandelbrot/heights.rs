@@ -5,16 +5,15 @@
 
 use std::sync::Arc;
 
+use super::coloring::Coloring;
 use super::escape::{Batch, Paint, SMOOTH_ESCAPE};
 use super::grid::Rect;
-use super::palettes::{self, Colours, MOST_POINTS, Palette, continuous_count};
+use super::palettes::{Colours, MOST_POINTS, Mapping, Palette, continuous_count};
 use super::params::Params;
 use super::tile::{HEADER_BYTES, RGB_BYTES, TilePainter};
 use super::tiles::Tiling;
 use super::{Tiles, samples};
-use crate::simd::Simd;
-use crate::typed::refused;
-use crate::{Cancel, OptionError, Prepared};
+use crate::{Cancel, OptionError, Request};
 
 /// Parts of a step in which the rest of a continuous count is kept.
 const PARTS: f64 = 4096.0;
@@ -165,18 +164,32 @@ pub struct Look {
 }
 
 impl Look {
-    /// Makes the colours of a palette. Points with a count of `limit` or more are black, and colours begin at `from_count`.
+    /// Makes the colors that the palette options of `titan run mandelbrot` specify.
     ///
     /// # Errors
-    /// There is no such palette.
-    pub fn new(palette: &str, limit: u32, from_count: u32) -> Result<Self, OptionError> {
-        let number = palettes::NAMES.iter().position(|name| *name == palette);
-        let unknown = || {
-            refused("palette", "unknown palette".to_owned(), &format!("expected one of {}", palettes::NAMES.join(", ")))
-        };
-        let colours = Colours::Named(number.ok_or_else(unknown)?);
-        let palette = Arc::new(Palette::new(&colours));
-        Ok(Self { colours, palette, limit, from_count })
+    /// An option is invalid.
+    pub fn new(request: &Request) -> Result<Self, OptionError> {
+        let coloring = Coloring::of(request)?;
+        let palette = Arc::new(Palette::new(&coloring.palette.colours, coloring.mapping()));
+        Ok(Self { colours: coloring.palette.colours, palette, limit: u32::MAX, from_count: 0 })
+    }
+
+    /// Returns the same colors, starting at `from_count`. Points with a count of `limit` or more are black.
+    #[must_use]
+    pub fn for_counts(&self, from_count: u32, limit: u32) -> Self {
+        Self { limit, from_count, ..self.clone() }
+    }
+
+    /// True if points near the set are darkened, which videos do not support.
+    pub fn is_shaded(&self) -> bool {
+        self.colours.are_shaded()
+    }
+
+    /// Returns evenly spaced colors of the gradient, if there is one.
+    pub fn swatch(&self, colors: usize) -> Vec<[u8; 3]> {
+        let Palette::Smooth(table, _) = &*self.palette else { return Vec::new() };
+        let rgb = |[red, green, blue, _]: [u8; 4]| [red, green, blue];
+        (0..colors).map(|index| rgb(table[index * table.len() / colors].to_le_bytes())).collect()
     }
 
     /// Returns the red, green, blue and opacity of each pixel. A pixel has so many points across and down, whose light is averaged.
@@ -196,9 +209,10 @@ impl Look {
             deep: None,
             samples,
             from_count: Some(self.from_count),
+            rotation_degrees: 0.0,
+            mapping: Mapping::DEFAULT,
         };
-        let (palette, deep) = (Arc::clone(&self.palette), Prepared::default());
-        let tiles = Tiles { params, palette, simd: Simd::Portable, deep, least: Prepared::default() };
+        let tiles = Tiles::of_film(params, Arc::clone(&self.palette), None);
         let paint = |rect, painter: &mut TilePainter<'_>| {
             heights.paint(rect, painter);
             Ok(())

@@ -1,8 +1,10 @@
-//! Looks at some points of a picture before it is computed, to find a good limit of iterations.
+//! Chooses an iteration limit from a sample of an image's points.
 
-use super::deep::{Deep, Place};
-use super::escape::Cancelled;
-use super::escape::reference::{Escape, escape};
+use std::sync::Arc;
+
+use super::deep::{Deep, Orbit, Place};
+use super::escape::{self, Batch, Cancelled, Paint, Simd};
+use super::grid::{Grid, Rect};
 use super::params::Params;
 use super::shortcuts::never_escapes;
 use crate::Cancel;
@@ -17,6 +19,8 @@ const FIRST: u32 = 1 << 10;
 const LAST: u32 = 1 << 23;
 /// Largest part of the points that may escape in the last doubling of the limit, as a divisor.
 const FEW: usize = 100;
+/// A limit leaves an image unresolved if more than 1 in this many points reach it although they escape later.
+const UNRESOLVED: usize = 10;
 
 /// Returns points all over a picture with this many across and down.
 fn looks((across, down): (u32, u32)) -> impl Iterator<Item = (u32, u32)> {
@@ -26,54 +30,100 @@ fn looks((across, down): (u32, u32)) -> impl Iterator<Item = (u32, u32)> {
         .map(move |look| (place(look % LOOKS.0, LOOKS.0, across), place(look / LOOKS.0, LOOKS.1, down)))
 }
 
-/// Returns the counts of some points, without those that don't escape. `deep` is the orbit so far, if the picture needs one.
-fn counts(params: &Params, limit: u32, deep: &mut Option<Deep>) -> Vec<u32> {
-    let (size, cancel) = (params.points(), Cancel::default());
-    if let Some(place) = &params.deep {
-        let further = match deep.take() {
-            Some(deep) => deep.further(place, size, limit, &cancel),
-            None => Deep::of(place, size, limit, &cancel),
-        };
-        let deep = deep.insert(further.expect("nobody cancels it"));
-        return deep_counts(deep, place, size, limit, &cancel).expect("nobody cancels it");
-    }
-    let grid = params.grid();
-    let count = |(column, row)| escape(grid.re(column), grid.im(row), limit, &cancel).expect("nobody cancels it").count;
-    looks(size).map(count).filter(|&count| count < limit).collect()
-}
-
-/// Returns the counts of some points all over a deep picture, without those that don't escape.
+/// Returns the counts of some points all over a deep image. Points that do not escape have the count `limit`.
 pub(super) fn deep_counts(
     deep: &Deep,
     place: &Place,
-    size: (u32, u32),
+    params: &Params,
     limit: u32,
     cancel: &Cancel,
 ) -> Result<Vec<u32>, Cancelled> {
-    let mut counts = Vec::new();
-    for point in looks(size) {
-        let Escape { count, .. } = deep.escape(place.distance(point, size), limit, cancel)?;
-        counts.extend((count < limit).then_some(count));
-    }
-    Ok(counts)
+    let offsets = looks(params.points()).map(|point| place.distance(point, params.points(), params.rotation()));
+    Ok(deep.escapes(Simd::chosen(), offsets, limit, cancel)?.iter().map(|escape| escape.count).collect())
 }
 
-/// Finds a limit that hardly any point of the picture reaches but those that never escape.
-pub(super) fn find(params: &Params) -> u32 {
-    if params.deep.is_some() && never_escapes(params.center.0, params.center.1) {
-        return FIRST;
+/// A sample of an image's points, which can be computed with increasing limits.
+pub(super) struct Sample<'p> {
+    params: &'p Params,
+    /// The reference orbit, as far as it was needed.
+    pub(super) orbit: Option<Arc<Orbit>>,
+}
+
+/// Collects the counts of points that may have escaped.
+struct Counts(Vec<u32>);
+
+impl Paint for Counts {
+    const NEEDS_MAGNITUDE: bool = false;
+
+    fn batch(&mut self, batch: Batch<'_>) {
+        self.0.extend(batch.count);
     }
-    let (mut limit, mut deep) = (FIRST, None);
-    loop {
-        let counts = counts(params, limit, &mut deep);
-        let late = counts.iter().filter(|&&count| count > limit / 2).count();
-        let have_all_escaped = counts.len() == (LOOKS.0 * LOOKS.1) as usize;
-        match counts.iter().max() {
-            Some(most) if have_all_escaped || late <= counts.len() / FEW => return (2 * most).max(FIRST),
-            Some(_) if limit == LAST => return LAST,
-            // All of it is inside, as far as one can tell: a low limit shows that too.
-            None if limit == LAST => return FIRST,
-            _ => limit *= 2,
+
+    fn inside(&mut self, _index: u64) {}
+}
+
+impl<'p> Sample<'p> {
+    pub(super) fn of(params: &'p Params) -> Self {
+        Self { params, orbit: None }
+    }
+
+    /// Finds a limit that hardly any point of the image reaches, except for those that never escape.
+    pub(super) fn best_limit(&mut self) -> u32 {
+        self.search().0
+    }
+
+    /// Returns the image's limit, or a higher one if that leaves the image unresolved.
+    pub(super) fn raised_limit(&mut self) -> u32 {
+        let current = self.params.iterations;
+        let (escaped, points) = self.escaped(current);
+        if points - escaped.len() <= points / UNRESOLVED {
+            return current;
+        }
+        let (limit, counts) = self.search();
+        if counts.iter().filter(|count| **count >= current).count() > points / UNRESOLVED { limit } else { current }
+    }
+
+    /// Returns the counts of the points that escape within the limit, and the number of all points.
+    fn escaped(&mut self, limit: u32) -> (Vec<u32>, usize) {
+        let (mut counts, points) = self.compute(limit, &Cancel::default()).expect("nobody cancels it");
+        counts.retain(|count| *count < limit);
+        (counts, points as usize)
+    }
+
+    fn compute(&mut self, limit: u32, cancel: &Cancel) -> Result<(Vec<u32>, u32), Cancelled> {
+        let (params, size, points) = (self.params, self.params.points(), LOOKS.0 * LOOKS.1);
+        if let Some(place) = &params.deep {
+            let length = params.orbit_length(limit);
+            let orbit = place.orbit(self.orbit.take(), length, cancel)?;
+            let deep = Deep::along(Arc::clone(self.orbit.insert(orbit)), place.reach(size), length);
+            return Ok((deep_counts(&deep, place, params, limit, cancel)?, points));
+        }
+        let width = ((f64::from(points) * f64::from(size.0) / f64::from(size.1)).sqrt() as u32).clamp(1, points);
+        let rect = Rect { left: 0, top: 0, width, height: points / width };
+        let grid = Grid::new(params.center, params.width, (width, rect.height)).rotated(params.rotation());
+        let mut counts = Counts(Vec::new());
+        escape::compute(Simd::chosen(), &grid, rect, limit, &mut counts, cancel)?;
+        Ok((counts.0, width * rect.height))
+    }
+
+    /// Doubles the limit until it is high enough. Returns the limit to use, and the counts of the points that escape.
+    fn search(&mut self) -> (u32, Vec<u32>) {
+        if self.params.deep.is_some() && never_escapes(self.params.center.0, self.params.center.1) {
+            return (FIRST, Vec::new());
+        }
+        let mut limit = FIRST;
+        loop {
+            let (counts, points) = self.escaped(limit);
+            let late = counts.iter().filter(|&&count| count > limit / 2).count();
+            match counts.iter().max() {
+                Some(most) if counts.len() == points || late <= counts.len() / FEW => {
+                    return ((2 * most).max(FIRST), counts);
+                }
+                Some(_) if limit == LAST => return (LAST, counts),
+                // The image seems to be inside the set, which a low limit shows as well.
+                None if limit == LAST => return (FIRST, counts),
+                _ => limit *= 2,
+            }
         }
     }
 }

@@ -1,12 +1,13 @@
 //! Escape times of z <- z² + c as a kernel: a task is a tile, and the sink joins tiles to a picture.
 //!
 //! # Layout
-//! `options` reads the options into `params`, with `views`, `location`, `palettes` and `palette_file`, and `tiles` cuts the picture.
+//! `scene` reads the `options` into `params`, with `views`, `location` and `coloring` (`palettes`, `palette_file`), and `tiles` cuts the picture.
 //! `escape` computes the points of the `grid`, with `shortcuts`, or `deep` those of a narrower picture, and `tile` holds them; `bands` compresses them. `limit`
 //! finds a limit of iterations, `shading` darkens what is near the set, and `samples` averages the points of a pixel. `plan` describes a picture before it is computed, and `sink`
 //! writes it. `zoom` is the kernel for films, whose colours follow a `ramp`. `sheet` is a map, of which hosts send `heights` that can be coloured again and again.
 
 mod bands;
+mod coloring;
 #[macro_use]
 mod deep;
 pub mod escape;
@@ -23,6 +24,7 @@ mod plan;
 mod preview;
 mod ramp;
 mod samples;
+pub mod scene;
 mod shading;
 pub mod sheet;
 mod shortcuts;
@@ -36,18 +38,25 @@ pub mod zoom;
 use std::sync::Arc;
 
 use crate::{Cancel, Compute, ComputeError, Kernel, OptionError, OptionSpec, OutputSpec, Plan, Prepared, Request};
-use deep::{Deep, Part, Place};
+pub use deep::Minibrot;
+use deep::{Deep, Part, Place, Preloaded};
 use escape::Simd;
 use grid::Rect;
+pub use palettes::NAMES as PALETTE_NAMES;
 use palettes::Palette;
 use params::Params;
 use plan::Picture;
+use scene::Scene;
 use sheet::Surface;
 use tile::{Layout, TilePainter};
 
 /// Width below which colours begin at the picture's least count. 64-bit numbers draw no picture so narrow, so that its colours don't depend
 /// on its size.
 const WIDEST_FROM_LEAST: f64 = 1e-14;
+
+/// Internal option for a batch that was stored in format 1 or 2. It keeps that format's arithmetic, defaults, colors and encodings, so
+/// that results from before and after an upgrade match.
+pub const FORMAT_2: &str = "format-2";
 
 /// The Mandelbrot kernel.
 #[derive(Debug, Clone, Copy)]
@@ -68,7 +77,8 @@ impl Kernel for Mandelbrot {
          titan run mandelbrot --center -0.746,0.102 --width 0.004 --size 16384x16384 -o big.png\n\
          \x20   Render a custom location and size\n\
          titan run mandelbrot --view flake --size 1920x1080 --samples 4 -o flake.png\n    Render a deep zoom, beyond 64-bit precision\n\
-         titan run mandelbrot --location place.kfr -o place.png\n    Render a location saved by Kalles Fraktaler\n\
+         titan run mandelbrot --location place.kfr -o place.jpg\n    Render a location saved by Kalles Fraktaler as a JPEG\n\
+         titan run mandelbrot --location flake.png --size 3840x2160 -o large.png\n    Render an earlier image again at another size\n\
          titan run mandelbrot --view titan --counts counts.npy --tiles-dir tiles\n\
          \x20   Also write the iteration counts for NumPy, and each tile as an image"
     }
@@ -82,8 +92,8 @@ impl Kernel for Mandelbrot {
     }
 
     fn plan(&self, request: &Request) -> Result<Box<dyn Plan>, OptionError> {
-        let params = options::params(request)?;
-        Ok(Box::new(Picture { params, outputs: request.outputs.clone() }))
+        let Scene { params, description, notices, orbit, .. } = Scene::of(request)?;
+        Ok(Box::new(Picture { params, outputs: request.outputs.clone(), description, notices, orbit }))
     }
 
     fn planning(&self) -> &'static str {
@@ -111,19 +121,34 @@ pub struct Tiles {
     deep: Prepared<Deep>,
     /// The least count of a deep picture.
     least: Prepared<u32>,
+    preloaded: Preloaded,
 }
 
 impl Tiles {
     /// Makes tiles that are computed with this instruction set, or with the fastest that this CPU has.
     pub fn new(params: Params, simd: Simd) -> Self {
-        let palette = Arc::new(Palette::new(&params.colours));
-        Self { params, palette, simd, deep: Prepared::default(), least: Prepared::default() }
+        let palette = Arc::new(Palette::new(&params.colours, params.mapping));
+        Self {
+            params,
+            palette,
+            simd,
+            deep: Prepared::default(),
+            least: Prepared::default(),
+            preloaded: Preloaded::default(),
+        }
     }
 
     /// Makes a picture for a film, with the film's colours and an orbit that reaches far enough.
     fn of_film(params: Params, palette: Arc<Palette>, deep: Option<Deep>) -> Self {
         let deep = deep.map_or_else(Prepared::default, Prepared::ready);
-        Self { params, palette, simd: Simd::chosen(), deep, least: Prepared::default() }
+        Self {
+            params,
+            palette,
+            simd: Simd::chosen(),
+            deep,
+            least: Prepared::default(),
+            preloaded: Preloaded::default(),
+        }
     }
 
     /// Makes a tile's result of points that `source` paints.
@@ -152,13 +177,17 @@ impl Tiles {
     /// Returns the least count of a deep picture, whose first many thousand steps are the same for all pixels.
     fn least(&self, place: &Place, cancel: &Cancel) -> Result<u32, ComputeError> {
         let deep = self.deep(place, cancel)?;
-        let counts = || limit::deep_counts(&deep, place, self.params.points(), self.params.iterations, cancel);
-        let least = self.least.get(cancel, || Ok(counts()?.into_iter().min().unwrap_or_default()))?;
+        let limit = self.params.iterations;
+        let counts = || limit::deep_counts(&deep, place, &self.params, limit, cancel);
+        let least = || Ok(counts()?.into_iter().filter(|count| *count < limit).min().unwrap_or_default());
+        let least = self.least.get(cancel, least)?;
         Ok(*least)
     }
 
     fn deep(&self, place: &Place, cancel: &Cancel) -> Result<Arc<Deep>, ComputeError> {
-        let make = || Ok(Deep::of(place, self.params.points(), self.params.iterations, cancel)?);
+        let length = self.params.orbit_length(self.params.iterations);
+        let orbit = || place.orbit(self.preloaded.take(), length, cancel);
+        let make = || Ok(Deep::along(orbit()?, place.reach(self.params.points()), length));
         self.deep.get(cancel, make)
     }
 
@@ -187,7 +216,7 @@ impl Tiles {
         match &params.deep {
             None => escape::compute(self.simd, &params.grid(), rect, limit, painter, cancel)?,
             Some(place) => {
-                let part = Part { size: params.points(), rect, limit };
+                let part = Part { size: params.points(), rotation: params.rotation(), rect, limit };
                 deep::compute(self.simd, &*self.deep(place, cancel)?, place, part, painter, cancel)?;
             }
         }
@@ -196,6 +225,10 @@ impl Tiles {
 }
 
 impl Compute for Tiles {
+    fn preload(&self, precomputed: &[u8]) {
+        self.preloaded.set(precomputed);
+    }
+
     fn compute(&self, task: u32, cancel: &Cancel) -> Result<Vec<u8>, ComputeError> {
         let tasks = self.params.tiling.count();
         if task >= tasks {

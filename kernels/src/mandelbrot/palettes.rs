@@ -11,7 +11,7 @@ use super::ramp::Ramp;
 pub(super) const MOST_POINTS: usize = 64;
 
 /// Names of the palettes, the default first. A palette's number in this list is part of the parameters' encoding.
-pub(super) static NAMES: &[&str] = &["ultra", "titan", "gray", "fire", "ice", "twilight", "ink", "relief"];
+pub static NAMES: &[&str] = &["ultra", "titan", "gray", "fire", "ice", "twilight", "ink", "relief"];
 
 /// Number of palettes that colour a point by itself, and so suit films. The others darken what is near the set.
 const PLAIN: usize = 6;
@@ -20,13 +20,13 @@ const PLAIN: usize = 6;
 pub(super) static NAMES_FOR_FILMS: &[&str] = NAMES.split_at(PLAIN).0;
 
 /// Cycles of the gradient for each doubling of the count.
-const CYCLES_PER_DOUBLING: f64 = 0.5;
+pub(super) const CYCLES_PER_DOUBLING: f64 = 0.5;
 
 /// Cycles of the gradient for each unit of the count's square root.
 const CYCLES_PER_ROOT: f64 = 0.1;
 
 /// Place in the cycle of a count of 1: chosen so that points far from the set are dark.
-const FIRST_PLACE: f64 = 0.8125;
+pub(super) const FIRST_PLACE: f64 = 0.8125;
 
 const ULTRA: &[Stop] = &[
     (0.0, [0, 7, 100]),
@@ -79,6 +79,41 @@ impl Colours {
     pub(super) fn are_shaded(&self) -> bool {
         matches!(self, Self::Named(number) if *number >= PLAIN)
     }
+
+    /// True for the palette that computes colors from the count, without a gradient.
+    pub(super) fn are_counted(&self) -> bool {
+        matches!(self, Self::Named(number) if NAMES[*number] == "titan")
+    }
+}
+
+/// The function of the iteration count that selects a color.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Transfer {
+    Logarithm,
+    Linear,
+    SquareRoot,
+}
+
+impl Transfer {
+    /// All functions with their names. The order is part of the parameter encoding.
+    pub(super) const ALL: [(Self, &str); 3] =
+        [(Self::Logarithm, "log"), (Self::Linear, "linear"), (Self::SquareRoot, "sqrt")];
+}
+
+/// Maps an iteration count to the position `transfer(count) * density + offset` in a gradient, in cycles.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(super) struct Mapping {
+    pub(super) transfer: Transfer,
+    pub(super) density: f64,
+    pub(super) offset: f64,
+}
+
+impl Mapping {
+    pub(super) const DEFAULT: Self = Self { transfer: Transfer::Logarithm, density: 1.0, offset: 0.0 };
+
+    pub(super) fn is_valid(&self) -> bool {
+        self.density > 0.0 && self.density.is_finite() && (0.0..=1.0).contains(&self.offset)
+    }
 }
 
 /// A palette, ready to colour points. The inside of the set is black in each of them.
@@ -86,19 +121,19 @@ impl Colours {
 pub(super) enum Palette {
     /// rgb = (5n, 13n, 23n) mod 256 for a count of n.
     Counted,
-    /// A gradient, gone through with the logarithm of the count.
-    Smooth(Table),
+    /// A gradient, gone through with a function of the count.
+    Smooth(Table, Mapping),
     /// A gradient, gone through as a line says.
-    Ramped(Table, Ramp),
+    Ramped(Table, Mapping, Ramp),
     /// A gradient indexed by the square root of the count.
     Rooted(Table),
 }
 
 impl Palette {
-    pub(super) fn new(colours: &Colours) -> Self {
+    pub(super) fn new(colours: &Colours, mapping: Mapping) -> Self {
         let number = match colours {
             Colours::Named(number) => *number,
-            Colours::Own(stops) => return Self::Smooth(gradient::table(stops)),
+            Colours::Own(stops) => return Self::Smooth(gradient::table(stops), mapping),
         };
         let stops = match NAMES[number] {
             "titan" => return Self::Counted,
@@ -110,14 +145,14 @@ impl Palette {
             "relief" => RELIEF,
             _ => ULTRA,
         };
-        Self::Smooth(gradient::table(stops))
+        Self::Smooth(gradient::table(stops), mapping)
     }
 
     /// Makes the palette of a film, in which a point has one colour at all depths.
-    pub(super) fn of_film(colours: &Colours, ramp: Option<Ramp>) -> Self {
-        match (Self::new(colours), ramp) {
-            (Self::Smooth(table), Some(ramp)) => Self::Ramped(table, ramp),
-            (Self::Smooth(table), None) => Self::Rooted(table),
+    pub(super) fn of_film(colours: &Colours, mapping: Mapping, ramp: Option<Ramp>) -> Self {
+        match (Self::new(colours, mapping), ramp) {
+            (Self::Smooth(table, mapping), Some(ramp)) => Self::Ramped(table, mapping, ramp),
+            (Self::Smooth(table, _), None) => Self::Rooted(table),
             (other, _) => other,
         }
     }
@@ -132,13 +167,21 @@ impl Palette {
                     *colour = if count < limit { counted(count) } else { 0 };
                 }
             }
-            Self::Smooth(table) => colour_smoothly(table, batch, limit, colours, place_by_logarithm),
+            Self::Smooth(table, mapping) => match mapping.transfer {
+                Transfer::Logarithm => {
+                    colour_smoothly((table, mapping), batch, limit, colours, |count| log2(count) * CYCLES_PER_DOUBLING);
+                }
+                Transfer::Linear => colour_smoothly((table, mapping), batch, limit, colours, |count| count),
+                Transfer::SquareRoot => colour_smoothly((table, mapping), batch, limit, colours, f64::sqrt),
+            },
             Self::Rooted(table) => {
-                colour_smoothly(table, batch, limit, colours, |count| count.sqrt() * CYCLES_PER_ROOT + FIRST_PLACE);
+                colour_smoothly((table, &Mapping::DEFAULT), batch, limit, colours, |count| {
+                    count.sqrt() * CYCLES_PER_ROOT
+                });
             }
-            Self::Ramped(table, ramp) => {
+            Self::Ramped(table, mapping, ramp) => {
                 let mut near = 0;
-                colour_smoothly(table, batch, limit, colours, |count| ramp.place(count, &mut near) + FIRST_PLACE);
+                colour_smoothly((table, mapping), batch, limit, colours, |count| ramp.place(count, &mut near));
             }
         }
     }
@@ -151,25 +194,21 @@ fn counted(count: u32) -> u32 {
 
 #[inline(always)]
 fn colour_smoothly(
-    table: &[u32; ENTRIES],
+    (table, mapping): (&[u32; ENTRIES], &Mapping),
     batch: Batch<'_>,
     limit: u32,
     colours: &mut [u32],
-    mut place: impl FnMut(f64) -> f64,
+    mut transfer: impl FnMut(f64) -> f64,
 ) {
+    let (density, offset) = (mapping.density, mapping.offset + FIRST_PLACE);
     let mut entries = [0u64; MOST_POINTS];
     for ((entry, &steps), &magnitude) in entries.iter_mut().zip(batch.steps).zip(batch.magnitude) {
         // The number of the table's entry, to be taken modulo its length.
-        *entry = integer(place(continuous_count(steps, magnitude)) * ENTRIES as f64);
+        *entry = integer((transfer(continuous_count(steps, magnitude)) * density + offset) * ENTRIES as f64);
     }
     for ((colour, &entry), &count) in colours.iter_mut().zip(&entries).zip(batch.count) {
         *colour = if count < limit { table[entry as usize % ENTRIES] } else { 0 };
     }
-}
-
-#[inline(always)]
-fn place_by_logarithm(count: f64) -> f64 {
-    log2(count) * CYCLES_PER_DOUBLING + FIRST_PLACE
 }
 
 /// The count as a continuous function of the point, at least 1: one more step squares |z|², which adds 1 to the first
@@ -215,7 +254,7 @@ mod tests {
     fn colours(number: usize, count: u32, magnitude: f64) -> u32 {
         let mut colours = [0];
         let batch = Batch { index: &[0], count: &[count], steps: &[f64::from(count) + 2.0], magnitude: &[magnitude] };
-        Palette::new(&Colours::Named(number)).colour(batch, 1000, &mut colours);
+        Palette::new(&Colours::Named(number), Mapping::DEFAULT).colour(batch, 1000, &mut colours);
         colours[0]
     }
 
@@ -250,7 +289,8 @@ mod tests {
     #[test]
     fn colours_are_the_same_everywhere() {
         let entries = [(3.0, 1e5), (77.0, 66000.5), (1500.0, 3e9), (1e6, 1e300)].map(|(steps, magnitude)| {
-            integer(place_by_logarithm(continuous_count(steps, magnitude)) * ENTRIES as f64) & 0xffff_ffff
+            integer((log2(continuous_count(steps, magnitude)) * CYCLES_PER_DOUBLING + FIRST_PLACE) * ENTRIES as f64)
+                & 0xffff_ffff
         });
         assert_eq!(entries, [7384, 16201, 24936, 44148]);
     }

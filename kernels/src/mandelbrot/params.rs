@@ -1,11 +1,11 @@
 //! Parameters that define a picture, their bounds, and their fixed binary encoding.
 
 use super::bands;
-use super::deep::Place;
+use super::deep::{BYTES_PER_STEP, Place};
 use super::gradient::Stop;
-use super::grid::{Grid, Rect};
+use super::grid::{Grid, Rect, Rotation};
 use super::palette_file::MOST_STOPS;
-use super::palettes::{self, Colours};
+use super::palettes::{self, Colours, Mapping, Transfer};
 use super::samples::MOST_ACROSS;
 use super::tile::Layout;
 use super::tiles::{MOST_TILES, Tiling};
@@ -20,6 +20,16 @@ const LONG_MAGIC: [u8; 4] = *b"MBT2";
 
 /// The first bytes where that follows a gradient.
 const GRADIENT_MAGIC: [u8; 4] = *b"MBT3";
+
+/// The first bytes where a rotation and a color mapping precede one of the encodings above.
+const STYLE_MAGIC: [u8; 4] = *b"MBT4";
+
+/// Pixel spacing below which perturbation replaces f64: 2^14 times the rounding error of one iteration. See "Numerical accuracy" in
+/// `docs/guides/rendering.md` for the measured error.
+const MIN_F64_SPACING: f64 = 1.0 / (1u64 << 38) as f64;
+
+/// Maximum length of the reference orbit of an image that f64 could still resolve. Beyond it, the accuracy is that of f64.
+const MAX_SHALLOW_ORBIT: u32 = 1 << 20;
 
 /// Flags in the encoding.
 const HAS_COUNTS: u8 = 1;
@@ -65,12 +75,34 @@ pub struct Params {
     pub(super) samples: u32,
     /// Count at which colours begin. None: the least one of a deep picture, and 0 of others.
     pub(super) from_count: Option<u32>,
+    /// Counterclockwise rotation of the image's content.
+    pub(super) rotation_degrees: f64,
+    pub(super) mapping: Mapping,
 }
 
 impl Params {
     /// Places of the picture's points in the plane.
     pub fn grid(&self) -> Grid {
-        Grid::new(self.center, self.width, self.points())
+        Grid::new(self.center, self.width, self.points()).rotated(self.rotation())
+    }
+
+    pub(super) fn rotation(&self) -> Rotation {
+        Rotation::degrees(self.rotation_degrees)
+    }
+
+    /// True if f64 would give too many wrong counts.
+    pub(super) fn needs_perturbation(&self) -> bool {
+        self.is_too_narrow() || self.width / f64::from(self.points().0) < MIN_F64_SPACING
+    }
+
+    /// The length to which the reference orbit is computed for an iteration limit.
+    pub(super) fn orbit_length(&self, limit: u32) -> u32 {
+        if self.is_too_narrow() { limit } else { limit.min(MAX_SHALLOW_ORBIT) }
+    }
+
+    /// Maximum memory for the reference orbit and its approximation steps.
+    pub(super) fn orbit_bytes(&self) -> u64 {
+        self.deep.as_ref().map_or(0, |_| BYTES_PER_STEP * u64::from(self.orbit_length(self.iterations)))
     }
 
     /// Number of points across and down.
@@ -192,6 +224,12 @@ impl Params {
     /// Encodes the parameters; all numbers are little-endian.
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(ENCODED_BYTES);
+        if self.rotation_degrees != 0.0 || self.mapping != Mapping::DEFAULT {
+            let Mapping { transfer, density, offset } = self.mapping;
+            bytes.extend(STYLE_MAGIC);
+            bytes.extend([self.rotation_degrees, density, offset].iter().flat_map(|number| number.to_le_bytes()));
+            bytes.push(transfer as u8);
+        }
         let is_long = self.deep.is_some() || self.samples > 1 || self.from_count.is_some();
         let (palette, stops) = match &self.colours {
             Colours::Named(number) => (*number, None),
@@ -229,6 +267,10 @@ impl Params {
     /// # Errors
     /// The bytes, or the values in them, are wrong. The text says how.
     pub fn decode(bytes: &[u8]) -> Result<Self, String> {
+        let (rotation_degrees, mapping, bytes) = match bytes.strip_prefix(&STYLE_MAGIC) {
+            Some(bytes) => split_style(bytes).ok_or("invalid rotation or color mapping")?,
+            None => (0.0, Mapping::DEFAULT, bytes),
+        };
         let length = || format!("expected at least {ENCODED_BYTES} bytes, got {}", bytes.len());
         let (bytes, mut place) = bytes.split_first_chunk::<ENCODED_BYTES>().ok_or_else(length)?;
         let magic = field(bytes, 0);
@@ -272,10 +314,21 @@ impl Params {
             deep,
             samples,
             from_count,
+            rotation_degrees,
+            mapping,
         };
         params.check().map_err(|error| error.to_string())?;
         Ok(params)
     }
+}
+
+/// Splits the rotation and the color mapping from the front of the bytes.
+fn split_style(bytes: &[u8]) -> Option<(f64, Mapping, &[u8])> {
+    let (numbers, rest) = bytes.split_first_chunk::<24>()?;
+    let [degrees, density, offset] = std::array::from_fn(|i| f64::from_le_bytes(numbers.as_chunks().0[i]));
+    let (transfer, rest) = rest.split_first()?;
+    let mapping = Mapping { transfer: Transfer::ALL.get(usize::from(*transfer))?.0, density, offset };
+    (degrees.is_finite() && mapping.is_valid()).then_some((degrees, mapping, rest))
 }
 
 /// Takes a gradient from the front of the bytes.
@@ -321,6 +374,8 @@ pub(super) mod tests {
             deep: None,
             samples: 1,
             from_count: None,
+            rotation_degrees: 0.0,
+            mapping: Mapping::DEFAULT,
         }
     }
 
@@ -365,8 +420,8 @@ pub(super) mod tests {
         params.width = 40.0 * 2.0 * f64::EPSILON;
         params.check().unwrap();
         let grid = params.grid();
-        assert!((1..40).all(|i| grid.re(i) > grid.re(i - 1)));
-        assert!((1..30).all(|j| grid.im(j) < grid.im(j - 1)));
+        assert!((1..40).all(|i| grid.point(i, 0).0 > grid.point(i - 1, 0).0));
+        assert!((1..30).all(|j| grid.point(0, j).1 < grid.point(0, j - 1).1));
     }
 
     proptest! {
@@ -393,6 +448,9 @@ pub(super) mod tests {
         assert!(Params::decode(&own.encode()[..ENCODED_BYTES + 20]).is_err());
         let from = Params { from_count: Some(7), ..small() };
         assert_eq!(Params::decode(&from.encode()), Ok(from));
+        let mapping = Mapping { transfer: Transfer::SquareRoot, density: 0.5, offset: 0.25 };
+        let styled = Params { rotation_degrees: 30.0, mapping, ..own };
+        assert_eq!(Params::decode(&styled.encode()), Ok(styled));
         assert_eq!(small().encode().len(), ENCODED_BYTES);
         assert!(Params::decode(&small().encode()[1..]).is_err());
     }

@@ -1,7 +1,7 @@
 //! Plan of a picture: all that is known before any of it is computed.
 
-use super::deep::BYTES_PER_STEP;
-use super::options::{COUNTS, PICTURE, TILES_DIR};
+use super::deep::Orbit;
+use super::options::{COUNTS, PICTURE, SAVE_LOCATION, TILES_DIR};
 use super::params::Params;
 use super::shading;
 use super::sink::PictureSink;
@@ -11,6 +11,7 @@ use crate::picture::png;
 use crate::{Outputs, Plan, Sink};
 use std::collections::BTreeSet;
 use std::io;
+use std::sync::Arc;
 
 /// Memory that a computation takes beside its result: the palette's table, the queues, the stack.
 const COMPUTE_BYTES: u64 = 512 * 1024;
@@ -19,6 +20,10 @@ const COMPUTE_BYTES: u64 = 512 * 1024;
 pub(super) struct Picture {
     pub(super) params: Params,
     pub(super) outputs: BTreeSet<String>,
+    /// The parameters as a location file.
+    pub(super) description: Option<String>,
+    pub(super) notices: Vec<String>,
+    pub(super) orbit: Option<Arc<Orbit>>,
 }
 
 impl Plan for Picture {
@@ -28,6 +33,18 @@ impl Plan for Picture {
 
     fn found(&self) -> Vec<(&'static str, String)> {
         vec![("iterations", self.params.iterations.to_string())]
+    }
+
+    fn precomputed(&self) -> Option<Vec<u8>> {
+        self.orbit.as_ref()?.encode()
+    }
+
+    fn notices(&self) -> Vec<String> {
+        self.notices.clone()
+    }
+
+    fn image_size(&self, output: &str) -> Option<(u32, u32)> {
+        (output == PICTURE).then_some(self.params.tiling.size)
     }
 
     fn tasks(&self) -> u32 {
@@ -45,7 +62,7 @@ impl Plan for Picture {
     }
 
     fn task_memory_bytes(&self) -> u64 {
-        let orbit = if self.params.deep.is_some() { BYTES_PER_STEP * u64::from(self.params.iterations) } else { 0 };
+        let orbit = self.params.orbit_bytes();
         let points = match self.params.samples {
             1 => 0,
             across => u64::from(self.params.tiling.largest().width * across * across) * (RGB_BYTES + COUNT_BYTES),
@@ -60,7 +77,7 @@ impl Plan for Picture {
     }
 
     fn smaller_tasks_hint(&self) -> &'static str {
-        if self.params.deep.is_some() { "use fewer --iterations" } else { "use --tiles auto" }
+        if self.params.is_too_narrow() { "use fewer --iterations" } else { "use --tiles auto" }
     }
 
     fn smaller_batch_hint(&self) -> &'static str {
@@ -71,13 +88,18 @@ impl Plan for Picture {
         let size = self.params.tiling.size;
         let tile = self.params.tiling.largest();
         let tiles = u64::from(self.tasks()) * png::most_bytes((tile.width, tile.height));
-        let estimates =
-            [(PICTURE, png::most_bytes(size)), (TILES_DIR, tiles), (COUNTS, npy::bytes(Element::U32, size))];
+        let description = self.description.as_ref().map_or(0, |text| text.len() as u64);
+        let estimates = [
+            (PICTURE, png::most_bytes(size) + description),
+            (SAVE_LOCATION, description),
+            (TILES_DIR, tiles),
+            (COUNTS, npy::bytes(Element::U32, size)),
+        ];
         estimates.into_iter().filter(|(name, _)| self.outputs.contains(*name)).collect()
     }
 
     fn sink(&self, outputs: Box<dyn Outputs>) -> io::Result<Box<dyn Sink>> {
-        Ok(Box::new(PictureSink::new(self.params.clone(), &self.outputs, outputs)?))
+        Ok(Box::new(PictureSink::new(self.params.clone(), self.description.as_deref(), &self.outputs, outputs)?))
     }
 }
 
@@ -88,7 +110,8 @@ mod tests {
     use crate::mandelbrot::tile;
 
     fn plan(outputs: &[&str]) -> Picture {
-        Picture { params: small(), outputs: outputs.iter().map(|&name| name.to_owned()).collect() }
+        let outputs = outputs.iter().map(|&name| name.to_owned()).collect();
+        Picture { params: small(), outputs, description: None, notices: Vec::new(), orbit: None }
     }
 
     #[test]

@@ -7,8 +7,8 @@ use super::deep::{self, Deep, Part};
 use super::escape::{self, Simd};
 use super::grid::{Grid, Rect};
 use super::heights::Heights;
-use super::options;
 use super::params::Params;
+use super::scene::{self, Scene};
 use super::tiles::Tiling;
 use crate::{Cancel, Compute, ComputeError, OptionError, Prepared, Request};
 
@@ -73,7 +73,7 @@ impl Sheet {
             ("tiles", "1x1".to_owned()),
         ];
         let options: BTreeMap<_, _> = options.map(|(name, value)| (name.to_owned(), value)).into();
-        let picture = options::params(&Request { options, ..Request::default() })?;
+        let picture = Scene::of(&Request { options, ..Request::default() })?.params;
         let mut params = Params {
             width: picture.width * (f64::from(SIDE) / f64::from(columns)),
             tiling: Tiling::new((SIDE, SIDE), (1, 1)),
@@ -81,7 +81,7 @@ impl Sheet {
         };
         if params.deep.is_none() && params.is_too_narrow() {
             // It reaches further from 0 than the picture.
-            params.deep = options::place(center, width, columns * FINEST)?;
+            params.deep = scene::place(center, width, columns * FINEST)?;
         }
         params.check()?;
         Ok(Self(params))
@@ -150,10 +150,17 @@ impl Compute for Surface {
                 escape::compute(self.simd, &grid, rect, limit, &mut heights, cancel)?;
             }
             Some(place) => {
-                let make = || Ok(Deep::of(place, self.params.points(), limit, cancel)?);
+                let make = || Ok(Deep::of(place, self.params.points(), self.params.orbit_length(limit), cancel)?);
                 let deep = self.deep.get(cancel, make)?;
                 let place = place.coarser(f64::from(FINEST * grain.pixels) / f64::from(across));
-                deep::compute(self.simd, &deep, &place, Part { size, rect, limit }, &mut heights, cancel)?;
+                deep::compute(
+                    self.simd,
+                    &deep,
+                    &place,
+                    Part { size, rotation: self.params.rotation(), rect, limit },
+                    &mut heights,
+                    cancel,
+                )?;
             }
         }
         Ok(heights.encode())
@@ -179,9 +186,18 @@ mod tests {
     fn picture(options: &[(&str, &str)]) -> Vec<u8> {
         let options = options.iter().chain(&[("size", "256x256"), ("tiles", "2x2")]);
         let options = options.map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
-        let plan = Mandelbrot.plan(&Request { options, outputs: [options::PICTURE.to_owned()].into(), slots: 1 });
+        let plan = Mandelbrot.plan(&Request {
+            options,
+            outputs: [crate::mandelbrot::options::PICTURE.to_owned()].into(),
+            slots: 1,
+        });
         let tiles = Mandelbrot.load(&plan.unwrap().params()).unwrap();
         tiles.compute(0, &Cancel::default()).unwrap()[8..].to_vec()
+    }
+
+    fn look(palette: &str) -> Look {
+        Look::new(&Request { options: [("palette".to_owned(), palette.to_owned())].into(), ..Request::default() })
+            .unwrap()
     }
 
     #[test]
@@ -190,7 +206,7 @@ mod tests {
         for (center, width, iterations) in places {
             for (palette, samples) in [("ultra", "1"), ("titan", "1"), ("fire", "4"), ("ink", "9")] {
                 let sheet = Sheet::new(center, width, 256, iterations.parse().unwrap()).unwrap();
-                let look = Look::new(palette, iterations.parse().unwrap(), 0).unwrap();
+                let look = look(palette).for_counts(0, iterations.parse().unwrap());
                 let across = samples.parse::<usize>().unwrap().isqrt();
                 let drawn = tile(&sheet, SHARP[across - 1], &look);
                 let options = [("center", center), ("width", width), ("iterations", iterations)];
@@ -206,7 +222,7 @@ mod tests {
         let view = crate::mandelbrot::views::find("amulet").unwrap();
         let sheet = Sheet::new(view.center, view.width, 256, view.iterations).unwrap();
         assert!(sheet.is_deep());
-        let look = Look::new("ultra", view.iterations, 2000).unwrap();
+        let look = look("ultra").for_counts(2000, view.iterations);
         let drawn = tile(&sheet, SHARP[0], &look);
         let expected = picture(&[("view", "amulet"), ("from-count", "2000")]);
         let far = drawn.iter().zip(&expected).filter(|(one, other)| one.abs_diff(**other) > 3).count();

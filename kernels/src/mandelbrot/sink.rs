@@ -5,7 +5,7 @@
 //! compressed them already.
 
 use super::bands;
-use super::options::{COUNTS, PICTURE, TILES_DIR};
+use super::options::{COUNTS, PICTURE, SAVE_LOCATION, TILES_DIR};
 use super::params::Params;
 use super::preview;
 use super::tile::{HEADER_BYTES, Layout, RGB_BYTES};
@@ -63,12 +63,21 @@ pub(super) struct PictureSink {
 }
 
 impl PictureSink {
-    pub(super) fn new(params: Params, wanted: &BTreeSet<String>, mut outputs: Box<dyn Outputs>) -> io::Result<Self> {
+    pub(super) fn new(
+        params: Params,
+        description: Option<&str>,
+        wanted: &BTreeSet<String>,
+        mut outputs: Box<dyn Outputs>,
+    ) -> io::Result<Self> {
         let size = params.tiling.size;
         let mut open = |name: &str| -> io::Result<Option<File>> {
             wanted.contains(name).then(|| outputs.create(name, None).map(BufWriter::new)).transpose()
         };
-        let picture = open(PICTURE)?.map(|file| PngWriter::new(file, size)).transpose()?;
+        let picture = open(PICTURE)?.map(|file| PngWriter::with_comment(file, size, description)).transpose()?;
+        if let Some(mut file) = open(SAVE_LOCATION)? {
+            file.write_all(description.unwrap_or_default().as_bytes())?;
+            file.flush()?;
+        }
         let mut counts = open(COUNTS)?;
         if let Some(counts) = &mut counts {
             npy::write_header(counts, Element::U32, size)?;

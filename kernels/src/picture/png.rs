@@ -28,10 +28,29 @@ const BAND_BYTES: u64 = 12_000_000;
 const BLOCK_BYTES: usize = 256 << 10;
 
 /// The first bytes of each PNG file.
-const SIGNATURE: [u8; 8] = *b"\x89PNG\r\n\x1a\n";
+pub const SIGNATURE: [u8; 8] = *b"\x89PNG\r\n\x1a\n";
 
 /// The header of a zlib stream: deflate, a window of 32 KiB, the fastest level.
 const ZLIB_HEADER: [u8; 2] = [0x78, 0x01];
+
+/// The keyword under which Kalles Fraktaler stores parameters.
+const COMMENT: &str = "Comment";
+
+/// Returns the comment of a PNG file, given the bytes up to its pixel data.
+pub fn comment(file: &[u8]) -> Option<String> {
+    let reader = png::Decoder::new(io::Cursor::new(file)).read_info().ok()?;
+    let info = reader.info();
+    let plain = info.uncompressed_latin1_text.iter().map(|chunk| (&chunk.keyword, Some(chunk.text.clone())));
+    let compressed = info.compressed_latin1_text.iter().map(|chunk| {
+        let mut limited = chunk.clone();
+        (&chunk.keyword, limited.decompress_text().and_then(|()| limited.get_text()).ok())
+    });
+    let unicode = info.utf8_text.iter().map(|chunk| {
+        let mut limited = chunk.clone();
+        (&chunk.keyword, limited.decompress_text().and_then(|()| limited.get_text()).ok())
+    });
+    plain.chain(compressed).chain(unicode).find(|(keyword, _)| keyword.eq_ignore_ascii_case(COMMENT))?.1
+}
 
 /// Rows of a band in pictures with that many pixels across and down; the last band may have fewer.
 pub fn band_rows((width, height): (u32, u32)) -> u32 {
@@ -68,7 +87,15 @@ impl<W: Write> PngWriter<W> {
     ///
     /// # Errors
     /// Writing failed.
-    pub fn new(mut out: W, (width, height): (u32, u32)) -> io::Result<Self> {
+    pub fn new(out: W, size: (u32, u32)) -> io::Result<Self> {
+        Self::with_comment(out, size, None)
+    }
+
+    /// Like [`PngWriter::new`], and stores an ASCII text that [`comment`] reads.
+    ///
+    /// # Errors
+    /// Writing failed.
+    pub fn with_comment(mut out: W, (width, height): (u32, u32), comment: Option<&str>) -> io::Result<Self> {
         out.write_all(&SIGNATURE)?;
         let mut header = [0; 13];
         header[..4].copy_from_slice(&width.to_be_bytes());
@@ -76,6 +103,9 @@ impl<W: Write> PngWriter<W> {
         // 8 bits a channel, RGB; deflate, adaptive filters, not interlaced.
         header[8..].copy_from_slice(&[8, 2, 0, 0, 0]);
         write_chunk(&mut out, *b"IHDR", &[&header])?;
+        if let Some(comment) = comment {
+            write_chunk(&mut out, *b"tEXt", &[COMMENT.as_bytes(), &[0], comment.as_bytes()])?;
+        }
         write_chunk(&mut out, *b"IDAT", &[&ZLIB_HEADER])?;
         let row_bytes = width as usize * PIXEL_BYTES as usize;
         Ok(Self { out, row_bytes, adler: Adler::default(), compressed: Vec::new() })

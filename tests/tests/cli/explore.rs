@@ -97,6 +97,66 @@ fn the_map_follows_the_hand_and_shows_what_the_command_line_draws() {
     titan.wait().expect(0).says("the page was closed");
 }
 
+#[test]
+fn the_page_opens_files_takes_coordinates_and_finds_minibrots() {
+    let Some(_permit) = browser::permit() else { return };
+    let desk = Desk::new();
+    desk.run("run mandelbrot --view titan --size 16x16 -q -o start.png").expect(0);
+    let palette = "<b>&% a.ugr";
+    let gradients = "a {\ngradient:\nindex=0 color=0\n}\nb {\ngradient:\nindex=0 color=255 index=200 color=65280\n}\n";
+    std::fs::write(desk.path(palette), gradients).unwrap();
+    let nowhere = Nowhere::new(&desk);
+    let arguments = ["explore", "--no-open", "--location", "start.png", "--palette", palette, "--gradient", "b"];
+    let (mut titan, address) = start(nowhere.command(&desk, titan()).args(arguments));
+    let mut browser = Browser::start(nowhere.command(&desk, Path::new("/bin/sh")), SIZE);
+    browser.open(&address);
+    let first = assert_same_as_command(&desk, &mut browser);
+    assert!(first.pixels().all(|pixel| pixel.0[2] == 0), "the gradient has no blue");
+    browser.wait_for("location.hash.startsWith('#re=-0.746&im=0.102&width=0.004')");
+    assert_eq!(browser.run("document.querySelector('#palettes label:last-child').textContent"), palette);
+
+    // An edited address needs more iterations, and Back leaves it again.
+    browser.run("location.hash = 're=-0.743643887037&im=0.131825904205&width=1e-10'");
+    browser.wait_for("location.hash.includes('palette=')");
+    let edited = assert_same_as_command(&desk, &mut browser);
+    assert!(edited.pixels().filter(|pixel| pixel.0 == [0; 3]).count() < edited.pixels().len() / 10);
+    browser.run("history.back()");
+    browser.wait_for("location.hash.includes('width=0.004')");
+
+    browser.click("[data-panel=places]");
+    browser.run("[center.value, width.value] = ['-1.77 0.002', '0.1']");
+    browser.click("#coordinates [type=submit]");
+    browser.wait_for("location.hash.startsWith('#re=-1.77&im=0.002&width=0.1&')");
+    browser.click("[data-panel=look]");
+    browser.click("[value=relief]");
+    browser.press("m");
+    browser.wait_for("location.hash.startsWith('#re=-1.7548776662') && location.hash.includes('relief')");
+    browser.press("ArrowLeft");
+    browser.wait_for("location.hash.startsWith('#re=-1.77') && location.hash.includes('relief')");
+
+    browser.click("[data-panel=keep]");
+    browser.click("[value=film]");
+    browser.wait_for("/^titan run zoom .*--palette ultra/.test(command.textContent) && !shaded.hidden");
+    assert_eq!(browser.complaints(), [""; 0]);
+    titan.signal(Signal::TERM);
+    titan.wait().expect(143);
+}
+
+#[test]
+fn a_file_that_cannot_be_rendered_is_a_bad_request() {
+    let desk = Desk::new();
+    let (mut titan, address) = start(&mut desk.titan("explore --no-open --local=1"));
+    let site = Site::of(&address);
+    let view = site.view(&json!({ "palette": "relief" }));
+    let (_, view) = view.split_once("\r\n\r\n").unwrap();
+    for file in [r#""size":[32,18],"seconds":1"#, r#""size":[2000000,1]"#] {
+        site.ask(&site.post("save", &format!(r#"{{"view":{view},{file}}}"#))).expect(400);
+    }
+    titan.signal(Signal::TERM);
+    titan.wait().expect(143);
+    desk.run("explore --location nothing.kfr").expect(2).says("cannot read nothing.kfr");
+}
+
 /// Where a map is: its port, and the path that has the secret.
 struct Site(String, String);
 
@@ -127,8 +187,12 @@ impl Site {
             "center": "-0.5,0", "iterations": 100, "is_auto": false, "from_count": null, "palette": "ultra", "samples": 1,
         });
         view.as_object_mut().unwrap().extend(changes.as_object().unwrap().clone());
-        let (body, root) = (view.to_string(), &self.1);
-        let head = format!("POST {root}view HTTP/1.1\r\nHost: localhost:1\r\nOrigin: http://localhost:1\r\n");
+        self.post("view", &view.to_string())
+    }
+
+    fn post(&self, path: &str, body: &str) -> String {
+        let root = &self.1;
+        let head = format!("POST {root}{path} HTTP/1.1\r\nHost: localhost:1\r\nOrigin: http://localhost:1\r\n");
         format!("{head}Content-Length: {}\r\n\r\n{body}", body.len())
     }
 }
@@ -158,6 +222,7 @@ fn strangers_get_nothing_and_keep_nobody_out() {
         json!({ "size": [4_000_000_000_u32, 1] }),
         json!({ "iterations": 4_000_000_000_u32 }),
         json!({ "samples": 99 }),
+        json!({ "palette": "../x" }),
     ] {
         site.ask(&site.view(&absurd)).expect(400);
     }

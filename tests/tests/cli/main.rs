@@ -19,6 +19,7 @@ mod follow;
 mod gnu_parallel;
 mod gpus;
 mod handover;
+mod images;
 mod joblog;
 mod json;
 mod kept_files;

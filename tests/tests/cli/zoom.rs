@@ -10,7 +10,7 @@ use titan_tests::program;
 const FILM: &str = "run zoom --view minibrot --palette gray --size 48x32 --seconds 2 --fps 6 --iterations 900";
 
 /// An encoder that keeps what it was told and given.
-const ENCODER: &str = "#!/bin/sh\necho \"$@\" > words\nfor last; do :; done\ncat > \"$last\"\n";
+const ENCODER: &str = "#!/bin/sh\n[ \"$2\" = -encoders ] && exec echo \"V..... $CODEC\"\necho \"$@\" > words\nfor last; do :; done\ncat > \"$last\"\n";
 
 #[test]
 fn frames_are_the_same_however_they_are_written() {
@@ -38,9 +38,13 @@ fn an_encoder_makes_the_film_and_without_one_there_are_pictures() {
     let desk = Desk::new();
     desk.run(&format!("{FILM} -o film.y4m")).expect(0);
     program::write(&desk.path("ffmpeg"), ENCODER.as_bytes());
-    desk.sh(&format!("PATH=$PWD:$PATH $titan {FILM} -o film.mkv")).expect(0);
+    desk.sh(&format!("CODEC=mpeg4 PATH=$PWD:$PATH $titan {FILM} -o film.mkv")).expect(0).says("browsers may not play");
+    desk.sh(&format!("CODEC=libvpx-vp9 PATH=$PWD:$PATH $titan {FILM} -o film.mkv")).expect(0).says_times(0, "browsers");
+    // Gray has the same bytes in both color matrices.
     assert!(desk.read("film.mkv") == desk.read("film.y4m"));
-    assert!(desk.text("words").contains("-f yuv4mpegpipe -i - ") && desk.text("words").contains("-f matroska"));
+    for arguments in ["-f yuv4mpegpipe -i - -vf setparams=colorspace=bt709", "-c:v libvpx-vp9", "-f matroska"] {
+        assert!(desk.text("words").contains(arguments), "{arguments}");
+    }
     // One fails at once, one in the middle of the film, and one when it has it all.
     let film = FILM.replace("--fps 6", "--fps 60");
     for reads in ["", "head -c 9999 > start", "cat > all"] {
@@ -58,6 +62,18 @@ fn an_encoder_makes_the_film_and_without_one_there_are_pictures() {
         .says("-framerate 6 -i film/%05d.png -frames:v 12 ");
     assert_eq!(fs::read_dir(desk.path("film")).unwrap().count(), 12);
     desk.wait_until_tidy();
+}
+
+#[test]
+fn raw_video_is_bt_601_and_encoded_video_is_bt_709() {
+    let desk = Desk::new();
+    program::write(&desk.path("ffmpeg"), ENCODER.as_bytes());
+    fs::write(desk.path("red.map"), "255 0 0\n").unwrap();
+    for (output, yuv) in [("a.y4m", [81, 90, 240]), ("a.mp4", [63, 102, 240])] {
+        let video = "run zoom --center 1,1 --from 0.1 --to 0.01 --size 2x2 --seconds 1 --fps 1 --palette red.map";
+        desk.sh(&format!("PATH=$PWD:$PATH $titan {video} -o {output}")).expect(0);
+        assert_eq!(desk.read(output).last_chunk(), Some(&yuv), "{output}");
+    }
 }
 
 #[test]

@@ -6,17 +6,20 @@ use clap::Args;
 use titan_config::units::parse_duration;
 
 use crate::exit::Failure;
-use crate::explore::{self, Options};
+use crate::explore::{self, Options, StartFiles, Startup};
 use crate::host_selection::{DEFAULT, HostOptions, HostSelection};
 use crate::tell::to_stderr;
 
 /// Explore the Mandelbrot set in a browser while your hosts render it
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  titan explore                          Render on the default hosts\n  \
-                  titan explore --hosts render1,render2  Render on two remote hosts")]
+                  titan explore --hosts render1,render2  Render on two remote hosts\n  \
+                  titan explore --location flake.png     Continue from an earlier image")]
 pub(crate) struct ExploreArgs {
     #[command(flatten)]
     place: HostOptions,
+    #[command(flatten)]
+    files: StartFiles,
     /// Print the URL without opening a browser
     #[arg(long, help_heading = None)]
     no_open: bool,
@@ -27,9 +30,16 @@ pub(crate) struct ExploreArgs {
 }
 
 pub(super) fn run(args: &ExploreArgs) -> Result<u8, Failure> {
+    let startup = Startup::read(&args.files)?;
     let HostSelection { source, cluster, .. } = HostSelection::of(&args.place)?;
     to_stderr(&format!("titan: {}", source.as_deref().unwrap_or(DEFAULT)));
-    explore::run(Options { cluster, place: args.place.words(), opens: !args.no_open, stays: args.idle_timeout })
+    explore::run(Options {
+        cluster,
+        place: args.place.words(),
+        startup,
+        opens: !args.no_open,
+        stays: args.idle_timeout,
+    })
 }
 
 #[cfg(test)]

@@ -12,8 +12,10 @@ use titan_engine::faults;
 
 use super::hosts::Hosts;
 use super::http::{self, Answer, Request};
+use super::minibrot;
 use super::save::{Saver, Wanted};
 use super::show::show;
+use super::startup::{Palette, Startup};
 use super::studio::Studio;
 use super::view::View;
 
@@ -23,13 +25,14 @@ const SECRET_BYTES: usize = 16;
 const NAMES: [&str; 3] = ["127.0.0.1", "localhost", "[::1]"];
 
 /// The files of the page.
-const FILES: [(&str, &str, &str); 7] = [
+const FILES: [(&str, &str, &str); 8] = [
     ("", "text/html; charset=utf-8", include_str!("page/index.html")),
     ("explore.css", "text/css; charset=utf-8", include_str!("page/explore.css")),
     ("explore.js", "text/javascript; charset=utf-8", include_str!("page/explore.js")),
     ("camera.js", "text/javascript; charset=utf-8", include_str!("page/camera.js")),
     ("hosts.js", "text/javascript; charset=utf-8", include_str!("page/hosts.js")),
     ("layers.js", "text/javascript; charset=utf-8", include_str!("page/layers.js")),
+    ("save.js", "text/javascript; charset=utf-8", include_str!("page/save.js")),
     ("number.js", "text/javascript; charset=utf-8", include_str!("page/number.js")),
 ];
 
@@ -40,14 +43,15 @@ pub(super) struct Site {
     /// Word that leads to the page once. The system shows everybody the address that a browser is started with.
     ticket: Mutex<Option<String>>,
     place: Vec<String>,
+    startup: Startup,
     pub(super) hosts: Hosts,
     pub(super) saver: Saver,
 }
 
 impl Site {
-    pub(super) fn new(studio: Arc<Studio>, place: Vec<String>) -> io::Result<Self> {
+    pub(super) fn new(studio: Arc<Studio>, place: Vec<String>, startup: Startup) -> io::Result<Self> {
         let (secret, ticket) = (secret()?, Mutex::new(Some(secret()?)));
-        Ok(Self { studio, secret, ticket, place, hosts: Hosts::default(), saver: Saver::default() })
+        Ok(Self { studio, secret, ticket, place, startup, hosts: Hosts::default(), saver: Saver::default() })
     }
 
     /// Returns the path of the page.
@@ -84,22 +88,38 @@ impl Site {
         let _ = match (method.as_str(), rest) {
             ("GET", "hosts") => self.hosts.tell(&self.studio, stream),
             ("GET", "places") => http::answer(stream, JSON, places().as_bytes()),
+            ("GET", "startup") => http::answer(stream, JSON, self.startup.json.to_string().as_bytes()),
             ("GET", file) => match FILES.iter().find(|(name, ..)| *name == file) {
                 Some((_, kind, text)) => http::answer(stream, Answer { status: "200 OK", kind }, text.as_bytes()),
                 None => return Err(Answer::refusal("404 Not Found")),
             },
-            ("POST", "view") => match View::read(&request.body) {
-                Ok(view) => show(&self.studio, &view, &self.place, stream),
-                Err(problem) => http::answer(stream, Answer::refusal("400 Bad Request"), problem.as_bytes()),
-            },
-            ("POST", "save" | "command") => match Wanted::read(&request.body) {
-                Ok(wanted) if rest == "save" => self.saver.save(&self.place, &wanted, stream),
-                Ok(wanted) => http::answer(stream, TEXT, wanted.command(&self.place).as_bytes()),
-                Err(problem) => http::answer(stream, Answer::refusal("400 Bad Request"), problem.as_bytes()),
-            },
+            ("POST", "view" | "minibrot" | "save" | "command") => self
+                .post(rest, &request.body, stream)
+                .unwrap_or_else(|problem| http::answer(stream, Answer::refusal("400 Bad Request"), problem.as_bytes())),
             _ => return Err(Answer::refusal("405 Method Not Allowed")),
         };
         Ok(())
+    }
+
+    /// Answers a POST request. The outer error is a message about an invalid request.
+    fn post(&self, path: &str, body: &[u8], stream: &mut TcpStream) -> Result<io::Result<()>, String> {
+        let arguments = |palette: &Palette| [&palette.arguments[..], &self.place].concat();
+        if let "save" | "command" = path {
+            let wanted = Wanted::read(body)?;
+            let arguments = arguments(self.startup.palette(&wanted.view.palette)?);
+            return Ok(match path {
+                "save" => self.saver.save(&arguments, &wanted, stream),
+                _ => http::answer(stream, TEXT, wanted.command(&arguments).as_bytes()),
+            });
+        }
+        let view = View::read(body)?;
+        let palette = self.startup.palette(&view.palette)?;
+        Ok(match path {
+            "view" => show(&self.studio, &view, (&palette.look, &arguments(palette)), stream),
+            _ => {
+                minibrot::find(&view, stream).and_then(|found| http::answer(stream, JSON, found.to_string().as_bytes()))
+            }
+        })
     }
 
     fn take_ticket(&self, word: &str) -> bool {

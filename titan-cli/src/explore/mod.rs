@@ -8,6 +8,7 @@
 //! - [`door`]: the server, which hears this machine alone; [`http`]: reads requests and writes answers; [`answer`]: who gets what.
 //! - [`hosts`]: tells pages what hosts do, and knows whether a page is open.
 //! - [`save`]: pictures and films to keep, made by `titan run`.
+//! - [`startup`]: the initial location and the palettes; [`minibrot`]: finds the nearest minibrot.
 //! - [`browser`]: opens the page, or says how.
 //! - `page/`: the page itself, as the browser reads it.
 
@@ -17,8 +18,10 @@ mod browser;
 mod door;
 mod hosts;
 mod http;
+mod minibrot;
 mod save;
 mod show;
+mod startup;
 mod studio;
 mod view;
 
@@ -32,6 +35,7 @@ use crate::signals::{Signals, exit_code};
 use crate::tell::{print, to_stderr};
 use answer::Site;
 use door::Door;
+pub(crate) use startup::{StartFiles, Startup};
 use studio::Studio;
 
 /// Time between two looks whether the page was closed.
@@ -48,6 +52,7 @@ pub(crate) struct Options {
     pub(crate) cluster: Cluster,
     /// Words that name the same hosts to `titan run`.
     pub(crate) place: Vec<String>,
+    pub(crate) startup: Startup,
     /// True if the browser is opened.
     pub(crate) opens: bool,
     /// Time that titan stays after the page was closed.
@@ -61,7 +66,7 @@ pub(crate) fn run(options: Options) -> Result<u8, Failure> {
         |error: std::io::Error| Failure::plain(exit::CANNOT_WRITE, format!("cannot start the web server: {error}"));
     let tiles = studio.begin().map_err(titan_config::Error::from)?;
     let door = Door::open().map_err(cannot)?;
-    let site = Arc::new(Site::new(Arc::clone(&studio), options.place).map_err(cannot)?);
+    let site = Arc::new(Site::new(Arc::clone(&studio), options.place, options.startup).map_err(cannot)?);
     let address = door.address(&site);
     print(format!("{address}\n"))?;
     let port = door.port();

@@ -14,9 +14,12 @@ use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 use serde::Deserialize;
 use titan_config::pattern::shell::for_paste;
 use titan_engine::faults;
+use titan_engine::launch::child::is_program;
+use titan_engine::sinks::video::ENCODER;
 
 use super::http::{self, Answer};
 use super::view::View;
+use crate::exit;
 
 /// Time between two looks whether the file is there.
 const LOOK_SPAN: Duration = Duration::from_millis(50);
@@ -24,6 +27,8 @@ const LOOK_SPAN: Duration = Duration::from_millis(50);
 const END_SPAN: Duration = Duration::from_secs(10);
 /// Answer for a file that couldn't be made.
 const FAILED: Answer = Answer::refusal("500 Internal Server Error");
+/// Answer for options that `titan run` refuses.
+const INVALID: Answer = Answer::refusal("400 Bad Request");
 /// Bytes that are read and sent at once.
 const PIECE_BYTES: usize = 1 << 20;
 /// Beginning of the names of folders for files that are being made. The titan's pid follows.
@@ -35,7 +40,7 @@ const MOST_SAID_BYTES: u64 = 16 << 10;
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Wanted {
-    view: View,
+    pub(super) view: View,
     size: (u32, u32),
     /// Length in seconds of a film that goes there. None: a picture is wanted.
     seconds: Option<u32>,
@@ -95,6 +100,12 @@ fn for_shell(words: Vec<String>) -> String {
 impl Saver {
     /// Makes a file and sends it. If the page doesn't wait for it, it isn't made.
     pub(super) fn save(&self, place: &[String], wanted: &Wanted, stream: &mut TcpStream) -> io::Result<()> {
+        if wanted.seconds.is_some() && !is_program(ENCODER) {
+            let problem = format!(
+                "cannot save a video: {ENCODER} is not installed; install it, or run the command to get the frames"
+            );
+            return http::answer(stream, INVALID, problem.as_bytes());
+        }
         let made = Folder::make().and_then(|folder| {
             let file = folder.0.join(wanted.name());
             let child = self.start(&wanted.words(place), &file)?;
@@ -104,7 +115,7 @@ impl Saver {
         });
         match made {
             Ok((None, _folder, file)) => send(&file, stream),
-            Ok((Some(problem), ..)) => http::answer(stream, FAILED, problem.as_bytes()),
+            Ok((Some((answer, problem)), ..)) => http::answer(stream, answer, problem.as_bytes()),
             Err(error) => http::answer(stream, FAILED, error.to_string().as_bytes()),
         }
     }
@@ -139,7 +150,7 @@ impl Saver {
 }
 
 /// Waits for titan's end, and ends it when nobody waits for its file. Returns what it has said if it has failed.
-fn wait(mut child: Child, stream: &TcpStream) -> io::Result<Option<String>> {
+fn wait(mut child: Child, stream: &TcpStream) -> io::Result<Option<(Answer, String)>> {
     let status = loop {
         if let Some(status) = child.try_wait()? {
             break status;
@@ -155,7 +166,8 @@ fn wait(mut child: Child, stream: &TcpStream) -> io::Result<Option<String>> {
     if let Some(stderr) = child.stderr.take() {
         stderr.take(MOST_SAID_BYTES).read_to_string(&mut said)?;
     }
-    Ok((!status.success()).then(|| if said.is_empty() { status.to_string() } else { said }))
+    let answer = if status.code() == Some(exit::USAGE.into()) { INVALID } else { FAILED };
+    Ok((!status.success()).then(|| (answer, if said.is_empty() { status.to_string() } else { said })))
 }
 
 fn send(path: &Path, stream: &mut TcpStream) -> io::Result<()> {

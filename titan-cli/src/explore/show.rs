@@ -23,23 +23,33 @@ const LEAST_LIMIT: u32 = 1_000;
 const FEW: usize = 100;
 /// Times by which the limit may be above the highest count before a lower one is chosen.
 const TIMES_ABOVE: u32 = 16;
+/// Factor by which the limit grows if no point escapes.
+const GROWTH_IF_BLACK: u32 = 8;
 
 /// A view that is being shown.
 struct Show<'a> {
     view: &'a View,
     seat: Seat<'a>,
     stream: &'a mut TcpStream,
+    look: &'a Look,
     place: &'a [String],
     /// Mark of the sheet.
     sheet: u64,
     is_deep: bool,
     limit: u32,
+    /// True while the limit may still change.
+    is_auto: bool,
     /// Count at which colours begin, once it is known.
     from_count: Option<u32>,
 }
 
 /// Shows a view until all of it is sent, or the page looks at something else.
-pub(super) fn show(studio: &Studio, view: &View, place: &[String], stream: &mut TcpStream) -> io::Result<()> {
+pub(super) fn show(
+    studio: &Studio,
+    view: &View,
+    (look, place): (&Look, &[String]),
+    stream: &mut TcpStream,
+) -> io::Result<()> {
     http::begin(stream, Answer::STREAM)?;
     let (mut hasher, is_deep) = (DefaultHasher::new(), sheet(view, view.iterations).is_deep());
     view.sheet.hash(&mut hasher);
@@ -47,10 +57,12 @@ pub(super) fn show(studio: &Studio, view: &View, place: &[String], stream: &mut 
         view,
         seat: studio.sit_down(view.page, view.turn),
         stream,
+        look,
         place,
         sheet: hasher.finish(),
         is_deep,
         limit: view.iterations,
+        is_auto: view.is_auto,
         from_count: if is_deep { view.from_count } else { Some(0) },
     };
     show.run()
@@ -86,8 +98,7 @@ impl Show<'_> {
             return Ok(false);
         }
         self.tell_look()?;
-        let look = Look::new(&self.view.palette, self.limit, self.from_count.unwrap_or_default());
-        self.send_tiles(keys, &look.map_err(|error| error.to_string())?, finest)?;
+        self.send_tiles(keys, &self.look.for_counts(self.from_count.unwrap_or_default(), self.limit), finest)?;
         Ok(true)
     }
 
@@ -109,7 +120,11 @@ impl Show<'_> {
     fn settle(&mut self, glance: &[Tile]) -> bool {
         let escaped = glance.iter().flat_map(|tile| tile.heights.escaped());
         let counts: Vec<u32> = escaped.filter(|&count| count < self.limit).collect();
-        let limit = if self.view.is_auto { suiting_limit(&counts, self.limit) } else { self.limit };
+        let mut limit = if self.is_auto { suiting_limit(&counts, self.limit) } else { self.limit };
+        if self.is_auto && counts.is_empty() && self.limit == MOST_ITERATIONS {
+            // The view is inside the set, which a low limit shows faster.
+            (limit, self.is_auto) = (self.view.iterations, false);
+        }
         if limit != self.limit {
             self.limit = limit;
             return false;
@@ -182,7 +197,9 @@ impl From<String> for Over {
 /// Returns a limit that hardly any of these counts comes near, and that isn't far above all of them.
 fn suiting_limit(counts: &[u32], limit: u32) -> u32 {
     // The first many thousand steps are the same for all points of a deep view.
-    let Some((&least, &most)) = counts.iter().min().zip(counts.iter().max()) else { return limit };
+    let Some((&least, &most)) = counts.iter().min().zip(counts.iter().max()) else {
+        return limit.saturating_mul(GROWTH_IF_BLACK).min(MOST_ITERATIONS);
+    };
     let late = counts.iter().filter(|&&count| count > least + (limit - least) / 2).count();
     match late > counts.len() / FEW {
         true => limit.saturating_mul(2).min(MOST_ITERATIONS),
@@ -204,7 +221,7 @@ mod tests {
         assert_eq!(suiting_limit(&[70_000, 72_000, 80_000], 100_000), 100_000);
         assert_eq!(suiting_limit(&counts, 100_000), 3996);
         assert_eq!(suiting_limit(&[5], 100_000), LEAST_LIMIT);
-        assert_eq!(suiting_limit(&[], 77), 77, "all of it is inside, as far as one can tell");
+        assert_eq!(suiting_limit(&[], 1000), 8000, "points may escape later");
         assert_eq!(suiting_limit(&[MOST_ITERATIONS - 1], MOST_ITERATIONS), MOST_ITERATIONS);
     }
 }

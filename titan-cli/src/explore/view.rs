@@ -1,7 +1,6 @@
 //! What a page asks to see: a place, a part of the sheet that has it, and colours. All of it comes from outside and has bounds.
 
 use kernels::OptionError;
-use kernels::mandelbrot::heights::Look;
 use kernels::mandelbrot::sheet::{Grain, SIDE, Sheet};
 use serde::Deserialize;
 
@@ -71,7 +70,6 @@ impl View {
             return Err("samples per pixel must be 1, 4, 9 or 16".to_owned());
         }
         self.sheet(self.iterations).map_err(|error| error.to_string())?;
-        Look::new(&self.palette, 1, 0).map_err(|error| error.to_string())?;
         Ok(())
     }
 
@@ -155,7 +153,6 @@ pub(super) mod tests {
             json!({ "iterations": 4294967295_u32 }),
             json!({ "samples": 2 }),
             json!({ "samples": 1000 }),
-            json!({ "palette": "../x" }),
             json!({ "more": 1 }),
         ] {
             assert!(View::read(&asked(&change)).is_err(), "{change}");

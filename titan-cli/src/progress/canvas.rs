@@ -3,6 +3,7 @@
 
 use std::fmt::Write as _;
 
+use image::{Rgba, RgbaImage, imageops};
 use kernels::Piece;
 
 use super::graphics::Protocol;
@@ -44,46 +45,46 @@ impl Room {
 #[derive(Debug)]
 pub(super) struct Canvas {
     room: Room,
-    size: (u32, u32),
-    pixels: Vec<Option<[u8; 3]>>,
+    /// Pixels that have not arrived are transparent.
+    image: RgbaImage,
 }
 
 impl Canvas {
     pub(super) fn new(room: Room, size: (u32, u32)) -> Self {
-        Self { room, size, pixels: vec![None; size.0 as usize * size.1 as usize] }
+        Self { room, image: RgbaImage::new(size.0, size.1) }
     }
 
     pub(super) fn add(&mut self, Piece { at, size, rgb, .. }: &Piece) {
-        let colours = rgb.as_chunks().0;
-        for (row, colours) in (at.1 as usize..).zip(colours.chunks(size.0.max(1) as usize)) {
-            let from = row * self.size.0 as usize + at.0 as usize;
-            for (pixel, colour) in self.pixels.iter_mut().skip(from).zip(colours) {
-                *pixel = Some(*colour);
-            }
+        let rgba = rgb.as_chunks().0.iter().flat_map(|[red, green, blue]| [*red, *green, *blue, u8::MAX]).collect();
+        if let Some(piece) = RgbaImage::from_raw(size.0, size.1, rgba) {
+            imageops::replace(&mut self.image, &piece, at.0.into(), at.1.into());
         }
     }
 
     /// Returns the text that shows the picture for good. None: parts are missing.
     pub(super) fn whole(&self) -> Option<String> {
-        let rgb = self.pixels.iter().copied().collect::<Option<Vec<_>>>()?.concat();
-        let columns = self.size.0.div_ceil(self.room.fine()) as usize;
+        let rgb = self.image.pixels().map(opaque).collect::<Option<Vec<_>>>()?.concat();
+        let columns = self.image.width().div_ceil(self.room.fine()) as usize;
         Some(match self.room.protocol {
-            Some(protocol) => protocol.show(&rgb, self.size, columns),
+            Some(protocol) => protocol.show(&rgb, self.image.dimensions(), columns),
             None => self.lines().collect::<Vec<_>>().join("\n"),
         })
     }
 
     /// Returns lines of text that show what has come.
-    pub(super) fn lines(&self) -> impl Iterator<Item = String> + '_ {
+    pub(super) fn lines(&self) -> impl Iterator<Item = String> {
         let fine = self.room.fine();
-        let (width, height) = (self.size.0.div_ceil(fine), self.size.1.div_ceil(fine));
-        let pixel = move |x: u32, y: u32| {
-            let (x, y) = ((x * fine + fine / 2).min(self.size.0 - 1), (y * fine + fine / 2).min(self.size.1 - 1));
-            self.pixels[y as usize * self.size.0 as usize + x as usize]
-        };
-        let below = move |x: u32, y: u32| if y < height { pixel(x, y) } else { None };
-        (0..height).step_by(2).map(move |y| line((0..width).map(|x| (pixel(x, y), below(x, y + 1)))))
+        let (width, height) = (self.image.width().div_ceil(fine), self.image.height().div_ceil(fine));
+        let scaled = if fine == 1 { self.image.clone() } else { imageops::thumbnail(&self.image, width, height) };
+        (0..height).step_by(2).map(move |y| {
+            let pixel = |x: u32, y: u32| scaled.get_pixel_checked(x, y).and_then(opaque);
+            line((0..width).map(|x| (pixel(x, y), pixel(x, y + 1))))
+        })
     }
+}
+
+fn opaque(&Rgba([red, green, blue, alpha]): &Rgba<u8>) -> Option<[u8; 3]> {
+    (alpha == u8::MAX).then_some([red, green, blue])
 }
 
 /// Makes a line of pairs of pixels.

@@ -18,6 +18,7 @@ use super::video;
 use super::video::Encoder;
 use crate::batch::job::Target;
 use crate::faults::lock;
+use crate::image_format::Format;
 use crate::state::disk::sync_folders_of;
 use crate::state::steady::Steady;
 use crate::state::temporaries::Temporaries;
@@ -87,7 +88,8 @@ impl Outputs {
         let mut written = std::mem::take(&mut *lock(&self.written));
         for file in &mut written {
             let encoded = file.encoder.take().map_or(Ok(()), Encoder::finish);
-            encoded.map_err(|error| named(&file.named_as, &error))?;
+            let convert = |()| Format::of(&file.named_as).map_or(Ok(()), |format| format.convert(&file.temporary));
+            encoded.and_then(convert).map_err(|error| named(&file.named_as, &error))?;
         }
         for file in &written {
             let flushed = File::open(&file.temporary).and_then(|open| titan_platform::fs::sync(&open));

@@ -21,18 +21,18 @@ const RAW: &str = "y4m";
 /// Ends of the names of films, and the formats that the encoder has for them.
 const FORMATS: [(&str, &str); 5] =
     [("mp4", "mp4"), ("m4v", "mp4"), ("mkv", "matroska"), ("webm", "webm"), ("mov", "mov")];
-/// Options of the encoder for colours that every player knows.
-const COLOURS: [&str; 10] = [
-    "-pix_fmt",
-    "yuv420p",
-    "-colorspace",
-    "bt709",
-    "-color_primaries",
-    "bt709",
-    "-color_trc",
-    "bt709",
-    "-color_range",
-    "tv",
+/// Filter that marks frames as BT.709. With output options instead, ffmpeg 7 and later would convert the colors.
+const TAG_COLORS: &str = "setparams=colorspace=bt709:color_primaries=bt709:color_trc=bt709:range=tv";
+/// Options for the pixel format that every player supports.
+const PIXEL_FORMAT: [&str; 2] = ["-pix_fmt", "yuv420p"];
+/// Encoders whose output browsers play, best first, with their options and the formats that can hold it. The defaults of all but
+/// libx264 have too low a bit rate.
+const CODECS: [(&str, &[&str], &[&str]); 5] = [
+    ("libx264", &[], &["mp4", "matroska", "mov"]),
+    ("libvpx-vp9", &["-crf", "31", "-b:v", "0"], &["mp4", "matroska", "webm"]),
+    ("libsvtav1", &["-crf", "30"], &["mp4", "matroska", "webm"]),
+    ("libopenh264", &["-b:v", "20M"], &["mp4", "matroska", "mov"]),
+    ("libvpx", &["-crf", "10", "-b:v", "20M"], &["matroska", "webm"]),
 ];
 /// Most bytes that are kept of what the encoder says.
 const MAX_SAID_BYTES: u64 = 1 << 10;
@@ -64,11 +64,31 @@ pub fn command(folder: &Path, (fps, frames): (u32, Option<u32>), film: &Path) ->
         words(&[ENCODER, "-framerate", &fps.to_string(), "-i"]),
         vec![pictures],
         count,
-        words(&["-vf", "scale=out_color_matrix=bt709"]),
-        words(&COLOURS),
+        words(&["-vf", &format!("scale=out_color_matrix=bt709,format=yuv420p,{TAG_COLORS}")]),
         vec![film.as_os_str().as_bytes().to_vec()],
     ];
     String::from_utf8_lossy(&for_paste(&line.concat())).into_owned()
+}
+
+/// Returns ffmpeg's list of encoders, which is empty if ffmpeg fails.
+fn installed_encoders() -> String {
+    let output = Command::new(ENCODER).args(["-hide_banner", "-encoders"]).stdin(Stdio::null()).output();
+    output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default()
+}
+
+/// Returns the options that select the best of the listed encoders for a format.
+fn codec_options(encoders: &str, format: &str) -> Option<Vec<&'static str>> {
+    let is_listed = |codec: &str| encoders.lines().any(|line| line.split_whitespace().nth(1) == Some(codec));
+    let (codec, options, _) =
+        CODECS.iter().find(|(codec, _, formats)| formats.contains(&format) && is_listed(codec))?;
+    Some([&["-c:v", codec], *options].concat())
+}
+
+/// Returns a warning if the installed ffmpeg cannot write this format in a way that browsers play.
+pub fn codec_warning(format: &str) -> Option<String> {
+    codec_options(&installed_encoders(), format).is_none().then(|| {
+        format!("{ENCODER} has no H.264, VP9 or AV1 encoder for this format, so browsers may not play the video; install an {ENCODER} with libx264 and libvpx")
+    })
 }
 
 /// An encoder that runs. It ends when the writer of its frames is dropped.
@@ -82,7 +102,8 @@ impl Encoder {
     pub(super) fn start(target: &Path, file: &Path) -> io::Result<(Self, Frames)> {
         let format = format_of(target).map_err(io::Error::other)?;
         let mut command = Command::new(ENCODER);
-        command.args(["-nostats", "-loglevel", "error", "-f", "yuv4mpegpipe", "-i", "-"]).args(COLOURS);
+        command.args(["-nostats", "-loglevel", "error", "-f", "yuv4mpegpipe", "-i", "-", "-vf", TAG_COLORS]);
+        command.args(PIXEL_FORMAT).args(codec_options(&installed_encoders(), format).unwrap_or_default());
         if format == "mp4" || format == "mov" {
             command.args(["-movflags", "+faststart"]);
         }
@@ -165,10 +186,20 @@ mod tests {
     }
 
     #[test]
+    fn the_codec_is_one_that_browsers_play() {
+        let free =
+            " V....D mpeg4   MPEG-4 part 2\n V....D libx264rgb  libx264 H.264\n V....D libvpx-vp9   libvpx VP9\n";
+        let codec = |encoders: &str, format| codec_options(encoders, format).map(|options| options[1]);
+        assert_eq!([codec(free, "mp4"), codec(free, "mov")], [Some("libvpx-vp9"), None]);
+        let all = format!("{free} V....D libx264   H.264\n");
+        assert_eq!([codec(&all, "mp4"), codec(&all, "webm")], [Some("libx264"), Some("libvpx-vp9")]);
+    }
+
+    #[test]
     fn the_command_for_a_film_suits_any_names() {
         let line = |folder: &str| command(Path::new(folder), (6, Some(12)), Path::new("film.mp4"));
         assert!(line("film").starts_with("ffmpeg -framerate 6 -i film/%05d.png -frames:v 12 -vf "));
-        assert!(line("film").ends_with(" -color_range tv film.mp4"));
+        assert!(line("film").ends_with(":range=tv film.mp4"));
         assert!(line("it's 5%").contains(r"-i 'it'\''s 5%%/%05d.png' "), "{}", line("it's 5%"));
     }
 }

@@ -12,7 +12,8 @@ use std::path::Path;
 use std::time::SystemTime;
 
 use kernels::Kernel;
-use kernels::mandelbrot::zoom::{FORMAT_2, Zoom};
+use kernels::mandelbrot::zoom::Zoom;
+use kernels::mandelbrot::{FORMAT_2, Mandelbrot};
 use serde::{Deserialize, Serialize};
 use titan_proto::codec;
 
@@ -132,7 +133,9 @@ impl Specification {
         };
         let (version, heading, body) = parts(&bytes).ok_or_else(damaged)?;
         if version < VERSION {
-            return convert(&Earlier { version, heading, body, directory });
+            let mut converted = convert(&Earlier { version, heading, body, directory })?;
+            migrate_from_format_2(&mut converted.batch);
+            return Ok(converted);
         }
         Self::decode(heading, body).ok_or_else(damaged)
     }
@@ -154,14 +157,15 @@ impl Specification {
     }
 }
 
-/// Format 3 changes the colours and the frame encoding of videos. Those that were started in format 2 keep theirs.
+/// Format 3 changes the arithmetic, defaults and colors of renders, and the frame encoding of videos. Earlier batches keep theirs.
 fn migrate_from_format_2(batch: &mut Batch) {
+    let is_render = |kernel: &str| [Mandelbrot.name(), Zoom.name()].contains(&kernel);
     for job in &mut batch.jobs {
         match &mut job.run {
-            Run::Kernel(run) if run.kernel == Zoom.name() => {
+            Run::Kernel(run) if is_render(&run.kernel) => {
                 run.options.insert(FORMAT_2.to_owned(), String::new());
             }
-            Run::Kernels { kernel, options } if kernel == Zoom.name() => {
+            Run::Kernels { kernel, options } if is_render(kernel) => {
                 options.push((FORMAT_2.to_owned(), Pattern::default()));
             }
             _ => {}

@@ -4,13 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 
-use kernels::{Kernel, OutputSpec, Plan, Request};
+use kernels::mandelbrot::FORMAT_2;
+use kernels::{Kernel, OutputKind, OutputSpec, Plan, Request};
 use titan_proto::files::BlobId;
 use titan_proto::message::{Part, Work};
 
 use super::{JobTasks, identity_of};
+use crate::batch::job::Target;
 use crate::batch::{Array, Job, Run, Values};
 use crate::files::{Output, TaskFiles};
+use crate::image_format;
 use crate::tasks::spec::timeout_ms;
 use titan_config::Error;
 use titan_config::pattern::Pattern;
@@ -130,7 +133,16 @@ impl KernelRuns {
 
     pub fn plan(&self, run: u32) -> Result<Box<dyn Plan>, Error> {
         let outputs = BTreeSet::from([self.output().name.to_owned()]);
-        let plan = self.kernel.plan(&Request { options: self.options(run), outputs, slots: 1 }).map_err(planless)?;
+        let (mut options, path) = (self.options(run), self.target(run));
+        if let Target::Film(_) = Target::of(self.output().kind, path.clone()) {
+            options.insert(Request::ENCODED.to_owned(), String::new());
+        }
+        let is_migrated = options.contains_key(FORMAT_2);
+        let plan = self.kernel.plan(&Request { options, outputs, slots: 1 }).map_err(planless)?;
+        // Earlier releases accepted any file name, and their batches must stay resumable.
+        if !is_migrated && self.output().kind == OutputKind::File {
+            image_format::check(&*plan, self.output().name, &path)?;
+        }
         if run > 0 && plan.tasks() != self.group {
             let problem = format!("this run has {} tasks, but the first run has {}", plan.tasks(), self.group);
             return Err(Error::asked(problem).with_remedy("use the same number of tasks for every run of a job"));

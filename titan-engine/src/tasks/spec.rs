@@ -18,7 +18,7 @@ use super::kernels::{KernelRuns, find, planless};
 use super::parts::Parts;
 use super::table::Table;
 use super::{JobTasks, Numbered, identity_of};
-use crate::batch::job::KernelRun;
+use crate::batch::job::{KernelRun, Target};
 use crate::batch::service::fixed_ports;
 use crate::batch::{Batch, InputSpec, Job, Run, Stdin, Values, Workdir};
 use crate::files::Input;
@@ -95,7 +95,11 @@ impl ReadyJob {
 /// Makes the plan of a kernel's run. Fails if the kernel refuses its options.
 pub fn plan(run: &KernelRun) -> Result<Box<dyn Plan>, Error> {
     let outputs = run.outputs.keys().cloned().collect();
-    find(&run.kernel)?.plan(&Request { options: run.options.clone(), outputs, slots: run.slots }).map_err(planless)
+    let mut options = run.options.clone();
+    if run.outputs.values().any(|target| matches!(target, Target::Film(_))) {
+        options.insert(Request::ENCODED.to_owned(), String::new());
+    }
+    find(&run.kernel)?.plan(&Request { options, outputs, slots: run.slots }).map_err(planless)
 }
 
 fn spec(job: &Job, scheduler: &Scheduler, work: Work, tasks: u32, retries: u32) -> JobSpec {

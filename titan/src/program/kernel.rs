@@ -11,6 +11,7 @@ use titan_config::Error;
 use titan_config::cluster::{Cluster, Host};
 use titan_engine::batch::job::{KernelRun, Target};
 use titan_engine::batch::{Batch, Job, Kind, Run};
+use titan_engine::image_format;
 use titan_engine::run::Options;
 use titan_engine::sinks::Reporter;
 use titan_engine::sinks::record::TaskRecord;
@@ -54,6 +55,11 @@ impl Kernel {
         let output = self.output()?;
         self.run.outputs.insert(output.name.to_owned(), Target::of(output.kind, path.as_ref().to_owned()));
         self.run.slots = cluster.hosts.iter().map(Host::guessed_slots).fold(0, u32::saturating_add);
+        if let Some(Target::File(path)) = self.run.outputs.get(output.name) {
+            let plan = plan(&self.run)?;
+            image_format::check(&*plan, output.name, path)?;
+            self.run.options.extend(plan.found().into_iter().map(|(name, value)| (name.to_owned(), value)));
+        }
         let job = Job { name: self.run.kernel.clone(), run: Run::Kernel(self.run), ..Job::default() };
         let batch = Batch { kind: Kind::Kernel, jobs: vec![job], ..batch(cluster)? };
         let (ended, end) = mpsc::channel();

@@ -1,8 +1,9 @@
 //! Decimal numbers as people type them, with all of their digits: `-1.75`, `2.5e-300`.
 
 use super::fixed::Fixed;
+use super::wide::Wide;
 
-/// Most digits that are read, and the largest exponent.
+/// The largest exponent, and the number of decimals that are kept: twice as many as the deepest image needs.
 pub(super) const MOST_PLACES: usize = 10_000;
 
 /// A decimal number: its digits, with the point `point` digits after the first.
@@ -24,10 +25,47 @@ impl Decimal {
             None => (false, text.strip_prefix('+').unwrap_or(text)),
         };
         let (whole, decimals) = text.split_once('.').unwrap_or((text, ""));
-        let digits: Vec<u8> = whole.bytes().chain(decimals.bytes()).map(|byte| byte.wrapping_sub(b'0')).collect();
+        let mut digits: Vec<u8> = whole.bytes().chain(decimals.bytes()).map(|byte| byte.wrapping_sub(b'0')).collect();
         let is_number = !digits.is_empty() && digits.iter().all(|&digit| digit < 10);
-        let is_bounded = digits.len() <= MOST_PLACES && exponent.unsigned_abs() as usize <= MOST_PLACES;
-        (is_number && is_bounded).then(|| Self { is_negative, point: whole.len() as i32 + exponent, digits })
+        if !is_number || exponent.unsigned_abs() as usize > MOST_PLACES {
+            return None;
+        }
+        let point = i32::try_from(whole.len()).ok()?.checked_add(exponent)?;
+        digits.truncate(point.max(0) as usize + MOST_PLACES);
+        Some(Self { is_negative, point, digits })
+    }
+
+    /// Returns the number halfway to another one, with all digits.
+    pub(crate) fn midpoint(&self, other: &Self) -> Option<String> {
+        let mut sum = self.combined(other, false)?;
+        sum.divide(2);
+        Some(sum.to_decimal(self.decimals().max(other.decimals()) + 1))
+    }
+
+    /// Subtracts exactly, and rounds the result.
+    pub(crate) fn minus(&self, other: &Self) -> Option<Wide> {
+        Some(self.combined(other, true)?.to_wide())
+    }
+
+    /// Rounds the number to 53 bits.
+    pub(crate) fn to_wide(&self) -> Option<Wide> {
+        Some(self.to_fixed(self.limbs())?.to_wide())
+    }
+
+    fn combined(&self, other: &Self, subtracts: bool) -> Option<Fixed> {
+        let limbs = self.limbs().max(other.limbs());
+        let mut result = self.to_fixed(limbs)?;
+        result.add(&other.to_fixed(limbs)?, subtracts);
+        Some(result)
+    }
+
+    fn decimals(&self) -> usize {
+        (self.digits.len() as i32 - self.point).max(0) as usize
+    }
+
+    /// Limbs that hold all decimals, with 64 bits to spare.
+    fn limbs(&self) -> usize {
+        self.decimals() / 19 + 3
     }
 
     pub(crate) fn is_positive(&self) -> bool {

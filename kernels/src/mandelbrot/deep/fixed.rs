@@ -1,12 +1,14 @@
-//! Numbers with as many bits behind the point as one likes, for the one orbit that needs them.
+//! Arbitrary-precision fixed-point numbers for the reference orbit.
 //!
-//! Integer arithmetic gives the same bits everywhere. For the few hundred bits that most pictures need, it takes a tenth of the time of the
-//! crates for numbers of any length, which are made for longer ones.
+//! Integer arithmetic gives the same bits everywhere. The iteration needs only squares without their low half, which take a quarter of
+//! the multiplications of the full product that a general big-number crate computes.
+
+use serde::{Deserialize, Serialize};
 
 use super::wide::Wide;
 
 /// A real number between -2^63 and 2^63.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Fixed {
     is_negative: bool,
     /// The absolute value, the lowest bits first. The last limb is the part before the point.
@@ -42,7 +44,7 @@ impl Fixed {
         number
     }
 
-    fn divide(&mut self, divisor: u64) {
+    pub(super) fn divide(&mut self, divisor: u64) {
         let mut rest = 0;
         for limb in self.limbs.iter_mut().rev() {
             let value = u128::from(rest) << 64 | u128::from(*limb);
@@ -51,24 +53,63 @@ impl Fixed {
         }
     }
 
-    /// Sets this to the product of two numbers, without the bits that have no place. `scratch` is overwritten.
-    pub(super) fn set_product(&mut self, one: &Self, other: &Self, scratch: &mut Vec<u64>) {
-        let limbs = self.limbs.len();
-        scratch.clear();
-        scratch.resize(2 * limbs, 0);
-        for (i, &limb) in one.limbs.iter().enumerate() {
-            // Of the columns that are cut off, only the highest can carry into those that stay.
-            let from = (limbs - 2).saturating_sub(i);
-            let mut carry = 0;
-            for (place, &factor) in scratch[i + from..i + limbs].iter_mut().zip(&other.limbs[from..]) {
-                let sum = u128::from(limb) * u128::from(factor) + u128::from(*place) + u128::from(carry);
-                *place = sum as u64;
-                carry = (sum >> 64) as u64;
+    /// Sets this to the square of a number with the same precision, truncated.
+    pub(super) fn set_square(&mut self, number: &Self) {
+        let limbs = &number.limbs[..];
+        let top = limbs.len() - 1;
+        // Column k sums the products of the limbs i and k - i. Of the discarded columns, only the highest carries enough to matter.
+        let mut carry = 0_u128;
+        for column in top - 1..=2 * top {
+            let first = column.saturating_sub(top);
+            let (mut sum, mut overflow) = sum_of_products(&limbs[first..=column - first]);
+            let mut add = |value: u128| {
+                let overflowed;
+                (sum, overflowed) = sum.overflowing_add(value);
+                overflow += u64::from(overflowed);
+            };
+            if column % 2 == 0 {
+                add(u128::from(limbs[column / 2]).pow(2));
             }
-            scratch[i + limbs] = carry;
+            add(carry);
+            // The first column is overwritten by the second.
+            self.limbs[first] = sum as u64;
+            carry = sum >> 64 | u128::from(overflow) << 64;
         }
-        self.limbs.copy_from_slice(&scratch[limbs - 1..2 * limbs - 1]);
-        self.is_negative = one.is_negative != other.is_negative;
+        self.is_negative = false;
+    }
+
+    /// Sets this to a number with the same precision, without allocating.
+    pub(super) fn set(&mut self, number: &Self) {
+        self.limbs.copy_from_slice(&number.limbs);
+        self.is_negative = number.is_negative;
+    }
+
+    /// Returns the number with another number of limbs.
+    pub(super) fn resized(&self, limbs: usize) -> Self {
+        let mut resized = Self { is_negative: self.is_negative, ..Self::zero(limbs) };
+        resized.limbs.iter_mut().rev().zip(self.limbs.iter().rev()).for_each(|(to, from)| *to = *from);
+        resized
+    }
+
+    /// Formats the number with at most this many decimals.
+    pub(super) fn to_decimal(&self, decimals: usize) -> String {
+        let half = std::iter::repeat_n(0, decimals).chain([5]);
+        let mut rounded = Self::of_decimals(self.is_negative, 0, half, self.limbs.len());
+        rounded.add(self, false);
+        let mut fraction = rounded.limbs;
+        let whole = fraction.pop().unwrap_or_default();
+        let digit = |_| {
+            let times_ten = |carry: u64, limb: &mut u64| {
+                let product = u128::from(*limb) * 10 + u128::from(carry);
+                *limb = product as u64;
+                (product >> 64) as u64
+            };
+            char::from(b'0' + fraction.iter_mut().fold(0, times_ten) as u8)
+        };
+        let digits: String = (0..decimals).map(digit).collect();
+        let text = format!("{whole}.{digits}");
+        let text = text.trim_end_matches('0').trim_end_matches('.');
+        if self.is_negative && text != "0" { format!("-{text}") } else { text.to_owned() }
     }
 
     /// Adds a number, or subtracts it.
@@ -100,17 +141,8 @@ impl Fixed {
             .is_some_and(|(lowest, others)| *lowest < 1 << 16 && others.iter().all(|limb| *limb == 0))
     }
 
-    #[cfg(test)]
     pub(super) fn limbs(&self) -> usize {
         self.limbs.len()
-    }
-
-    /// Doubles the number.
-    pub(super) fn double(&mut self) {
-        let mut carry = 0;
-        for limb in &mut self.limbs {
-            (*limb, carry) = (*limb << 1 | carry, *limb >> 63);
-        }
     }
 
     /// Returns the number's 64 highest bits as a real number.
@@ -124,8 +156,7 @@ impl Fixed {
         Wide::new(if self.is_negative { -value } else { value }, 0.0, places)
     }
 
-    /// Makes a number of a real one, without the bits that have no place.
-    #[cfg(test)]
+    /// Converts a real number whose absolute value is below 2^63, truncated.
     pub(super) fn of_wide(number: Wide, limbs: usize) -> Self {
         let (mut fixed, value) = (Self::zero(limbs), number.mantissa());
         let bits = (value.abs() * (1u64 << 52) as f64) as u64;
@@ -155,4 +186,17 @@ impl Fixed {
         let limbs: Vec<u64> = limbs.iter().map(|limb| u64::from_le_bytes(*limb)).collect();
         (sign < 2 && rest.is_empty() && limbs.len() >= 2).then_some(Self { is_negative: sign == 1, limbs })
     }
+}
+
+/// Returns twice the sum of the products of the first and last limb, the second and second to last, and so on, as 128 + 64 bits.
+#[inline(always)]
+fn sum_of_products(limbs: &[u64]) -> (u128, u64) {
+    let half = limbs.len() / 2;
+    let (mut sum, mut overflow) = (0_u128, 0_u64);
+    for (low, high) in limbs[..half].iter().zip(limbs[limbs.len() - half..].iter().rev()) {
+        let overflowed;
+        (sum, overflowed) = sum.overflowing_add(u128::from(*low) * u128::from(*high));
+        overflow += u64::from(overflowed);
+    }
+    (sum << 1, overflow << 1 | (sum >> 127) as u64)
 }

@@ -1,45 +1,45 @@
-//! Pictures so narrow that 64-bit numbers can't tell their pixels apart.
+//! Perturbation, for images whose pixels are too close together for f64.
 //!
-//! The centre's orbit is computed with as many bits as the picture needs ([`orbit`], in numbers of [`fixed`]). A pixel is followed by its
-//! distance from that orbit, for which 64-bit numbers suffice ([`pixel`]), and takes many steps at once while it is near ([`steps`]). If it
-//! comes nearer to 0 than to the centre's orbit, it is compared to the beginning of that orbit from then on. [`wide`] has the numbers below
-//! 1e-308, and [`decimal`] reads what was typed.
-//!
-//! The centre of a small copy of the set goes round after some time. What is compared to it and comes back to an earlier place does too, and
-//! never escapes.
-//!
-//! Every host computes the orbit itself: that takes less time than to send it.
+//! The center's orbit is computed once in full precision ([`orbit`], with the numbers of [`fixed`]). Each pixel is iterated as an f64
+//! delta from that reference orbit ([`pixel`], `lanes`), and skips iterations while the delta is small ([`bla`]). A pixel that comes
+//! closer to 0 than to the reference orbit is rebased to the orbit's start, so one reference is enough. A pixel whose state repeats is
+//! inside the set. [`wide`] extends the exponent range, [`decimal`] parses coordinates, and [`minibrot`] locates minibrots.
 
+mod bla;
 mod decimal;
 mod fixed;
 #[macro_use]
-mod neighbours;
+mod lanes;
+mod minibrot;
 mod orbit;
 mod pixel;
-mod steps;
 #[cfg(test)]
 mod tests;
 mod wide;
 
 use super::escape::{Batch, Cancelled, Paint};
-use super::grid::Rect;
+use super::grid::{Rect, Rotation};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use crate::Cancel;
 use crate::simd::Simd;
+pub(super) use bla::Bla;
+use bla::BlaTable;
 pub(super) use decimal::Decimal;
 use fixed::Fixed;
-pub(super) use orbit::Orbit;
-pub(super) use pixel::{End, GROUP, NEARLY, Near, TINY_SQUARED, TURNS_PER_LOOK};
-use steps::Leaps;
-pub(super) use steps::{Leap, begins_leaps};
+pub use minibrot::Minibrot;
+pub(super) use orbit::{Orbit, Preloaded};
+pub(super) use pixel::{Group, ITERATIONS_PER_CHECK, TINY_SQUARED};
 pub(super) use wide::Wide;
 
+/// Width and height of the blocks of pixels that are computed together. They are listed column by column, so that the pixels of a
+/// vector group are close to each other.
+const BLOCK: (u32, u32) = (512, 4);
 /// Bits beyond those that tell pixels apart.
 const SPARE_BITS: i32 = 64;
 /// Bytes that a step of the centre's orbit takes.
-pub(super) const BYTES_PER_STEP: u64 = 16 + steps::BYTES_PER_STEP;
+pub(super) const BYTES_PER_STEP: u64 = 16 + bla::BYTES_PER_STEP;
 /// Exponents of 2 that the distance between pixels may have.
 const EXPONENTS: RangeInclusive<i32> = -17_000..=20;
 
@@ -86,17 +86,24 @@ impl Place {
         self.step.times((f64::from(across) + f64::from(down)) / 2.0, 0.0)
     }
 
-    /// Computes the orbit of the centre.
-    pub(super) fn orbit(&self, limit: u32, cancel: &Cancel) -> Result<Orbit, Cancelled> {
-        let mut orbit = Orbit::begin(&self.center);
-        orbit.follow(&self.center, limit, cancel)?;
+    /// Computes at most `limit` iterations of the reference orbit. If `known` is the start of that orbit, it is continued.
+    pub(super) fn orbit(
+        &self,
+        known: Option<Arc<Orbit>>,
+        limit: u32,
+        cancel: &Cancel,
+    ) -> Result<Arc<Orbit>, Cancelled> {
+        let known = known.filter(|orbit| orbit.is_for(&self.center, self.step.exponent()));
+        let mut orbit = known.unwrap_or_else(|| Arc::new(Orbit::new(&self.center, self.step.exponent())));
+        Arc::make_mut(&mut orbit).extend(limit, cancel)?;
         Ok(orbit)
     }
 
     /// Returns the distance of a pixel from the centre.
-    pub(super) fn distance(&self, (column, row): (u32, u32), size: (u32, u32)) -> Wide {
+    pub(super) fn distance(&self, (column, row): (u32, u32), size: (u32, u32), rotation: Rotation) -> Wide {
         let offset = |pixel: u32, pixels: u32| f64::from(pixel) + 0.5 - f64::from(pixels) / 2.0;
-        self.step.times(offset(column, size.0), -offset(row, size.1))
+        let (re, im) = rotation.to_plane(offset(column, size.0), -offset(row, size.1));
+        self.step.times(re, im)
     }
 
     /// Writes the place, as [`Place::decode`] reads it.
@@ -123,72 +130,56 @@ fn limbs(step: &Wide) -> usize {
     ((SPARE_BITS - step.exponent()) as usize).div_ceil(64) + 1
 }
 
-/// The centre's orbit, and all leaps along it.
+/// A reference orbit and its approximation steps.
 #[derive(Debug)]
 pub(super) struct Deep {
     orbit: Arc<Orbit>,
-    leaps: Leaps,
+    blas: BlaTable,
 }
 
 impl Deep {
-    /// Computes the orbit of the centre of a picture with this many points across and down.
+    /// Computes at most `limit` iterations of the reference orbit of an image with this many points across and down.
     pub(super) fn of(place: &Place, size: (u32, u32), limit: u32, cancel: &Cancel) -> Result<Self, Cancelled> {
-        Ok(Self::along(Arc::new(place.orbit(limit, cancel)?), place.reach(size), limit))
+        Ok(Self::along(place.orbit(None, limit, cancel)?, place.reach(size), limit))
     }
 
-    /// Prepares leaps along an orbit for points that are at most `reach` away from it and make at most so many steps.
+    /// Prepares an orbit for points that are at most `reach` from the center and make at most `limit` iterations.
     pub(super) fn along(orbit: Arc<Orbit>, reach: Wide, limit: u32) -> Self {
-        let leaps = Leaps::of(&orbit, limit as usize, reach);
-        Self { orbit, leaps }
-    }
-
-    /// Follows the same orbit up to a higher limit.
-    pub(super) fn further(
-        self,
-        place: &Place,
-        size: (u32, u32),
-        limit: u32,
-        cancel: &Cancel,
-    ) -> Result<Self, Cancelled> {
-        let mut orbit = self.orbit;
-        Arc::make_mut(&mut orbit).follow(&place.center, limit, cancel)?;
-        Ok(Self::along(orbit, place.reach(size), limit))
+        Self { blas: BlaTable::of(&orbit, limit as usize, reach), orbit }
     }
 }
 
-/// A rectangle of a picture of this size, and the limit of steps.
+/// A rectangle within an image of this size and rotation, and the iteration limit.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Part {
     pub(super) size: (u32, u32),
+    pub(super) rotation: Rotation,
     pub(super) rect: Rect,
     pub(super) limit: u32,
 }
 
-/// Computes every pixel of the part with an instruction set: the same to the bit with each.
-///
-/// Groups begin at the same columns whatever the rectangle is: so a pixel doesn't depend on its tile.
+/// Computes every pixel of the part. All instruction sets give the same bits.
 pub(super) fn compute<P: Paint>(
     simd: Simd,
     deep: &Deep,
     place: &Place,
-    Part { size, rect, limit }: Part,
+    Part { size, rotation, rect, limit }: Part,
     paint: &mut P,
     cancel: &Cancel,
 ) -> Result<(), Cancelled> {
-    let columns = rect.left..rect.left + rect.width;
-    for row in 0..rect.height {
-        for first in (rect.left / GROUP as u32 * GROUP as u32..columns.end).step_by(GROUP) {
-            let c = std::array::from_fn(|i| place.distance((first + i as u32, rect.top + row), size));
-            let escapes = deep.escapes(simd, c, GROUP, limit, cancel)?;
-            let part =
-                (columns.start.max(first) - first) as usize..(columns.end.min(first + GROUP as u32) - first) as usize;
-            let begin = u64::from(row) * u64::from(rect.width) + u64::from(first.max(rect.left) - rect.left);
-            let index: [u64; GROUP] = std::array::from_fn(|i| begin + i as u64);
+    let blocks =
+        |length: u32, block: u32| (0..length).step_by(block as usize).map(move |at| at..length.min(at + block));
+    for rows in blocks(rect.height, BLOCK.1) {
+        for columns in blocks(rect.width, BLOCK.0) {
+            let pixels = columns.flat_map(|column| rows.clone().map(move |row| (column, row)));
+            let offset = |(column, row)| place.distance((rect.left + column, rect.top + row), size, rotation);
+            let escapes = deep.escapes(simd, pixels.clone().map(offset), limit, cancel)?;
+            let index = |(column, row)| u64::from(row) * u64::from(rect.width) + u64::from(column);
             paint.batch(Batch {
-                index: &index[..part.len()],
-                count: &escapes.map(|escape| escape.count)[part.clone()],
-                steps: &escapes.map(|escape| f64::from(escape.steps))[part.clone()],
-                magnitude: &escapes.map(|escape| escape.magnitude)[part],
+                index: &pixels.map(index).collect::<Vec<_>>(),
+                count: &escapes.iter().map(|escape| escape.count).collect::<Vec<_>>(),
+                steps: &escapes.iter().map(|escape| f64::from(escape.steps)).collect::<Vec<_>>(),
+                magnitude: &escapes.iter().map(|escape| escape.magnitude).collect::<Vec<_>>(),
             });
         }
     }

@@ -1,226 +1,193 @@
-//! Escapes of pixels, by their distances from the centre.
+//! Computes the iteration counts of pixels by perturbation.
 //!
-//! Neighbours stay near each other for most of their way, so they are followed together, with the same steps and leaps. One that escapes leaves
-//! the others. When some have to be compared to another point of the centre's orbit than the others, they become two groups.
+//! Each round advances every unfinished pixel: alone with an extended exponent while its delta is too small for f64, and otherwise
+//! in a vector group (see `lanes`). The remaining pixels are then packed into full groups for the next round.
 
 use super::Deep;
+use super::bla::Bla;
 use super::orbit::TINY;
-use super::steps::Leap;
 use super::wide::Wide;
 use crate::Cancel;
 use crate::mandelbrot::escape::reference::Escape;
 use crate::mandelbrot::escape::{self, Cancelled, SMOOTH_ESCAPE, SMOOTH_STEPS};
 use crate::simd::Simd;
 
-/// Neighbours that are followed together.
-pub(in crate::mandelbrot) const GROUP: usize = 8;
+/// The widest group of any instruction set.
+const MAX_GROUP: usize = 24;
 
-/// Steps or leaps between two looks at `cancel`.
-pub(in crate::mandelbrot) const TURNS_PER_LOOK: u32 = 1 << 16;
-
-/// How much nearer to 0 than to the centre's orbit others have to be nearly, as a factor of |z|², to be compared to its beginning with one
-/// that has to be.
-pub(in crate::mandelbrot) const NEARLY: f64 = 16.0;
+/// Maximum number of iterations between two checks of `cancel`, not counting those that one BLA step skips.
+pub(in crate::mandelbrot) const ITERATIONS_PER_CHECK: usize = 1 << 18;
 
 /// The square of [`TINY`].
 pub(in crate::mandelbrot) const TINY_SQUARED: f64 = TINY * TINY;
 
-/// Neighbours that are on the same way.
-#[derive(Clone)]
-struct Group {
-    /// Numbers of the pixels. Behind them are copies of the first.
-    pixels: [usize; GROUP],
-    length: usize,
-    /// Distances from the centre's orbit.
-    z: [Wide; GROUP],
-    /// Distances from the centre.
-    c: [Wide; GROUP],
-    /// Steps so far.
-    count: u32,
-    /// Point of the centre's orbit to which they are compared.
-    point: usize,
+/// An unfinished pixel.
+struct Pixel {
+    /// Position in the caller's list.
+    id: usize,
+    /// Delta from the reference orbit.
+    z: Wide,
+    /// Delta from the center.
+    c: Wide,
+    /// Index into the reference orbit.
+    index: usize,
+    count: u64,
+    /// Brent's cycle detection: `z` and `index` after the last power of two of `visits`.
+    saved: (Wide, usize),
+    visits: u32,
 }
 
-/// Neighbours in numbers of 64 bits, for the instruction sets to follow.
-pub(in crate::mandelbrot) struct Near {
+/// Pixels in the layout of the vector loop.
+#[derive(Default)]
+pub(in crate::mandelbrot) struct Group {
     pub(in crate::mandelbrot) length: usize,
-    pub(in crate::mandelbrot) x: [f64; GROUP],
-    pub(in crate::mandelbrot) y: [f64; GROUP],
-    pub(in crate::mandelbrot) re: [f64; GROUP],
-    pub(in crate::mandelbrot) im: [f64; GROUP],
-    pub(in crate::mandelbrot) count: u32,
-    pub(in crate::mandelbrot) point: usize,
+    /// Delta from the reference orbit.
+    pub(in crate::mandelbrot) x: [f64; MAX_GROUP],
+    pub(in crate::mandelbrot) y: [f64; MAX_GROUP],
+    /// Delta from the center.
+    pub(in crate::mandelbrot) re: [f64; MAX_GROUP],
+    pub(in crate::mandelbrot) im: [f64; MAX_GROUP],
+    /// Index into the reference orbit.
+    pub(in crate::mandelbrot) index: [f64; MAX_GROUP],
+    /// The iteration count minus the index.
+    pub(in crate::mandelbrot) base: [f64; MAX_GROUP],
+    /// The lanes that have escaped, as bits.
+    pub(in crate::mandelbrot) escaped: u64,
+    /// The lanes that have reached the limit or a cycle, as bits.
+    pub(in crate::mandelbrot) inside: u64,
 }
 
-/// Reason why a group isn't followed any further.
-pub(in crate::mandelbrot) enum End {
-    /// The limit was reached.
-    Limit,
-    /// These have escaped.
-    Escaped(u64),
-    /// These have to be compared to the beginning of the centre's orbit, and the others not.
-    Parted(u64),
-    /// The distances became too small for f64.
-    Tiny,
+impl Pixel {
+    /// Records the current state, and returns true if the pixel has been in it before.
+    fn repeats(&mut self) -> bool {
+        let repeats = self.visits > 0 && (self.z, self.index) == self.saved;
+        self.visits += 1;
+        if self.visits.is_power_of_two() {
+            self.saved = (self.z, self.index);
+        }
+        repeats
+    }
 }
 
 impl Group {
-    /// Returns a group of those that are named by bits.
-    fn only(&self, lanes: u64) -> Self {
-        let mut from = [0; GROUP];
-        let mut length = 0;
-        for lane in (0..self.length).filter(|lane| lanes >> lane & 1 == 1) {
-            from[length] = lane;
-            length += 1;
+    fn of(pixels: &[Pixel]) -> Self {
+        let mut group = Self { length: pixels.len(), ..Self::default() };
+        for (lane, pixel) in pixels.iter().enumerate() {
+            (group.x[lane], group.y[lane]) = pixel.z.parts();
+            (group.re[lane], group.im[lane]) = pixel.c.parts();
+            group.index[lane] = pixel.index as f64;
+            group.base[lane] = pixel.count as f64 - pixel.index as f64;
         }
-        let first = from[0];
-        from[length..].fill(first);
-        let (pixels, z, c) =
-            (from.map(|lane| self.pixels[lane]), from.map(|lane| self.z[lane]), from.map(|lane| self.c[lane]));
-        Self { pixels, length, z, c, ..*self }
+        group
     }
 }
 
 impl Deep {
-    /// Computes the escapes of neighbours at these distances from the centre. Only so many are wanted, and the others are copies.
+    /// Computes the pixels at these offsets from the center. This is fastest if consecutive pixels are close to each other.
     pub(in crate::mandelbrot) fn escapes(
         &self,
         simd: Simd,
-        c: [Wide; GROUP],
-        length: usize,
+        offsets: impl IntoIterator<Item = Wide>,
         limit: u32,
         cancel: &Cancel,
-    ) -> Result<[Escape; GROUP], Cancelled> {
-        let mut escapes = [Escape { count: limit, steps: limit, magnitude: 0.0 }; GROUP];
-        // The first step leads from 0 to c.
-        let pixels = std::array::from_fn(|pixel| pixel);
-        let mut groups = vec![Group { pixels, length, z: c, c, count: 1, point: 1 }];
-        while let Some(mut group) = groups.pop() {
-            if group.length == 0 {
+    ) -> Result<Vec<Escape>, Cancelled> {
+        // The first iteration leads from 0 to c.
+        let start = |(id, c)| Pixel { id, z: c, c, index: 1, count: 1, saved: (c, 0), visits: 0 };
+        let mut pixels: Vec<Pixel> = offsets.into_iter().enumerate().map(start).collect();
+        let mut escapes = vec![Escape { count: limit, steps: limit, magnitude: 0.0 }; pixels.len()];
+        let mut finished = vec![false; pixels.len()];
+        while !pixels.is_empty() {
+            pixels.retain_mut(|pixel| !finished[pixel.id] && self.iterate_tiny(pixel, limit, cancel));
+            for pixels in pixels.chunks_mut(escape::deep_group_width(simd)) {
+                let mut group = Group::of(pixels);
+                escape::iterate_deep_group(simd, self, &mut group, limit, cancel)?;
+                for (lane, pixel) in pixels.iter_mut().enumerate() {
+                    pixel.z = Wide::new(group.x[lane], group.y[lane], 0);
+                    pixel.index = group.index[lane] as usize;
+                    pixel.count = (group.base[lane] + group.index[lane]) as u64;
+                    finished[pixel.id] = (group.escaped | group.inside) >> lane & 1 == 1;
+                    if group.escaped >> lane & 1 == 1 {
+                        escapes[pixel.id] = self.smoothed(pixel);
+                    }
+                }
+            }
+        }
+        if cancel.is_set() { Err(Cancelled) } else { Ok(escapes) }
+    }
+
+    /// Iterates a pixel while its delta is too small for f64. Returns false if it is inside the set, or if `cancel` is set.
+    fn iterate_tiny(&self, pixel: &mut Pixel, limit: u32, cancel: &Cancel) -> bool {
+        let (last, cycle) = self.end();
+        // A pixel may alternate between this loop and the vector loop, so that neither sees a whole cycle.
+        if pixel.z.size() < TINY && pixel.repeats() {
+            return false;
+        }
+        loop {
+            let size = pixel.z.size();
+            if size >= TINY {
+                return true;
+            }
+            if pixel.count >= u64::from(limit) || cancel.is_set() {
+                return false;
+            }
+            if let Some(restart) = self.restart(pixel, (last, cycle)) {
+                (pixel.z, pixel.index) = restart;
+                if pixel.repeats() {
+                    return false;
+                }
                 continue;
             }
-            match self.follow(simd, &mut group, limit, cancel)? {
-                End::Escaped(lanes) => {
-                    for lane in (0..group.length).filter(|lane| lanes >> lane & 1 == 1) {
-                        escapes[group.pixels[lane]] = self.colour(&group, lane);
-                    }
-                    groups.push(group.only(!lanes));
-                }
-                End::Parted(lanes) => {
-                    let mut nearer = group.only(lanes);
-                    nearer.z = nearer.z.map(|z| self.orbit.wide(group.point).plus(z));
-                    nearer.point = 0;
-                    groups.extend([group.only(!lanes), nearer]);
-                }
-                End::Limit | End::Tiny => {}
-            }
-        }
-        Ok(escapes)
-    }
-
-    /// Computes the escape of one point.
-    pub(in crate::mandelbrot) fn escape(&self, c: Wide, limit: u32, cancel: &Cancel) -> Result<Escape, Cancelled> {
-        let [escape, ..] = self.escapes(Simd::chosen(), [c; GROUP], 1, limit, cancel)?;
-        Ok(escape)
-    }
-
-    fn follow(&self, simd: Simd, group: &mut Group, limit: u32, cancel: &Cancel) -> Result<End, Cancelled> {
-        loop {
-            if let Some(end) = self.follow_tiny(group, limit) {
-                return Ok(end);
-            }
-            let part =
-                |of: &[Wide; GROUP], imaginary: bool| of.map(|z| if imaginary { z.parts().1 } else { z.parts().0 });
-            let Group { z, c, count, point, length, .. } = &mut *group;
-            let mut near = Near {
-                length: *length,
-                x: part(z, false),
-                y: part(z, true),
-                re: part(c, false),
-                im: part(c, true),
-                count: *count,
-                point: *point,
+            let (z, c) = (pixel.z, pixel.c);
+            let bla = self.blas_from(pixel.index).take_while(|(bla, _)| size < bla.radius).last();
+            let (z, length) = match bla {
+                Some((bla, length)) => (bla.apply(z, c), length),
+                None => (self.orbit.wide(pixel.index).scaled(1).plus(z).product(z).plus(c), 1),
             };
-            let end = escape::follow_neighbours(simd, self, &mut near, limit, cancel)?;
-            // The copies may not have been followed.
-            let from = |lane: usize| if lane < *length { lane } else { 0 };
-            *z = std::array::from_fn(|lane| Wide::new(near.x[from(lane)], near.y[from(lane)], 0));
-            (*count, *point) = (near.count, near.point);
-            if !matches!(end, End::Tiny) {
-                return Ok(end);
-            }
+            (pixel.z, pixel.index, pixel.count) = (z, pixel.index + length, pixel.count + length as u64);
         }
     }
 
-    /// Follows distances that may be too small for f64, until they no longer are.
-    fn follow_tiny(&self, group: &mut Group, limit: u32) -> Option<End> {
-        let Group { z, c, count, point, .. } = group;
-        // As in `neighbours`.
-        let (mut saved, mut returns) = ((*z, *point), 0_u32);
-        while *count < limit {
-            let size = z.iter().fold(0.0, |size: f64, z| size.max(z.size()));
-            if size >= TINY {
-                return None;
-            }
-            if let Some((leap, steps)) = self.leaps.longest(*point, limit - *count, |radius| size < radius) {
-                let Leap { a, b, q, s, .. } = leap;
-                z.iter_mut().zip(&*c).for_each(|(z, c)| {
-                    let w = z.times(a[0], a[1]);
-                    let bend = Wide::new(q[0], q[1], 0).plus(w.times(s[0], s[1]));
-                    *z = w.plus(w.product(w).product(bend)).plus(c.times(b[0], b[1]));
-                });
-                *count += steps;
-                *point += steps as usize;
-            } else {
-                let reference = self.orbit.wide(*point).times(2.0, 0.0);
-                z.iter_mut().zip(&*c).for_each(|(z, c)| *z = reference.plus(*z).product(*z).plus(*c));
-                *count += 1;
-                *point += 1;
-            }
-            let before = *point;
-            if let Some(start) = self.orbit.cycle.filter(|_| before == self.orbit.last()) {
-                *point = start;
-            }
-            let whole = z.map(|z| self.orbit.wide(*point).plus(z));
-            let nearer = |lane: usize| u64::from(whole[lane].is_nearer(z[lane])) << lane;
-            let nearer = (0..GROUP).map(nearer).sum::<u64>();
-            if nearer == (1 << GROUP) - 1 || *point == self.orbit.last() {
-                (*z, *point) = (whole, 0);
-            } else if nearer > 0 {
-                return Some(End::Parted(nearer));
-            }
-            if *point < before {
-                if returns > 0 && (*z, *point) == saved {
-                    return Some(End::Limit);
-                }
-                returns += 1;
-                if returns.is_power_of_two() {
-                    saved = (*z, *point);
-                }
-            }
+    /// Returns the new delta and index of a pixel with a tiny delta, if it has to return to an earlier point of the reference orbit.
+    fn restart(&self, pixel: &Pixel, (last, cycle): (usize, Option<usize>)) -> Option<(Wide, usize)> {
+        let [re, im] = self.orbit.points[pixel.index];
+        if pixel.index != last && re.abs().max(im.abs()) > 4.0 * TINY {
+            return None;
         }
-        Some(End::Limit)
+        let sum = self.orbit.wide(pixel.index).plus(pixel.z);
+        match cycle {
+            _ if sum.is_nearer(pixel.z) => Some((sum, 0)),
+            _ if pixel.index != last => None,
+            Some(start) => Some((pixel.z, start)),
+            None => Some((sum, 0)),
+        }
     }
 
-    /// Points of the centre's orbit, the number of the last one, and that of the earlier one at the same place, if there is one.
+    /// The points of the reference orbit.
     #[inline(always)]
-    pub(in crate::mandelbrot) fn points(&self) -> (&[[f64; 2]], usize, Option<usize>) {
-        (&self.orbit.points, self.orbit.last(), self.orbit.cycle)
+    pub(in crate::mandelbrot) fn points(&self) -> &[[f64; 2]] {
+        &self.orbit.points
     }
 
-    /// Returns the longest leap from a point for distances of which this is the largest, squared, and its number of steps.
+    /// Returns the last index that pixels reach, and the earlier index with the same point if the orbit is periodic.
     #[inline(always)]
-    pub(in crate::mandelbrot) fn leap(&self, point: usize, distance: f64, most: u32) -> Option<(&Leap, u32)> {
-        self.leaps.longest(point, most, |radius| distance < radius * radius)
+    pub(in crate::mandelbrot) fn end(&self) -> (usize, Option<usize>) {
+        let last = self.blas.last_index;
+        (last, self.orbit.cycle.filter(|_| last == self.orbit.last()))
     }
 
-    /// Goes on after an escape, for colours.
-    fn colour(&self, group: &Group, lane: usize) -> Escape {
-        let [[x, y], center] = [group.point, 1].map(|point| self.orbit.points[point]);
-        let (z, c, count) = (group.z[lane].parts(), group.c[lane].parts(), group.count);
+    /// Returns the BLA steps that start at an index, with their lengths, from the shortest to the longest.
+    #[inline(always)]
+    pub(in crate::mandelbrot) fn blas_from(&self, index: usize) -> impl Iterator<Item = (&Bla, usize)> {
+        self.blas.starting_at(index)
+    }
+
+    /// Iterates an escaped pixel a little further, for smooth colors.
+    fn smoothed(&self, pixel: &Pixel) -> Escape {
+        let [[x, y], center] = [pixel.index, 1].map(|index| self.orbit.points[index]);
+        let (z, c, count) = (pixel.z.parts(), pixel.c.parts(), pixel.count as u32);
         let (mut x, mut y, re, im) = (x + z.0, y + z.1, center[0] + c.0, center[1] + c.1);
         let mut steps = count;
-        while steps < count + SMOOTH_STEPS && x * x + y * y <= SMOOTH_ESCAPE {
+        while steps < count.saturating_add(SMOOTH_STEPS) && x * x + y * y <= SMOOTH_ESCAPE {
             (x, y) = (x * x - y * y + re, 2.0 * x * y + im);
             steps += 1;
         }

@@ -1,7 +1,9 @@
 //! Complex numbers with an exponent of their own: f64 ends at 1e-308, and pictures go deeper.
 
+use serde::{Deserialize, Serialize};
+
 /// (re + im·i) · 2^exponent. The larger part is at least 1 and less than 2, or both are 0.
-#[derive(Debug, Clone, Copy, PartialEq)]
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Wide {
     re: f64,
     im: f64,
@@ -13,6 +15,7 @@ const MOST_PLACES: i32 = 120;
 
 impl Wide {
     pub(super) const ZERO: Self = Self { re: 0.0, im: 0.0, exponent: i32::MIN / 4 };
+    pub(super) const ONE: Self = Self { re: 1.0, im: 0.0, exponent: 0 };
 
     /// Makes a number of parts that are 0 or well within the range of f64.
     pub(super) fn new(re: f64, im: f64, exponent: i32) -> Self {
@@ -25,7 +28,7 @@ impl Wide {
         Self { re: re * scale, im: im * scale, exponent: exponent + places }
     }
 
-    pub(super) fn is_positive(self) -> bool {
+    pub(in crate::mandelbrot) fn is_positive(self) -> bool {
         self.re > 0.0
     }
 
@@ -50,7 +53,6 @@ impl Wide {
     }
 
     /// Splits the number into its real and its imaginary part.
-    #[cfg(test)]
     pub(super) fn split(self) -> [Self; 2] {
         [self.re, self.im].map(|part| Self::new(part, 0.0, self.exponent))
     }
@@ -60,7 +62,7 @@ impl Wide {
     }
 
     /// The real and the imaginary part. What is too small for f64 is 0.
-    pub(super) fn parts(self) -> (f64, f64) {
+    pub(in crate::mandelbrot) fn parts(self) -> (f64, f64) {
         if self.exponent < -1022 {
             return (0.0, 0.0);
         }
@@ -85,19 +87,41 @@ impl Wide {
 
     /// Returns the number times this power of 2.
     pub(in crate::mandelbrot) fn scaled(self, exponent: i32) -> Self {
-        Self { exponent: self.exponent + exponent, ..self }
+        Self { exponent: (self.exponent + exponent).max(Self::ZERO.exponent), ..self }
     }
 
     pub(in crate::mandelbrot) fn times(self, re: f64, im: f64) -> Self {
         Self::new(self.re * re - self.im * im, self.re * im + self.im * re, self.exponent)
     }
 
-    pub(super) fn product(self, other: Self) -> Self {
+    pub(in crate::mandelbrot) fn product(self, other: Self) -> Self {
         let product = self.times(other.re, other.im);
-        Self { exponent: product.exponent + other.exponent, ..product }
+        product.scaled(other.exponent)
     }
 
-    pub(super) fn plus(self, other: Self) -> Self {
+    /// Returns 1 divided by this number, which must not be 0.
+    pub(in crate::mandelbrot) fn inverse(self) -> Self {
+        let square = self.re * self.re + self.im * self.im;
+        Self::new(self.re / square, -self.im / square, -self.exponent)
+    }
+
+    /// Returns the absolute value.
+    pub(in crate::mandelbrot) fn abs(self) -> Self {
+        Self::new((self.re * self.re + self.im * self.im).sqrt(), 0.0, self.exponent)
+    }
+
+    /// Returns the angle from the positive real axis, in radians.
+    pub(in crate::mandelbrot) fn angle(self) -> f64 {
+        libm::atan2(self.im, self.re)
+    }
+
+    /// Formats a positive real number with six significant digits.
+    pub(in crate::mandelbrot) fn to_decimal(self) -> String {
+        let logarithm = libm::log10(self.re) + f64::from(self.exponent) * std::f64::consts::LOG10_2;
+        format!("{:.5}e{}", libm::exp10(logarithm - logarithm.floor()), logarithm.floor())
+    }
+
+    pub(in crate::mandelbrot) fn plus(self, other: Self) -> Self {
         let (large, small) = if self.exponent >= other.exponent { (self, other) } else { (other, self) };
         let places = large.exponent - small.exponent;
         if places > MOST_PLACES {

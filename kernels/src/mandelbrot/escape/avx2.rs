@@ -2,9 +2,9 @@
 
 use std::arch::asm;
 use std::arch::x86_64::{
-    __m256d, _CMP_EQ_OQ, _CMP_LE_OQ, _mm_cvtsd_f64, _mm_max_pd, _mm_max_sd, _mm_unpackhi_pd, _mm256_add_pd,
+    __m256d, _CMP_EQ_OQ, _CMP_LE_OQ, _mm_cvtsd_f64, _mm_min_pd, _mm_min_sd, _mm_unpackhi_pd, _mm256_add_pd,
     _mm256_and_pd, _mm256_andnot_pd, _mm256_blendv_pd, _mm256_castpd_ps, _mm256_castpd256_pd128, _mm256_castps_pd,
-    _mm256_cmp_pd, _mm256_extractf128_pd, _mm256_fmadd_pd, _mm256_loadu_pd, _mm256_loadu_si256, _mm256_max_pd,
+    _mm256_cmp_pd, _mm256_extractf128_pd, _mm256_fmadd_pd, _mm256_fnmadd_pd, _mm256_loadu_pd, _mm256_loadu_si256,
     _mm256_min_pd, _mm256_movemask_pd, _mm256_mul_pd, _mm256_or_pd, _mm256_permutevar8x32_ps, _mm256_set1_pd,
     _mm256_storeu_pd, _mm256_sub_pd,
 };
@@ -13,7 +13,7 @@ engine!(#[target_feature(enable = "avx2,fma,bmi1,bmi2,popcnt")]);
 finish!(#[target_feature(enable = "avx2,fma,bmi1,bmi2,popcnt")]);
 trap!(#[target_feature(enable = "avx2,fma,bmi1,bmi2,popcnt")]);
 early!(#[target_feature(enable = "avx2,fma,bmi1,bmi2,popcnt")]);
-neighbours!(#[target_feature(enable = "avx2,fma,bmi1,bmi2,popcnt")]);
+lanes!(3, #[target_feature(enable = "avx2,fma,bmi1,bmi2,popcnt")]);
 
 /// Points of a vector.
 const LANES: usize = 4;
@@ -72,24 +72,25 @@ fn multiply_add(a: Vector, b: Vector, c: Vector) -> Vector {
     _mm256_fmadd_pd(a, b, c)
 }
 
+/// c − a·b, rounded once.
+#[inline]
+#[target_feature(enable = "avx2,fma,bmi1,bmi2,popcnt")]
+fn subtract_product(c: Vector, a: Vector, b: Vector) -> Vector {
+    _mm256_fnmadd_pd(a, b, c)
+}
+
 #[inline]
 #[target_feature(enable = "avx2,fma,bmi1,bmi2,popcnt")]
 fn smaller(a: Vector, b: Vector) -> Vector {
     _mm256_min_pd(a, b)
 }
 
+/// The smallest of a vector's numbers.
 #[inline]
 #[target_feature(enable = "avx2,fma,bmi1,bmi2,popcnt")]
-fn larger(a: Vector, b: Vector) -> Vector {
-    _mm256_max_pd(a, b)
-}
-
-/// The largest of a vector's numbers.
-#[inline]
-#[target_feature(enable = "avx2,fma,bmi1,bmi2,popcnt")]
-fn largest_of(a: Vector) -> f64 {
-    let halves = _mm_max_pd(_mm256_castpd256_pd128(a), _mm256_extractf128_pd::<1>(a));
-    _mm_cvtsd_f64(_mm_max_sd(halves, _mm_unpackhi_pd(halves, halves)))
+fn smallest_of(a: Vector) -> f64 {
+    let halves = _mm_min_pd(_mm256_castpd256_pd128(a), _mm256_extractf128_pd::<1>(a));
+    _mm_cvtsd_f64(_mm_min_sd(halves, _mm_unpackhi_pd(halves, halves)))
 }
 
 #[inline]

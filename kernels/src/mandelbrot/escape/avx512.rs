@@ -4,14 +4,14 @@ use std::arch::asm;
 use std::arch::x86_64::{
     __m512d, __mmask8, _CMP_EQ_OQ, _CMP_LE_OQ, _CMP_NLE_UQ, _mm512_add_pd, _mm512_cmp_pd_mask, _mm512_fmadd_pd,
     _mm512_fnmadd_pd, _mm512_loadu_pd, _mm512_mask_blend_pd, _mm512_maskz_compress_pd, _mm512_maskz_expand_pd,
-    _mm512_max_pd, _mm512_min_pd, _mm512_mul_pd, _mm512_reduce_max_pd, _mm512_set1_pd, _mm512_storeu_pd, _mm512_sub_pd,
+    _mm512_min_pd, _mm512_mul_pd, _mm512_reduce_min_pd, _mm512_set1_pd, _mm512_storeu_pd, _mm512_sub_pd,
 };
 
 engine!(#[target_feature(enable = "avx512f,avx2,fma,bmi1,bmi2,popcnt")]);
 finish!(#[target_feature(enable = "avx512f,avx2,fma,bmi1,bmi2,popcnt")]);
 trap!(#[target_feature(enable = "avx512f,avx2,fma,bmi1,bmi2,popcnt")]);
 early!(#[target_feature(enable = "avx512f,avx2,fma,bmi1,bmi2,popcnt")]);
-neighbours!(#[target_feature(enable = "avx512f,avx2,fma,bmi1,bmi2,popcnt")]);
+lanes!(3, #[target_feature(enable = "avx512f,avx2,fma,bmi1,bmi2,popcnt")]);
 
 /// Points of a vector.
 const LANES: usize = 8;
@@ -66,17 +66,11 @@ fn smaller(a: Vector, b: Vector) -> Vector {
     _mm512_min_pd(a, b)
 }
 
+/// The smallest of a vector's numbers.
 #[inline]
 #[target_feature(enable = "avx512f,avx2,fma,bmi1,bmi2,popcnt")]
-fn larger(a: Vector, b: Vector) -> Vector {
-    _mm512_max_pd(a, b)
-}
-
-/// The largest of a vector's numbers.
-#[inline]
-#[target_feature(enable = "avx512f,avx2,fma,bmi1,bmi2,popcnt")]
-fn largest_of(a: Vector) -> f64 {
-    _mm512_reduce_max_pd(a)
+fn smallest_of(a: Vector) -> f64 {
+    _mm512_reduce_min_pd(a)
 }
 
 #[inline]

@@ -46,9 +46,9 @@ macro_rules! early {
         $(#[$features])*
         fn take_early_of<P: Paint>(engine: &mut Engine<'_, '_, P>, at: usize, length: usize) {
             let (feed, queue) = (&mut engine.feed, &mut engine.early.queue);
-            let (zero, mut re) = (Lanes([0.0; GROUP_LANES]), Lanes([0.0; GROUP_LANES]));
+            let [zero, mut re, mut im] = [(); 3].map(|()| Lanes([0.0; GROUP_LANES]));
             re.0[..length].copy_from_slice(&feed.re[at..at + length]);
-            let im = Lanes([feed.im; GROUP_LANES]);
+            im.0[..length].copy_from_slice(&feed.im[at..at + length]);
             let (mut x, mut y) = (vectors(&zero.0), vectors(&zero.0));
             iterate(&mut x, &mut y, (&re.0, &im.0), FIRST_BLOCK / 2);
             let middle = (x, y);
@@ -58,15 +58,17 @@ macro_rules! early {
                 let lanes_before = vector * LANES;
                 let real = EVERY_LANE & !(u64::MAX << length.saturating_sub(lanes_before).min(LANES));
                 let escaped = escaped >> lanes_before & real;
-                let (re, index) = (load(&re.0, lanes_before), load(&feed.index, at + lanes_before));
+                let (re, im) = (load(&re.0, lanes_before), load(&im.0, lanes_before));
+                let index = load(&feed.index, at + lanes_before);
                 store(packed(escaped, middle.0[vector]), &mut queue.middle[0], queue.length);
                 store(packed(escaped, middle.1[vector]), &mut queue.middle[1], queue.length);
                 store(packed(escaped, re), &mut queue.re, queue.length);
-                store(splat(feed.im), &mut queue.im, queue.length);
+                store(packed(escaped, im), &mut queue.im, queue.length);
                 store(packed(escaped, index), &mut queue.index, queue.length);
                 queue.length += escaped.count_ones() as usize;
                 let left = real & !escaped;
                 store(packed(left, re), &mut feed.re, feed.end);
+                store(packed(left, im), &mut feed.im, feed.end);
                 store(packed(left, index), &mut feed.index, feed.end);
                 feed.end += left.count_ones() as usize;
             }

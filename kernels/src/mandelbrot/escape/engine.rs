@@ -378,7 +378,7 @@ macro_rules! engine {
             put_into(x, at, mask, splat(0.0));
             put_into(y, at, mask, splat(0.0));
             put_into(&mut group.re, at, mask, spread(lanes, load(&feed.re, feed.start)));
-            put_into(&mut group.im, at, mask, splat(feed.im));
+            put_into(&mut group.im, at, mask, spread(lanes, load(&feed.im, feed.start)));
             put_into(&mut group.index, at, mask, spread(lanes, load(&feed.index, feed.start)));
             put_into(&mut group.born, at, mask, splat(now));
             feed.start += pixels;

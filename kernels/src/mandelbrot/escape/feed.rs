@@ -42,9 +42,8 @@ pub(super) struct Feed<'a> {
     pub(super) start: usize,
     pub(super) end: usize,
     pub(super) re: [f64; CHUNK + LARGEST_GROUP],
+    pub(super) im: [f64; CHUNK + LARGEST_GROUP],
     pub(super) index: [f64; CHUNK + LARGEST_GROUP],
-    /// Imaginary part of the ready pixels' row.
-    pub(super) im: f64,
     /// For each column, the period of the last pixel that was thought to be inside there; 0 if that has proved wrong, or if
     /// there was none.
     inside: Vec<u32>,
@@ -70,7 +69,7 @@ impl<'a> Feed<'a> {
             end,
             re: empty,
             index: empty,
-            im: 0.0,
+            im: empty,
             inside,
             suspects,
             given_back,
@@ -102,14 +101,14 @@ impl<'a> Feed<'a> {
         }
         let at = self.start;
         self.start += 1;
-        Some(Pixel { re: self.re[at], im: self.im, index: self.index[at] })
+        Some(Pixel { re: self.re[at], im: self.im[at], index: self.index[at] })
     }
 
     /// Makes a pixel ready that was given back, or some of the next ones. Returns false if there are none.
     #[inline(always)]
     pub(super) fn refill<P: Paint>(&mut self, paint: &mut P, cancel: &Cancel) -> Result<bool, Cancelled> {
         if let Some(pixel) = self.given_back.pop() {
-            (self.re[0], self.index[0], self.im) = (pixel.re, pixel.index, pixel.im);
+            (self.re[0], self.index[0], self.im[0]) = (pixel.re, pixel.index, pixel.im);
             (self.start, self.end) = (0, 1);
             return Ok(true);
         }
@@ -129,23 +128,23 @@ impl<'a> Feed<'a> {
         let length = (self.rect.width - self.column).min(CHUNK as u32) as usize;
         let left = self.rect.left + self.column;
         let first = u64::from(self.row) * u64::from(self.rect.width) + u64::from(self.column);
-        let im = self.grid.im(self.rect.top + self.row);
+        let (grid, row) = (*self.grid, self.rect.top + self.row);
         let periods = self.periods(length);
         let (mut kinds, mut any) = ([NORMAL; CHUNK], NORMAL);
-        for (i, (re, kind)) in self.re.iter_mut().zip(&mut kinds).enumerate().take(length) {
-            *re = self.grid.re(left + i as u32);
-            *kind = (u64::from(never_escapes(*re, im)) * INSIDE) | (u64::from(is_on_rim(*re, im)) * RIM);
+        for (i, ((re, im), kind)) in self.re.iter_mut().zip(&mut self.im).zip(&mut kinds).enumerate().take(length) {
+            (*re, *im) = grid.point(left + i as u32, row);
+            *kind = (u64::from(never_escapes(*re, *im)) * INSIDE) | (u64::from(is_on_rim(*re, *im)) * RIM);
             any |= *kind;
         }
         for (index, i) in self.index.iter_mut().zip(first..) {
             *index = f64::from_bits(i);
         }
-        (self.start, self.end, self.im) = (0, length, im);
+        (self.start, self.end) = (0, length);
         if any != NORMAL || periods.is_some() {
             let periods = periods.unwrap_or([0; CHUNK]);
             self.end = 0;
             for (i, (&kind, &period)) in kinds.iter().zip(&periods).enumerate().take(length) {
-                let (re, index) = (self.re[i], self.index[i]);
+                let (re, im, index) = (self.re[i], self.im[i], self.index[i]);
                 if kind & INSIDE != 0 {
                     paint.inside(index.to_bits());
                 } else if kind != NORMAL {
@@ -154,7 +153,7 @@ impl<'a> Feed<'a> {
                     self.inside[self.column as usize + i] = period;
                     self.suspects.push((Pixel { re, im, index }, period));
                 } else {
-                    (self.re[self.end], self.index[self.end]) = (re, index);
+                    (self.re[self.end], self.im[self.end], self.index[self.end]) = (re, im, index);
                     self.end += 1;
                 }
             }

@@ -30,7 +30,7 @@ mod tests;
 
 pub use crate::simd::Simd;
 
-use super::deep::{Deep, End, Near};
+use super::deep::{Deep, Group};
 use super::grid::{Grid, Rect};
 use crate::{Cancel, ComputeError};
 use feed::Feed;
@@ -132,15 +132,20 @@ pub fn compute<P: Paint>(
     with_set!(simd, run(feed, limit, paint, cancel))
 }
 
-/// Follows neighbours of a deep picture with an instruction set.
-pub(super) fn follow_neighbours(
+/// Returns the number of pixels that an instruction set iterates together by perturbation.
+pub(super) fn deep_group_width(simd: Simd) -> usize {
+    with_set!(simd, deep_group_width())
+}
+
+/// Iterates a group by perturbation until at most half of its pixels are left.
+pub(super) fn iterate_deep_group(
     simd: Simd,
     deep: &Deep,
-    near: &mut Near,
+    group: &mut Group,
     limit: u32,
     cancel: &Cancel,
-) -> Result<End, Cancelled> {
-    with_set!(simd, follow_neighbours(deep, near, limit, cancel))
+) -> Result<(), Cancelled> {
+    with_set!(simd, iterate_deep_group(deep, group, limit, cancel))
 }
 
 /// Makes steps of z <- z² + c without any test, on independent vectors: the iteration alone, as fast as the CPU can do

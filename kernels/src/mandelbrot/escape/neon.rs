@@ -2,15 +2,15 @@
 
 use std::arch::aarch64::{
     float64x2_t, uint64x2_t, vaddq_f64, vandq_u64, vbslq_f64, vceqq_f64, vcleq_f64, vcltq_f64, vcombine_u64,
-    vcreate_u64, vdupq_n_f64, vdupq_n_u64, vextq_f64, vfmaq_f64, vfmsq_f64, vgetq_lane_u64, vld1q_f64, vmaxq_f64,
-    vmaxvq_f64, vmulq_f64, vst1q_f64, vsubq_f64,
+    vcreate_u64, vdupq_n_f64, vdupq_n_u64, vextq_f64, vfmaq_f64, vfmsq_f64, vgetq_lane_u64, vld1q_f64, vminvq_f64,
+    vmulq_f64, vst1q_f64, vsubq_f64,
 };
 
 engine!(#[target_feature(enable = "neon")]);
 finish!(#[target_feature(enable = "neon")]);
 trap!(#[target_feature(enable = "neon")]);
 early!(#[target_feature(enable = "neon")]);
-neighbours!(#[target_feature(enable = "neon")]);
+lanes!(4, #[target_feature(enable = "neon")]);
 iterate!(#[target_feature(enable = "neon")]);
 
 /// Points of a vector.
@@ -67,17 +67,11 @@ fn smaller(a: Vector, b: Vector) -> Vector {
     vbslq_f64(vcltq_f64(a, b), a, b)
 }
 
+/// The smallest of a vector's numbers.
 #[inline]
 #[target_feature(enable = "neon")]
-fn larger(a: Vector, b: Vector) -> Vector {
-    vmaxq_f64(a, b)
-}
-
-/// The largest of a vector's numbers.
-#[inline]
-#[target_feature(enable = "neon")]
-fn largest_of(a: Vector) -> f64 {
-    vmaxvq_f64(a)
+fn smallest_of(a: Vector) -> f64 {
+    vminvq_f64(a)
 }
 
 #[inline]

@@ -5,7 +5,7 @@ finish!();
 trap!();
 early!();
 iterate!();
-neighbours!();
+lanes!(2,);
 
 /// Points of a vector.
 const LANES: usize = 4;
@@ -53,15 +53,10 @@ fn smaller(a: Vector, b: Vector) -> Vector {
     std::array::from_fn(|lane| if a[lane] < b[lane] { a[lane] } else { b[lane] })
 }
 
+/// The smallest of a vector's numbers.
 #[inline(always)]
-fn larger(a: Vector, b: Vector) -> Vector {
-    std::array::from_fn(|lane| if a[lane] > b[lane] { a[lane] } else { b[lane] })
-}
-
-/// The largest of a vector's numbers.
-#[inline(always)]
-fn largest_of(a: Vector) -> f64 {
-    a.into_iter().fold(a[0], |largest, value| if value > largest { value } else { largest })
+fn smallest_of(a: Vector) -> f64 {
+    a.into_iter().fold(a[0], |least, value| if value < least { value } else { least })
 }
 
 #[inline(always)]

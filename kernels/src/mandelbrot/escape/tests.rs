@@ -49,7 +49,8 @@ fn defined(grid: &Grid, rect: Rect, limit: u32) -> Painted {
     let mut points = Vec::new();
     for row in rect.top..rect.top + rect.height {
         for column in rect.left..rect.left + rect.width {
-            let point = reference::escape(grid.re(column), grid.im(row), limit, &Cancel::default()).unwrap();
+            let (re, im) = grid.point(column, row);
+            let point = reference::escape(re, im, limit, &Cancel::default()).unwrap();
             let escape = (point.count < limit).then(|| (point.steps, point.magnitude.to_bits()));
             points.push(Some((point.count, escape)));
         }

@@ -74,20 +74,28 @@ fn covers(all: u32, pixels: u32, scale: f64) -> Vec<Cover> {
     (0..pixels).map(cover).collect()
 }
 
-/// Returns a frame as films want it: brightness of each pixel, then both differences of colour for each four, as BT.709 has them.
-pub(super) fn yuv(frame: &[[u8; 3]], (columns, rows): (u32, u32)) -> Vec<u8> {
-    /// Parts of red, green and blue in 65536ths, and what is added.
-    const BRIGHTNESS: ([i32; 3], i32) = ([11966, 40254, 4064], 16);
-    const BLUE: ([i32; 3], i32) = ([-6596, -22189, 28784], 128);
-    const RED: ([i32; 3], i32) = ([28784, -26145, -2639], 128);
+/// A standard for converting RGB to luma and chroma.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Matrix {
+    Bt601,
+    Bt709,
+}
+
+/// Converts a frame to the planes of limited-range YUV 4:2:0.
+pub(super) fn yuv(frame: &[[u8; 3]], (columns, rows): (u32, u32), matrix: Matrix) -> Vec<u8> {
+    // The weights of red, green and blue, in 65536ths.
+    let [luma, blue, red] = match matrix {
+        Matrix::Bt601 => [[16829, 33039, 6416], [-9714, -19070, 28784], [28784, -24103, -4681]],
+        Matrix::Bt709 => [[11966, 40254, 4064], [-6596, -22189, 28784], [28784, -26145, -2639]],
+    };
     let value = |(parts, base): ([i32; 3], i32), rgb: [i32; 3], count: i32| {
         let sum: i32 = parts.iter().zip(rgb).map(|(part, value)| part * value).sum();
         ((sum + (32768 + (base << 16)) * count) / (count << 16)) as u8
     };
     let mut bytes = Vec::with_capacity(frame.len() * 3 / 2);
-    bytes.extend(frame.iter().map(|pixel| value(BRIGHTNESS, pixel.map(i32::from), 1)));
+    bytes.extend(frame.iter().map(|pixel| value((luma, 16), pixel.map(i32::from), 1)));
     let columns = columns as usize;
-    for difference in [BLUE, RED] {
+    for difference in [(blue, 128), (red, 128)] {
         for pair in 0..rows as usize / 2 {
             let (above, below) = frame[pair * 2 * columns..][..columns * 2].split_at(columns);
             bytes.extend(above.as_chunks::<2>().0.iter().zip(below.as_chunks::<2>().0).map(|(above, below)| {
@@ -118,7 +126,8 @@ mod tests {
 
     #[test]
     fn colours_of_films_are_those_of_the_standard() {
-        let yuv = |pixel| *yuv(&[pixel; 4], (2, 2)).last_chunk().expect("it has six bytes");
+        assert_eq!(yuv(&[[255, 0, 0]; 4], (2, 2), Matrix::Bt601), [81, 81, 81, 81, 90, 240]);
+        let yuv = |pixel| *yuv(&[pixel; 4], (2, 2), Matrix::Bt709).last_chunk().expect("it has six bytes");
         assert_eq!([yuv([0; 3]), yuv([255; 3])], [[16, 128, 128], [235, 128, 128]]);
         assert_eq!([yuv([255, 0, 0]), yuv([0, 0, 255])], [[63, 102, 240], [32, 240, 118]]);
     }

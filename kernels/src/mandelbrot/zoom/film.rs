@@ -1,19 +1,19 @@
-//! A film's parameters and plan.
+//! A film's parameters.
 
 use std::io;
 use std::ops::Range;
+use std::sync::Arc;
 
-use super::cut::yuv;
-use super::sink::FilmSink;
-use super::{Course, FILM, FRAMES, SPREAD};
-use crate::mandelbrot::deep::{BYTES_PER_STEP, Decimal, Orbit, Place};
+use super::Course;
+use super::cut::{Matrix, yuv};
+use crate::mandelbrot::deep::{Decimal, Orbit, Place};
 use crate::mandelbrot::palettes::Palette;
 use crate::mandelbrot::params::Params;
 use crate::mandelbrot::ramp::Ramp;
 use crate::mandelbrot::tile::RGB_BYTES;
 use crate::mandelbrot::tiles::Tiling;
 use crate::picture::small;
-use crate::{Cancel, ComputeError, Outputs, Plan, Results, Sink};
+use crate::{Cancel, ComputeError, Results};
 
 /// The first bytes of the encoded parameters, for each [`Format`].
 const MAGIC_V2: &str = "ZOM2";
@@ -22,13 +22,9 @@ const MAGIC_V3: &str = "ZOM3";
 const MOST_BYTES: u64 = 64 << 20;
 /// Bytes of the length of a frame in a task's result.
 const LENGTH_BYTES: usize = 4;
-/// Bytes of a key's pixel while frames are cut from it, and of a row's.
-const KEY_PIXEL_BYTES: u64 = RGB_BYTES + 6;
 /// Pixels of a key for each of its narrowest frame, across and down. With one for each, a frame that has a key of its own would be grainier
 /// than others.
 const FINENESS: f64 = 1.125;
-/// Memory that a computation takes beside its pictures.
-const COMPUTE_BYTES: u64 = 2 << 20;
 
 /// The middle of all frames, and the width of the first one, as they were typed.
 #[derive(Debug, Clone, PartialEq)]
@@ -57,17 +53,17 @@ impl Middle {
 /// before and after an upgrade match.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Format {
-    /// Colours follow the square root of the iteration count, and frames are uncompressed.
+    /// Colours follow the square root of the iteration count, and frames are uncompressed BT.709.
     V2,
     /// Colours follow a ramp, and each frame is its length (u32, little-endian) followed by a PNG image.
-    V3(Ramp),
+    V3(Ramp, Matrix),
 }
 
 /// All that a host needs to compute any frame.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Film {
     /// The last frame.
-    last: Params,
+    pub(super) last: Params,
     pub(super) course: Course,
     format: Format,
     fps: u32,
@@ -93,12 +89,21 @@ impl Film {
         film
     }
 
+    /// Converts a frame to the video's YUV planes.
+    pub(super) fn yuv(&self, frame: &[[u8; 3]]) -> Vec<u8> {
+        yuv(frame, self.size(), if let Format::V3(_, matrix) = self.format { matrix } else { Matrix::Bt709 })
+    }
+
     pub(super) fn size(&self) -> (u32, u32) {
         self.last.tiling.size
     }
 
     pub(super) fn fps(&self) -> u32 {
         self.fps
+    }
+
+    pub(super) fn tasks(&self) -> u32 {
+        self.tasks.len() as u32
     }
 
     pub(super) fn frames(&self, task: u32) -> Range<u32> {
@@ -110,12 +115,12 @@ impl Film {
     }
 
     /// Bytes of a frame in a film.
-    fn yuv_bytes(&self) -> u64 {
+    pub(super) fn yuv_bytes(&self) -> u64 {
         self.pixels() * 3 / 2
     }
 
     /// The most bytes of a frame in a task's result.
-    fn frame_bytes(&self) -> u64 {
+    pub(super) fn frame_bytes(&self) -> u64 {
         let (columns, rows) = (u64::from(self.size().0), u64::from(self.size().1));
         let file = if self.has_frames { (rows, columns * RGB_BYTES) } else { (rows * 3 / 2, columns) };
         LENGTH_BYTES as u64 + small::most_bytes(file.0, file.1)
@@ -129,7 +134,7 @@ impl Film {
 
     /// Appends a frame to a task's result.
     pub(super) fn pack(&self, frame: &[[u8; 3]], result: &mut Vec<u8>) -> io::Result<()> {
-        let pixels = if self.has_frames { frame.as_flattened() } else { &yuv(frame, self.size()) };
+        let pixels = if self.has_frames { frame.as_flattened() } else { &self.yuv(frame) };
         if self.format == Format::V2 {
             result.extend(pixels);
             return Ok(());
@@ -167,7 +172,7 @@ impl Film {
     /// Returns what the film needs of a frame's picture.
     pub(super) fn yuv_of(&self, picture: &[u8]) -> io::Result<Vec<u8>> {
         match self.has_frames {
-            true => Ok(yuv(small::read(picture, self.pixels() * RGB_BYTES)?.as_chunks().0, self.size())),
+            true => Ok(self.yuv(small::read(picture, self.pixels() * RGB_BYTES)?.as_chunks().0)),
             false => small::read(picture, self.yuv_bytes()),
         }
     }
@@ -191,7 +196,7 @@ impl Film {
             from_count: Some(0),
             ..self.last.clone()
         };
-        if picture.is_too_narrow() {
+        if picture.is_too_narrow() || picture.needs_perturbation() && self.format != Format::V2 {
             picture.deep = Some(self.middle.place(picture.points().0, (number / 2, rest))?);
         }
         picture.check().map_err(|error| error.to_string())?;
@@ -199,30 +204,34 @@ impl Film {
     }
 
     /// Computes the orbit of the middle, as exactly as the last frame needs it.
-    pub(super) fn orbit(&self, cancel: &Cancel) -> Result<Orbit, ComputeError> {
+    pub(super) fn orbit(&self, known: Option<Arc<Orbit>>, cancel: &Cancel) -> Result<Arc<Orbit>, ComputeError> {
         let place = self.middle.end(self.size(), self.course.octaves);
         let place = place.map_err(|reason| ComputeError::BadParams { reason })?;
-        Ok(place.orbit(self.last.iterations, cancel)?)
+        Ok(place.orbit(known, self.last.orbit_length(self.last.iterations), cancel)?)
     }
 
     pub(super) fn palette(&self) -> Palette {
-        Palette::of_film(&self.last.colours, self.ramp().cloned())
+        Palette::of_film(&self.last.colours, self.last.mapping, self.ramp().cloned())
     }
 
-    fn ramp(&self) -> Option<&Ramp> {
+    pub(super) fn ramp(&self) -> Option<&Ramp> {
         match &self.format {
             Format::V2 => None,
-            Format::V3(ramp) => Some(ramp),
+            Format::V3(ramp, _) => Some(ramp),
         }
     }
 
     /// Writes the parameters: a line of text, then those of the last frame.
-    fn encode(&self) -> Vec<u8> {
+    pub(super) fn encode(&self) -> Vec<u8> {
         let Self { course: Course { octaves, frames, is_soft }, fps, middle, has_film, has_frames, .. } = self;
         let Middle { from, center } = middle;
         let octaves = octaves.to_bits();
         let line = format!("{octaves} {frames} {is_soft} {fps} {has_film} {has_frames} {from} {center}\n");
-        let header = self.ramp().map_or_else(|| MAGIC_V2.to_owned(), |ramp| format!("{MAGIC_V3}{ramp} "));
+        let header = match &self.format {
+            Format::V2 => MAGIC_V2.to_owned(),
+            Format::V3(ramp, Matrix::Bt601) => format!("{MAGIC_V3}{ramp} 601 "),
+            Format::V3(ramp, Matrix::Bt709) => format!("{MAGIC_V3}{ramp} 709 "),
+        };
         [header.as_bytes(), line.as_bytes(), &self.last.encode()].concat()
     }
 
@@ -235,7 +244,12 @@ impl Film {
                 Some(line) => (Format::V2, line),
                 None => {
                     let (ramp, line) = line.strip_prefix(MAGIC_V3)?.split_once(' ')?;
-                    (Format::V3(ramp.parse().ok()?), line)
+                    let (matrix, line) = match line.split_once(' ')? {
+                        ("601", line) => (Matrix::Bt601, line),
+                        ("709", line) => (Matrix::Bt709, line),
+                        _ => return None,
+                    };
+                    (Format::V3(ramp.parse().ok()?, matrix), line)
                 }
             };
             let words: Vec<&str> = line.splitn(8, ' ').collect();
@@ -261,81 +275,19 @@ impl Film {
     }
 }
 
-impl Plan for Film {
-    fn params(&self) -> Vec<u8> {
-        self.encode()
-    }
-
-    fn tasks(&self) -> u32 {
-        self.tasks.len() as u32
-    }
-
-    fn describe(&self, task: u32) -> String {
-        let frames = self.frames(task);
-        let (half, _) = self.course.place(frames.start);
-        format!("{task}\tframes {} to {}\tzoom 2^{}", frames.start + 1, frames.end, f64::from(half) / 2.0)
-    }
-
-    fn result_bytes(&self, task: u32) -> u64 {
-        self.frames(task).len() as u64 * self.frame_bytes()
-    }
-
-    fn task_memory_bytes(&self) -> u64 {
-        let (columns, rows) = self.key_size(0.0);
-        let orbit = if self.last.deep.is_some() { BYTES_PER_STEP * u64::from(self.last.iterations) } else { 0 };
-        let key = u64::from(columns) * u64::from(rows) * KEY_PIXEL_BYTES;
-        let frames = (0..self.tasks()).map(|task| self.result_bytes(task)).max().unwrap_or_default();
-        frames + key + self.pixels() * RGB_BYTES + orbit + COMPUTE_BYTES
-    }
-
-    fn smaller_tasks_hint(&self) -> &'static str {
-        "use a smaller --size"
-    }
-
-    fn smaller_batch_hint(&self) -> &'static str {
-        "use a smaller --size or fewer --seconds"
-    }
-
-    fn output_bytes(&self) -> Vec<(&'static str, u64)> {
-        let frames = u64::from(self.course.frames);
-        // An encoded film has at most a tenth of its bytes.
-        let film = (FILM, frames * self.yuv_bytes() / 10);
-        let pictures = (FRAMES, frames * self.frame_bytes());
-        [(self.has_film, film), (self.has_frames, pictures)]
-            .into_iter()
-            .filter_map(|(has, of)| has.then_some(of))
-            .collect()
-    }
-
-    fn frames_per_second(&self) -> Option<u32> {
-        Some(self.fps)
-    }
-
-    fn frames(&self) -> Option<u32> {
-        Some(self.course.frames)
-    }
-
-    fn found(&self) -> Vec<(&'static str, String)> {
-        let spread = self.ramp().map(|ramp| (SPREAD, ramp.to_string()));
-        [("iterations", self.last.iterations.to_string())].into_iter().chain(spread).collect()
-    }
-
-    fn sink(&self, outputs: Box<dyn Outputs>) -> io::Result<Box<dyn Sink>> {
-        Ok(Box::new(FilmSink::new(self.clone(), outputs)?))
-    }
-}
-
 #[cfg(test)]
 pub(super) mod tests {
     use proptest::prelude::*;
 
-    use super::super::film;
+    use super::super::{FILM, FRAMES, plan};
     use super::*;
     use crate::Request;
 
     pub(in super::super) fn asked(options: &[(&str, &str)], outputs: &[&str]) -> Film {
         let options = options.iter().map(|&(name, value)| (name.to_owned(), value.to_owned())).collect();
-        film(&Request { options, outputs: outputs.iter().map(|&name| name.to_owned()).collect(), slots: 2 }).unwrap()
+        plan(&Request { options, outputs: outputs.iter().map(|&name| name.to_owned()).collect(), slots: 2 })
+            .unwrap()
+            .film
     }
 
     #[test]
@@ -352,7 +304,7 @@ pub(super) mod tests {
         let keys: Vec<Params> =
             (0..202).map(|number| film.picture((number, 1.0), film.key_size(1.0)).unwrap()).collect();
         let first_deep = keys.iter().position(|key| key.deep.is_some()).unwrap();
-        assert!((80..100).contains(&first_deep), "{first_deep}");
+        assert!((60..80).contains(&first_deep), "{first_deep}");
         assert!(keys[first_deep..].iter().all(|key| key.deep.is_some()));
         assert!(keys.windows(2).all(|keys| (keys[0].width / keys[1].width - std::f64::consts::SQRT_2).abs() < 1e-12));
     }
@@ -368,11 +320,27 @@ pub(super) mod tests {
     }
 
     #[test]
+    fn the_first_frame_shows_the_whole_set() {
+        for (view, rotate, size) in [("flake", "0", "64x36"), ("elephant", "0", "36x64"), ("spiral", "130", "64x36")] {
+            let options = [("view", view), ("rotate", rotate), ("size", size), ("to", "1e-3"), ("iterations", "25")];
+            let film = asked(&options, &[FILM]);
+            let (grid, (columns, rows)) = (film.picture((0, 1.0), film.size()).unwrap().grid(), film.size());
+            let edges = (0..columns)
+                .flat_map(|x| [(x, 0), (x, rows - 1)])
+                .chain((0..rows).flat_map(|y| [(0, y), (columns - 1, y)]));
+            for (re, im) in edges.map(|(x, y)| grid.point(x, y)) {
+                let escape = crate::mandelbrot::escape::reference::escape(re, im, 25, &Cancel::default()).unwrap();
+                assert!(escape.count < 12, "{view}: {re},{im}");
+            }
+        }
+    }
+
+    #[test]
     fn a_preview_has_fewer_frames_where_each_takes_longer() {
         let preview = |view| asked(&[("preview", ""), ("view", view)], &[FILM]);
         let [flake, dragon] = ["flake", "dragon"].map(preview);
         assert_eq!((flake.size(), flake.fps, dragon.fps), ((160, 90), 10, 1));
-        assert_eq!(Plan::frames(&dragon), Some(30));
+        assert_eq!(dragon.course.frames, 30);
     }
 
     proptest! {
@@ -382,7 +350,7 @@ pub(super) mod tests {
             let at = at % bytes.len();
             bytes[at] = value;
             if let Ok(film) = Film::decode(&bytes) {
-                prop_assert!(Plan::tasks(&film) > 0);
+                prop_assert!(film.tasks() > 0);
             }
         }
     }

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use super::cut::Key;
 use super::film::Film;
 use crate::mandelbrot::Tiles;
-use crate::mandelbrot::deep::{Deep, Orbit};
+use crate::mandelbrot::deep::{Deep, Orbit, Preloaded};
 use crate::mandelbrot::palettes::Palette;
-use crate::{Cancel, Compute, ComputeError, Plan, Prepared};
+use crate::{Cancel, Compute, ComputeError, Prepared};
 
 /// A film, loaded on a host.
 pub(super) struct Frames {
@@ -15,11 +15,12 @@ pub(super) struct Frames {
     palette: Arc<Palette>,
     /// Orbit of the middle, as exact as the last frame needs it.
     orbit: Prepared<Arc<Orbit>>,
+    preloaded: Preloaded,
 }
 
 impl Frames {
     pub(super) fn new(film: Film) -> Self {
-        Self { palette: Arc::new(film.palette()), film, orbit: Prepared::default() }
+        Self { palette: Arc::new(film.palette()), film, orbit: Prepared::default(), preloaded: Preloaded::default() }
     }
 
     /// Computes a picture's colours.
@@ -36,12 +37,16 @@ impl Frames {
     }
 
     fn orbit(&self, cancel: &Cancel) -> Result<Arc<Orbit>, ComputeError> {
-        let orbit = || Ok(Arc::new(self.film.orbit(cancel)?));
+        let orbit = || self.film.orbit(self.preloaded.take(), cancel);
         Ok(Arc::clone(&*self.orbit.get(cancel, orbit)?))
     }
 }
 
 impl Compute for Frames {
+    fn preload(&self, precomputed: &[u8]) {
+        self.preloaded.set(precomputed);
+    }
+
     fn compute(&self, task: u32, cancel: &Cancel) -> Result<Vec<u8>, ComputeError> {
         let (film, tasks) = (&self.film, self.film.tasks());
         if task >= tasks {
@@ -90,7 +95,7 @@ mod tests {
         let frames = Frames::new(film.clone());
         let of_task = |task| {
             let (held, mut at) = (Held(frames.compute(task, &Cancel::default()).unwrap()), 0);
-            assert!(held.0.len() as u64 <= film.result_bytes(task));
+            assert!(held.0.len() as u64 <= film.frames(task).len() as u64 * film.frame_bytes());
             let pictures =
                 film.frames(task).map(|_| film.picture_at(task, &mut at, &held).unwrap()).collect::<Vec<_>>();
             assert_eq!(at, held.0.len() as u64);

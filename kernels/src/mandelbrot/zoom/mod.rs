@@ -6,7 +6,7 @@
 //! # Layout
 //! - this file: the kernel and its options.
 //! - `course`: how wide each frame is, and which frames make a task.
-//! - `film`: parameters and plan.
+//! - `film`: parameters; `plan`: what they mean for a batch.
 //! - `spread`: which counts get which colours.
 //! - `frames`: the computation of a task.
 //! - `cut`: makes a frame of a key.
@@ -16,18 +16,23 @@ mod course;
 mod cut;
 mod film;
 mod frames;
+mod plan;
 mod sink;
 mod spread;
 
 use course::Course;
+use cut::Matrix;
 use film::{Film, Format, Middle};
 use frames::Frames;
+use plan::VideoPlan;
 
 use super::deep::Decimal;
-use super::options as of_picture;
-use super::views;
+use super::grid::Rotation;
+use super::params::Params;
+use super::scene::Scene;
+use super::{FORMAT_2, options, views};
 use crate::typed::{given, named, number, refused, unreadable};
-use crate::{Compute, ComputeError, Kernel, OptionError, OptionSpec, OutputKind, OutputSpec, Plan, Request};
+use crate::{Cancel, Compute, ComputeError, Kernel, OptionError, OptionSpec, OutputKind, OutputSpec, Plan, Request};
 
 /// Name of the option for the film.
 const FILM: &str = "output";
@@ -35,10 +40,10 @@ const FILM: &str = "output";
 const FRAMES: &str = "frames";
 /// Name of an option that nobody types: the colours by count that the plan has found.
 const SPREAD: &str = "spread";
-/// Internal flag for a video whose batch was stored in format 2. It keeps that format's colours and frame encoding.
-pub const FORMAT_2: &str = "format-2";
 /// The most frames of a film: over nine hours.
 const MOST_FRAMES: f64 = 1e6;
+/// Maximum width of the first frame.
+const MAX_FROM: f64 = 1000.0;
 /// Times by which a preview is smaller on each side.
 const PREVIEW: u32 = 8;
 /// Most frames in a second of a preview.
@@ -63,9 +68,10 @@ static OPTIONS: &[OptionSpec] = &[
         name: "location",
         value: "FILE",
         default: None,
-        help: "Read the final location from a Kalles Fraktaler (.kfr) or Fraktaler-3 (.toml) file",
+        help: "Read the final location from a file, as for `titan run mandelbrot`",
         choices: &[],
     },
+    options::ENTRY,
     OptionSpec {
         name: "center",
         value: "RE,IM",
@@ -76,17 +82,18 @@ static OPTIONS: &[OptionSpec] = &[
     OptionSpec {
         name: "from",
         value: "W",
-        default: Some("3"),
-        help: "Width of the first frame along the real axis; a width of 3 shows the whole set",
+        default: None,
+        help: "Width of the first frame in the complex plane [default: a width that shows the whole set]",
         choices: &[],
     },
     OptionSpec {
         name: "to",
         value: "W",
         default: None,
-        help: "Width of the last frame along the real axis (minimum: 1e-5000)",
+        help: "Width of the last frame in the complex plane (minimum: 1e-5000)",
         choices: &[],
     },
+    options::ROTATE,
     OptionSpec { name: "seconds", value: "T", default: Some("30"), help: "Video duration in seconds", choices: &[] },
     OptionSpec { name: "fps", value: "N", default: Some("30"), help: "Frames per second", choices: &[] },
     OptionSpec {
@@ -135,6 +142,9 @@ static OPTIONS: &[OptionSpec] = &[
                the video",
         choices: super::palettes::NAMES_FOR_FILMS,
     },
+    options::GRADIENT,
+    options::COLOR_DENSITY,
+    options::COLOR_OFFSET,
 ];
 
 static OUTPUTS: &[OutputSpec] = &[
@@ -183,7 +193,7 @@ impl Kernel for Zoom {
     }
 
     fn plan(&self, request: &Request) -> Result<Box<dyn Plan>, OptionError> {
-        film(request).map(|film| Box::new(film) as _)
+        plan(request).map(|plan| Box::new(plan) as _)
     }
 
     fn planning(&self) -> &'static str {
@@ -206,12 +216,13 @@ fn is_smooth(request: &Request) -> Result<bool, OptionError> {
 }
 
 /// Reads the film that a person asked for.
-fn film(request: &Request) -> Result<Film, OptionError> {
+fn plan(request: &Request) -> Result<VideoPlan, OptionError> {
     let is_preview = request.options.contains_key("preview");
     // The last frame is a picture, whose options have the same names but for its width.
-    let mut last = Request { outputs: [of_picture::PICTURE.to_owned()].into(), ..request.clone() };
+    let mut last = Request { outputs: [options::PICTURE.to_owned()].into(), ..request.clone() };
     last.options.entry("view".to_owned()).or_insert_with(|| "flake".to_owned());
     last.options.entry("size".to_owned()).or_insert_with(|| "1280x720".to_owned());
+    last.options.entry("samples".to_owned()).or_insert_with(|| "1".to_owned());
     last.options.insert("tiles".to_owned(), "1x1".to_owned());
     if let Some(to) = request.options.get("to") {
         last.options.insert("width".to_owned(), to.clone());
@@ -220,7 +231,9 @@ fn film(request: &Request) -> Result<Film, OptionError> {
         "width" => OptionError { option: "to".to_owned(), ..error },
         _ => error,
     };
-    let mut params = of_picture::params(&last).map_err(in_words)?;
+    let Scene { center, width: to, mut params, coloring, notices, mut orbit, .. } =
+        Scene::of(&last).map_err(in_words)?;
+    params.mapping = coloring.video_mapping();
     if params.colours.are_shaded() {
         let names = super::palettes::NAMES_FOR_FILMS.join(", ");
         let reason =
@@ -236,11 +249,12 @@ fn film(request: &Request) -> Result<Film, OptionError> {
         let small = |pixels: u32| (pixels / PREVIEW).next_multiple_of(2).max(2);
         params.tiling.size = (small(columns), small(rows));
     }
-    let (center, to) = of_picture::typed_place(&last)?;
-    let from = request.options.get("from").map_or("3", |from| from.trim());
-    let is_wide = |from: f64| (1e-300..=1000.0).contains(&from);
+    let is_format_2 = request.options.contains_key(FORMAT_2);
+    let default = if is_format_2 { 3.0 } else { width_of_whole_set(&params) }.to_string();
+    let from = request.options.get("from").map_or(default.as_str(), |from| from.trim());
+    let is_wide = |from: f64| (1e-300..=MAX_FROM).contains(&from);
     number(from).filter(|from| is_wide(*from)).ok_or_else(|| {
-        unreadable("from", from, "expected a number from 1e-300 to 1000; a width of 3 shows the whole set")
+        unreadable("from", from, "expected a number from 1e-300 to 1000; omit the option to start with the whole set")
     })?;
     let octaves = |to: &str| Decimal::parse(from)?.octaves_above(&Decimal::parse(to)?);
     let octaves = octaves(&to).filter(|octaves| *octaves > 0.0).ok_or_else(|| {
@@ -269,18 +283,35 @@ fn film(request: &Request) -> Result<Film, OptionError> {
     let course = Course { octaves, frames: frames as u32, is_soft: is_smooth(request)? };
     let middle = Middle { from: from.to_owned(), center };
     let known = request.options.get(SPREAD).and_then(|ramp| ramp.parse().ok());
+    let matrix = if request.options.contains_key(Request::ENCODED) { Matrix::Bt709 } else { Matrix::Bt601 };
     let format = match known {
-        Some(ramp) => Format::V3(ramp),
-        None if request.options.contains_key(FORMAT_2) => Format::V2,
+        _ if is_format_2 => Format::V2,
+        Some(ramp) => Format::V3(ramp, matrix),
         None => {
             let end = middle
                 .end(params.tiling.size, octaves)
                 .map_err(|reason| refused("to", reason, "use a width of at least 1e-5000"))?;
-            Format::V3(spread::spread(&end, (params.tiling.size, octaves), params.iterations))
+            let extended = end.orbit(orbit.take(), params.orbit_length(params.iterations), &Cancel::default());
+            let orbit = orbit.insert(extended.expect("nobody cancels it"));
+            Format::V3(spread::spread(&end, orbit, (params.tiling.size, octaves), params.iterations), matrix)
         }
     };
     let has = |name: &str| request.outputs.contains(name);
-    Ok(Film::new(params, (course, format), fps, middle, (has(FILM), has(FRAMES))))
+    Ok(VideoPlan { film: Film::new(params, (course, format), fps, middle, (has(FILM), has(FRAMES))), notices, orbit })
+}
+
+/// Returns the width of a frame that shows the whole set, with a margin.
+fn width_of_whole_set(params: &Params) -> f64 {
+    /// The upper half of a polygon that encloses the set.
+    const HULL: [(f64, f64); 4] = [(-2.1, 0.05), (-0.3, 1.25), (0.2, 1.15), (0.6, 0.5)];
+    let (columns, rows) = params.tiling.size;
+    let to_image = Rotation::degrees(-params.rotation_degrees);
+    let width = |(re, im): (f64, f64)| {
+        let (right, up) = to_image.to_plane(re - params.center.0, im - params.center.1);
+        2.0 * right.abs().max(up.abs() * f64::from(columns) / f64::from(rows))
+    };
+    let corners = HULL.into_iter().flat_map(|(re, im)| [(re, im), (re, -im)]);
+    ((corners.map(width).fold(0.0, f64::max) * 10.0).ceil() / 10.0).min(MAX_FROM)
 }
 
 #[cfg(test)]

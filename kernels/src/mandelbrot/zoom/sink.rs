@@ -2,7 +2,6 @@
 
 use std::io::{self, Write};
 
-use super::cut::yuv;
 use super::film::Film;
 use super::{FILM, FRAMES};
 use crate::{Outputs, Results, Sink, SinkReport};
@@ -36,8 +35,8 @@ impl FilmSink {
             let stream = stream.insert(outputs.create(FILM, None)?);
             writeln!(stream, "YUV4MPEG2 W{columns} H{rows} F{fps}:1 Ip A1:1 C420jpeg XCOLORRANGE=LIMITED")?;
         }
-        let parts = vec![Part::Awaited; crate::Plan::tasks(&film) as usize];
-        let black = yuv(&vec![[0; 3]; film.pixels() as usize], film.size());
+        let parts = vec![Part::Awaited; film.tasks() as usize];
+        let black = film.yuv(&vec![[0; 3]; film.pixels() as usize]);
         Ok(Self { film, parts, next: 0, outputs, stream, frame: black, pixels: 0 })
     }
 

@@ -11,7 +11,7 @@ use rayon::prelude::*;
 
 use crate::Cancel;
 use crate::mandelbrot::deep::{Deep, Orbit, Place, Wide};
-use crate::mandelbrot::escape::Cancelled;
+use crate::mandelbrot::escape::{Cancelled, Simd};
 use crate::mandelbrot::palettes::continuous_count;
 use crate::mandelbrot::ramp::Ramp;
 
@@ -59,13 +59,11 @@ impl Wish {
 }
 
 /// Makes the line for a film that ends at this place, so many octaves deeper than it begins.
-pub(super) fn spread(end: &Place, (size, octaves): ((u32, u32), f64), limit: u32) -> Ramp {
+pub(super) fn spread(end: &Place, orbit: &Arc<Orbit>, (size, octaves): ((u32, u32), f64), limit: u32) -> Ramp {
     let cancel = Cancel::default();
     let reach = end.reach(size).times(DISC * libm::exp2(octaves.fract()), 0.0).scaled(octaves as i32);
     let octaves = octaves.ceil() as u32;
-    let orbit = end.orbit(limit, &cancel);
-    let spiral = orbit.and_then(|orbit| Spiral::follow(&Arc::new(orbit), reach, octaves + SEEN, limit, &cancel));
-    let spiral = spiral.expect("nobody cancels it");
+    let spiral = Spiral::follow(orbit, reach, octaves + SEEN, limit, &cancel).expect("nobody cancels it");
     let wishes = (0..=octaves * 2).flat_map(|half| spiral.wishes(half)).collect();
     line(wishes, f64::from(limit))
 }
@@ -79,17 +77,19 @@ impl Spiral {
             let reach = reach.scaled(-(first as i32));
             let deep = Deep::along(Arc::clone(orbit), reach, most);
             let counts = &mut counts[(first * POINTS) as usize..];
-            let escapes = counts.par_iter_mut().take((BAND * POINTS) as usize).enumerate().map(|(number, count)| {
+            let offset = |number: usize| {
                 let part = libm::exp2(-(number as f64) / f64::from(POINTS));
                 let turn = (f64::from(first * POINTS) + number as f64) * TURN;
                 let (sin, cos) = libm::sincos(turn.fract() * std::f64::consts::TAU);
-                let escape = deep.escape(reach.times(part * cos, part * sin), most, cancel)?;
-                if escape.count < most {
-                    *count = (continuous_count(f64::from(escape.steps), escape.magnitude) * GRAIN).round() / GRAIN;
-                }
-                Ok(escape.count)
-            });
-            let mut escaped = escapes.collect::<Result<Vec<u32>, Cancelled>>()?;
+                reach.times(part * cos, part * sin)
+            };
+            let offsets: Vec<Wide> = (0..counts.len().min((BAND * POINTS) as usize)).map(offset).collect();
+            let compute = |offsets: &[Wide]| deep.escapes(Simd::chosen(), offsets.iter().copied(), most, cancel);
+            let escapes = offsets.par_chunks(POINTS as usize).map(compute).collect::<Result<Vec<_>, _>>()?.concat();
+            for (count, escape) in counts.iter_mut().zip(&escapes).filter(|(_, escape)| escape.count < most) {
+                *count = (continuous_count(f64::from(escape.steps), escape.magnitude) * GRAIN).round() / GRAIN;
+            }
+            let mut escaped: Vec<u32> = escapes.iter().map(|escape| escape.count).collect();
             escaped.retain(|count| *count < most);
             escaped.sort_unstable();
             if let Some(median) = escaped.get(escaped.len() / 2) {

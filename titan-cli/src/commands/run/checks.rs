@@ -8,14 +8,12 @@ use kernels::{OutputKind, OutputSpec, Plan};
 use titan_config::cluster::{Cluster, Host, Reach};
 use titan_config::units::human_size;
 use titan_engine::batch::job::{KernelRun, Target};
+use titan_engine::image_format;
 use titan_engine::sinks::{outputs, video};
 use titan_proto::codec::MAX_MESSAGE_BYTES;
 
 use crate::exit::{self, Failure};
 use crate::tell::to_stderr;
-
-/// File extensions of pictures that titan doesn't write.
-const OTHER_PICTURES: [&str; 8] = ["jpg", "jpeg", "gif", "bmp", "webp", "tif", "tiff", "svg"];
 
 /// Checks whether the outputs that are to go to stdout can.
 pub(super) fn stdout(run: &KernelRun, json: bool) -> Result<(), Failure> {
@@ -53,12 +51,13 @@ pub(super) fn films(run: &mut KernelRun) -> Result<(), Failure> {
     for OutputSpec { name, kind, .. } in specs {
         let (OutputKind::Film { frames }, Some(Target::Film(path))) = (kind, run.outputs.get(*name)) else { continue };
         let path = path.clone();
-        video::format_of(&path).map_err(|hint| {
+        let format = video::format_of(&path).map_err(|hint| {
             let problem =
                 format!("--{name} {}: cannot determine the video format from the file extension", path.display());
             Failure::hinted(exit::USAGE, problem, hint)
         })?;
         if titan_engine::launch::child::is_program(video::ENCODER) {
+            video::codec_warning(format).inspect(|warning| to_stderr(&format!("titan: {warning}")));
             continue;
         }
         let plan = plan(run)?;
@@ -95,7 +94,7 @@ pub(super) fn folders(run: &KernelRun) -> Result<(), Failure> {
 }
 
 /// Checks whether every output can be written. Its path is relative to `folder`.
-pub(super) fn targets_writable(run: &KernelRun, folder: &Path) -> Result<(), Failure> {
+pub(super) fn targets_writable(plan: &dyn Plan, run: &KernelRun, folder: &Path) -> Result<(), Failure> {
     let mut places: BTreeMap<PathBuf, &str> = BTreeMap::new();
     for (name, target) in &run.outputs {
         let Some(path) = target.path() else { continue };
@@ -103,11 +102,8 @@ pub(super) fn targets_writable(run: &KernelRun, folder: &Path) -> Result<(), Fai
             let problem = format!("--{other} and --{name} both write to {}", path.display());
             return Err(Failure::hinted(exit::USAGE, problem, "use a different path for each output"));
         }
-        let extension = path.extension().map(|extension| extension.to_string_lossy().to_lowercase());
-        if extension.is_some_and(|extension| OTHER_PICTURES.contains(&extension.as_str())) {
-            let problem = format!("--{name} {}: images can only be written as PNG", path.display());
-            let hint = format!("use {}", path.with_extension("png").display());
-            return Err(Failure::hinted(exit::USAGE, problem, hint));
+        if let Target::File(_) = target {
+            image_format::check(plan, name, path)?;
         }
         outputs::check(target, folder).map_err(|reason| Failure::plain(exit::USAGE, format!("--{name}: {reason}")))?;
     }

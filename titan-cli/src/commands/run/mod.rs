@@ -3,9 +3,11 @@
 //! # Layout
 //! - [`kernel`]: the options of each kernel; this file: from them to a batch.
 //! - [`checks`]: options, outputs and memory; [`space`]: disk space.
+//! - [`precomputed`]: passes what planning has computed to local agents.
 
 mod checks;
 mod kernel;
+mod precomputed;
 mod space;
 
 use std::path::Path;
@@ -27,6 +29,7 @@ use crate::exit::{self, Failure};
 use crate::options::CommonOptions;
 use crate::tell::{print, to_stderr};
 use kernel::KernelChoice;
+use precomputed::Precomputed;
 
 /// Time for which a plan may be made without a word.
 const PATIENCE: Duration = Duration::from_secs(1);
@@ -69,15 +72,19 @@ pub(super) fn run(args: &RunArgs) -> Result<u8, Failure> {
     checks::folders(&run)?;
     let plan = plan(&run, batch.printing.is_quiet)?;
     run.options.extend(plan.found().into_iter().map(|(name, value)| (name.to_owned(), value)));
+    if !batch.printing.is_quiet {
+        plan.notices().iter().for_each(|notice| to_stderr(&format!("titan: {notice}")));
+    }
     if args.dry_run {
         return dry_run(&*plan, &batch);
     }
-    checks::targets_writable(&run, &batch.folder)?;
+    checks::targets_writable(&*plan, &run, &batch.folder)?;
     checks::local_memory(&*plan, &batch.cluster)?;
     batch.jobs = vec![job(run.clone())];
     let batch_dir = args.common.state.batch_dir.as_deref();
-    let (batch, directory) = begin(batch, batch_dir)?;
+    let (mut batch, directory) = begin(batch, batch_dir)?;
     space::check(&*plan, directory.path(), &run, &batch.folder)?;
+    let _precomputed = Precomputed::share(plan, directory.path(), &mut batch.cluster);
     Running::new(&batch, &directory, batch_dir).run()
 }
 
@@ -101,7 +108,7 @@ pub(super) fn check(batch: &Batch, directory: &Path) -> Result<(), Failure> {
     for run in kernels {
         checks::stdout(run, batch.printing.json)?;
         let plan = checks::plan(run)?;
-        checks::targets_writable(run, &batch.folder)?;
+        checks::targets_writable(&*plan, run, &batch.folder)?;
         checks::local_memory(&*plan, &batch.cluster)?;
         space::check(&*plan, directory, run, &batch.folder)?;
     }

@@ -19,6 +19,11 @@ export class Camera {
     [this.x, this.y, this.wider] = [0, 0, 1];
   }
 
+  /** True if a view may be this wide. */
+  static allows(width) {
+    return width.digits > 0n && width.over(WIDEST) <= 1 && width.over(NARROWEST) >= 1;
+  }
+
   /** Sets the size of the screen, in pixels. Each pixel keeps its size in the plane. */
   resize(columns, rows) {
     if (this.columns) this.width = this.width.times(Decimal.of(columns / this.columns)).withDigits(WIDTH_DIGITS);
@@ -45,7 +50,7 @@ export class Camera {
   /** Makes the screen so many times as wide. What is at (x, y), seen from the middle, stays there. */
   zoom(times, x, y) {
     const width = this.width.times(Decimal.of(times)).withDigits(WIDTH_DIGITS);
-    if (width.over(WIDEST) > 1 || width.over(NARROWEST) < 1) return;
+    if (!Camera.allows(width)) return;
     const factor = width.over(this.width);
     const [right, down] = [this.x + this.wider * x - factor * x, this.y + this.wider * y - factor * y];
     this.move(right, down);

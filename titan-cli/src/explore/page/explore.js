@@ -4,6 +4,7 @@ import { Camera } from './camera.js';
 import { count, drawStrip, listen, pointed } from './hosts.js';
 import { Layers } from './layers.js';
 import { Decimal } from './number.js';
+import { saving } from './save.js';
 
 /** Least time between two requests while a hand moves, in ms. */
 const ASK_SPAN = 40;
@@ -15,25 +16,22 @@ const STAY_SPAN = 700;
 const MOST_RATIO = 2;
 /** Parts of the screen that an arrow key moves, and times that a key zooms. */
 const [STEP, TIMES] = [0.2, 1.6];
-/** Colours of the palettes, as far as a small picture shows them. */
-const PALETTES = {
-  ultra: '#000764, #206bcb 16%, #edffff 42%, #ffaa00 64%, #000200 86%, #000764',
+/** Previews of the palettes that are more than their gradient. */
+const SWATCHES = {
   titan: '#050d17, #c8209a, #3cf0d0, #8050e0, #f0d040, #050d17',
-  gray: '#101010, #fafafa, #101010',
-  fire: '#140206, #960e08 25%, #f66c0c 50%, #ffd65c 68%, #fffadc 78%, #78321e 90%, #140206',
-  ice: '#040a26, #0e4a8c 25%, #56badc 50%, #f0fcff 70%, #5c78be 86%, #040a26',
-  twilight: '#180c32, #54247a 20%, #d25478 40%, #ffb078 55%, #ffe8c4 65%, #508cb0 80%, #162c5c 92%, #180c32',
   ink: '#ffffff, #ffffff 70%, #000000',
   relief: '#fae8c4, #ecaa6e 25%, #c46e6e 50%, #788caa 70%, #c4d6d6 85%, #000000',
 };
 
+const startup = await (await fetch('startup')).json();
+const palettes = new Map(startup.palettes.map((palette) => [palette.name, palette]));
 const byId = (id) => document.getElementById(id);
 const map = byId('map');
 const camera = new Camera(...['-0.5', '0', '3'].map(Decimal.parse));
 const layers = new Layers(map);
 const page = Math.floor(Math.random() * 2 ** 50);
 /** What the person has chosen, and what titan has found to suit that. */
-const look = { palette: 'ultra', samples: 1, iterations: 1000, isAuto: true };
+const look = { palette: startup.palette ?? 'ultra', samples: 1, iterations: 1000, isAuto: true };
 
 let request = null;
 /** Number of views that titan was asked for. It ignores one that arrives after a later one. */
@@ -135,7 +133,7 @@ let asks = 0;
 let stays = 0;
 
 /** Has the new view drawn, soon and not too often, and remembers it when the hand rests. */
-function moved() {
+function moved(record = 'pushState') {
   [isDirty, isDrawing, map.ariaBusy] = [true, true, 'true'];
   byId('depth').textContent = `${camera.width.withDigits(3).toShort()} wide`;
   const askNow = () => {
@@ -147,35 +145,75 @@ function moved() {
   if (wait > 0) asks = setTimeout(askNow, wait);
   else askNow();
   clearTimeout(stays);
-  stays = setTimeout(remember, STAY_SPAN);
+  stays = setTimeout(remember, STAY_SPAN, record);
+  if (!byId('coordinates').contains(document.activeElement)) showCoordinates();
 }
 
-function remember() {
+function remember(record) {
   const { re, im, width } = camera;
-  const parts = { re, im, width: width.toShort(), palette: look.palette, iterations: look.iterations };
+  const parts = { re, im, width: width.toShort(), palette: encodeURIComponent(look.palette), iterations: look.iterations };
   if (!look.isAuto) parts.limit = 'fixed';
   const fragment = `#${Object.entries(parts).map((part) => part.join('=')).join('&')}`;
-  if (fragment !== location.hash) history[location.hash ? 'pushState' : 'replaceState'](null, '', fragment);
+  if (fragment !== location.hash) history[location.hash ? record : 'replaceState'](null, '', fragment);
 }
 
 /** Goes to the place in the address, if there is one. */
 function recall() {
-  const parts = Object.fromEntries(location.hash.slice(1).split('&').map((part) => part.split('=')));
+  const parts = Object.fromEntries(new URLSearchParams(location.hash.slice(1)));
   const [re, im, width] = ['re', 'im', 'width'].map((name) => Decimal.parse(parts[name] ?? ''));
-  if (parts.palette in PALETTES) look.palette = parts.palette;
+  if (palettes.has(parts.palette)) look.palette = parts.palette;
   if (parts.iterations > 0) look.iterations = Number(parts.iterations);
   look.isAuto = parts.limit !== 'fixed';
-  camera.go(...(re && im && width?.digits > 0n ? [re, im, width] : whole()));
+  if (re && im && width?.digits > 0n) camera.go(re, im, width);
+  else if (startup.location) goTo(startup.location);
+  else camera.go(...whole());
   showLook();
-  moved();
+  // A new entry for the normalized address would make Back return to this one forever.
+  moved('replaceState');
 }
 
 function goTo({ center, width, iterations }) {
   const [re, im] = center.split(',').map(Decimal.parse);
   look.iterations = Math.max(look.iterations, iterations);
   camera.go(re, im, Decimal.parse(width));
+  showLook();
   moved();
 }
+
+function showCoordinates() {
+  [byId('center').value, byId('width').value] = [`${camera.re},${camera.im}`, camera.width.toShort()];
+}
+
+byId('coordinates').addEventListener('submit', (event) => {
+  event.preventDefault();
+  const parts = byId('center').value.replaceAll('−', '-').trim().split(/[\s,]+/);
+  if (parts.length !== 2 || !parts.every(Decimal.parse)) return tell('Enter the center as RE,IM, such as -0.746,0.102.');
+  const width = Decimal.parse(byId('width').value);
+  if (!width || !Camera.allows(width)) return tell('Enter a width from 1e-4990 to 12.');
+  goTo({ center: parts.join(), width: byId('width').value, iterations: 1 });
+  map.focus({ preventScroll: true });
+});
+
+/** The search for a minibrot that is in progress. */
+let search = null;
+
+async function zoomToMinibrot() {
+  search?.abort();
+  search = new AbortController();
+  tell('Searching for a minibrot… Press Esc to cancel.', Infinity);
+  try {
+    const body = JSON.stringify(view(layers.current(camera)));
+    const answer = await fetch('minibrot', { method: 'POST', body, signal: search.signal });
+    if (!answer.ok) throw new Error(await answer.text());
+    const found = await answer.json();
+    tell(found ? `Found a minibrot of period ${found.period}.` : 'No minibrot found. Center the view on some detail.');
+    if (found) goTo(found);
+  } catch (error) {
+    if (error.name !== 'AbortError') tell(error.message);
+  }
+}
+
+byId('minibrot').addEventListener('click', zoomToMinibrot);
 
 const pointers = new Map();
 /** Speed of the hand, in pixels for each ms. */
@@ -253,7 +291,7 @@ const KEYS = {
   '=': () => camera.zoom(1 / TIMES, 0, 0),
   '-': () => camera.zoom(TIMES, 0, 0),
   0: () => camera.go(...whole()),
-  p: () => choose('palette', Object.keys(PALETTES)[(Object.keys(PALETTES).indexOf(look.palette) + 1) % 8]),
+  p: () => choose('palette', [...palettes.keys()][([...palettes.keys()].indexOf(look.palette) + 1) % palettes.size]),
 };
 
 /** The place that shows the whole set. */
@@ -267,15 +305,29 @@ function step(right, down) {
 }
 
 addEventListener('keydown', (event) => {
-  if (event.ctrlKey || event.altKey || event.metaKey || event.target.matches('input')) return;
-  if (event.key === 'Escape') closePanels();
-  if (event.key === 'c') copy();
+  if (event.ctrlKey || event.altKey || event.metaKey) return;
+  if (event.key === 'Escape') {
+    closePanels();
+    search?.abort();
+    tell('');
+    map.focus({ preventScroll: true });
+  }
+  // Text fields need all keys, and radio buttons need the arrow keys.
+  if (event.target.matches('input:not([type=radio], [type=checkbox])')) return;
+  if (event.target.matches('[type=radio]') && event.key.startsWith('Arrow')) return;
+  if (event.key === 'm') zoomToMinibrot();
+  if (event.key === 'c') copy(command);
   if (event.key === 's') save();
   if (event.key === '?') toggle('help');
   if (!(event.key in KEYS)) return;
   event.preventDefault();
   KEYS[event.key]();
   moved();
+});
+
+// After a click on a choice, the arrow keys pan again. Keyboard activation has no click count, and keeps the focus.
+addEventListener('click', (event) => {
+  if (event.detail > 0 && event.target.matches('[type=radio], [type=checkbox]')) map.focus({ preventScroll: true });
 });
 
 addEventListener('popstate', recall);
@@ -308,17 +360,20 @@ function choose(name, value) {
 }
 
 function showLook() {
-  document.querySelector(`[name=palette][value=${look.palette}]`).checked = true;
+  document.querySelectorAll('[name=palette]').forEach((input) => (input.checked = input.value === look.palette));
   document.querySelector(`[name=samples][value="${look.samples}"]`).checked = true;
   byId('auto').checked = look.isAuto;
   byId('iterations').value = look.iterations;
   byId('iterations').disabled = look.isAuto;
 }
 
-for (const [name, colours] of Object.entries(PALETTES)) {
-  const label = document.createElement('label');
-  label.innerHTML = `<input type="radio" name="palette" value="${name}"><span><i></i>${name}</span>`;
-  label.querySelector('i').style.background = `linear-gradient(90deg, ${colours})`;
+for (const { name, colors } of palettes.values()) {
+  const label = Object.assign(document.createElement('label'), { title: name });
+  label.innerHTML = '<input type="radio" name="palette"><span><i></i></span>';
+  label.querySelector('input').value = name;
+  label.querySelector('span').append(name.split('/').at(-1));
+  const stops = Object.hasOwn(SWATCHES, name) ? SWATCHES[name] : colors.map((rgb) => `rgb(${rgb})`).join();
+  label.querySelector('i').style.background = `linear-gradient(90deg, ${stops})`;
   byId('palettes').append(label);
 }
 byId('palettes').addEventListener('change', (event) => choose('palette', event.target.value));
@@ -338,53 +393,13 @@ async function showPlaces() {
   }
 }
 
-// Keeping
+// Saving
 
-/** The file that the person asks for. */
-function wanted() {
-  const isFilm = document.querySelector('[name=kind]:checked').value === 'film';
-  const size = ['across', 'down'].map((id) => Number(byId(id).value) || 2);
-  return { view: view(layers.current(camera)), size, seconds: isFilm ? Number(byId('seconds').value) || 20 : null };
-}
-
-async function showCommand() {
-  const { seconds } = wanted();
-  document.querySelector('.film').hidden = seconds === null;
-  const answer = await fetch('command', { method: 'POST', body: JSON.stringify(wanted()) });
-  byId('command').textContent = await answer.text();
-}
-
-async function copy(text = command) {
-  try {
-    await navigator.clipboard.writeText(text);
-    tell('Command copied to the clipboard.');
-  } catch {
-    tell(text);
-  }
-}
-
-async function save() {
-  const file = wanted();
-  byId('save').disabled = true;
-  tell(file.seconds ? 'Rendering the video…' : 'Rendering the image…', Infinity);
-  try {
-    const answer = await fetch('save', { method: 'POST', body: JSON.stringify(file) });
-    if (!answer.ok) throw new Error(await answer.text());
-    const link = document.createElement('a');
-    link.href = URL.createObjectURL(await answer.blob());
-    link.download = file.seconds ? 'zoom.mp4' : 'mandelbrot.png';
-    link.click();
-    setTimeout(() => URL.revokeObjectURL(link.href), 60000);
-    tell(`Saved as ${link.download}`);
-  } catch (error) {
-    tell(error.message);
-  }
-  byId('save').disabled = false;
-}
-
-byId('keep').addEventListener('change', showCommand);
-byId('save').addEventListener('click', save);
-byId('copy').addEventListener('click', () => copy(byId('command').textContent));
+const { copy, save, showCommand } = saving({
+  view: () => view(layers.current(camera)),
+  isShaded: (name) => palettes.get(name).is_shaded,
+  tell,
+});
 
 let silences = 0;
 
