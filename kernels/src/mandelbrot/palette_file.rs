@@ -100,6 +100,18 @@ fn of_kfp(colors: &str, settings: &Settings) -> Option<PaletteFile> {
     Some(PaletteFile { colours, mapping })
 }
 
+/// Returns a message if a Kalles Fraktaler palette uses a feature that Titan lacks.
+pub(super) fn notice(text: &str) -> Option<String> {
+    let settings = Settings::of_lines(text);
+    let ignored = |name: &str, supported: &[&str]| {
+        let value = settings.get(name).filter(|value| !supported.contains(value))?.escape_debug();
+        Some(format!(
+            "--palette: ignoring {name} {value}, so the colors differ from Kalles Fraktaler's; adjust them with --color-density"
+        ))
+    };
+    ignored("ColorMethod", &["0", "1", "3"]).or_else(|| ignored("MultiColor", &["0"]))
+}
+
 /// Returns the default mapping, slowed down for a gradient with many colors.
 pub(super) fn mapping_by_length(colours: &Colours) -> Mapping {
     let Colours::Own(stops) = colours else { return Mapping::DEFAULT };
@@ -236,6 +248,7 @@ mod tests {
             parse(&text, None).unwrap().mapping
         };
         assert_eq!(mapping(0), Mapping { transfer: Transfer::Linear, density: 1.0 / 2048.0, offset: 0.125 });
+        assert_eq!([notice("ColorMethod: 0\n").is_some(), notice("ColorMethod: 7\n").is_some()], [false, true]);
         assert_eq!(mapping(7), Mapping { transfer: Transfer::Logarithm, density: 0.25, offset: 0.125 });
     }
 

@@ -11,7 +11,7 @@ use super::palettes::{Colours, Transfer};
 use super::params::Params;
 use super::samples::MOST_ACROSS;
 use super::tiles::Tiling;
-use super::{FORMAT_2, tile, views};
+use super::{FORMAT_2, palette_file, tile, views};
 use crate::typed::{given, named, number, pair, refused, unreadable};
 use crate::{OptionError, Request};
 
@@ -51,19 +51,30 @@ impl Scene {
             )?;
         }
         let Location { options, mut notices } = location;
+        notices.extend(typed.options.get("palette").and_then(|text| palette_file::notice(text)));
         let mut request = typed.clone();
         for (name, value) in options {
             request.options.entry(name.to_owned()).or_insert(value);
         }
-        let view = &views::VIEWS[named(&request, "view", views::NAMES)?];
+        Self::resolve(&request, typed, notices).map_err(|error| {
+            let OptionError { option, reason, hint } = &error;
+            let is_from_file = request.options.contains_key(option) && !typed.options.contains_key(option);
+            let reason = format!("invalid {option} in the file: {reason}");
+            if is_from_file { OptionError { option: "location".to_owned(), reason, hint: hint.clone() } } else { error }
+        })
+    }
+
+    /// Resolves a request that includes the options of the location file.
+    fn resolve(request: &Request, typed: &Request, mut notices: Vec<String>) -> Result<Self, OptionError> {
+        let view = &views::VIEWS[named(request, "view", views::NAMES)?];
         let text = |name: &str, preset| request.options.get(name).map_or(preset, |text: &String| text.trim());
         let (center, width) = (text("center", view.center), text("width", view.width));
-        let coloring = Coloring::of(&request)?;
-        let mut params = params(&request, (center, width), &coloring, view.iterations)?;
+        let coloring = Coloring::of(request)?;
+        let mut params = params(request, (center, width), &coloring, view.iterations)?;
         let is_format_2 = request.options.contains_key(FORMAT_2);
         let is_custom = ["center", "width"].iter().any(|name| request.options.contains_key(*name));
         let mut sample = Sample::of(&params);
-        let limit = match iterations(&request, typed)? {
+        let limit = match iterations(request, typed)? {
             Some(Limit::Fixed(limit)) => limit,
             Some(Limit::Auto) => sample.best_limit(),
             None if is_custom && params.is_too_narrow() => sample.best_limit(),
@@ -79,7 +90,7 @@ impl Scene {
         let orbit = sample.orbit;
         params.iterations = limit;
         params.check()?;
-        let description = (!is_format_2).then(|| saved::text(&request, (center, width), &params, &coloring));
+        let description = (!is_format_2).then(|| saved::text(request, (center, width), &params, &coloring));
         Ok(Self { center: center.to_owned(), width: width.to_owned(), params, coloring, description, notices, orbit })
     }
 
@@ -356,6 +367,12 @@ mod tests {
         let refusal = "--location: the file's iteration limit 99999999999 is not between 1 and 4294967294";
         assert_eq!(limit("Iterations: 99999999999", &[]), Err(refusal.to_owned()));
         assert_eq!(limit("Iterations: 99999999999", &[("iterations", "78")]), Ok(78));
+    }
+
+    #[test]
+    fn an_invalid_value_from_a_file_is_blamed_on_the_file() {
+        let (error, _) = refused("location", "Re: -1\nIm: 0\nZoom: 1e6000\n");
+        assert_eq!(error, "--location: invalid width in the file: 4e-6000 is below the minimum of 1e-5000");
     }
 
     #[test]

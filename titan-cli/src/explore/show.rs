@@ -201,7 +201,8 @@ fn suiting_limit(counts: &[u32], limit: u32) -> u32 {
         return limit.saturating_mul(GROWTH_IF_BLACK).min(MOST_ITERATIONS);
     };
     let late = counts.iter().filter(|&&count| count > least + (limit - least) / 2).count();
-    match late > counts.len() / FEW {
+    // If even the first points escape just before the limit, the slower ones have had no time to show.
+    match late > counts.len() / FEW || least > limit - limit / 8 {
         true => limit.saturating_mul(2).min(MOST_ITERATIONS),
         false if limit / TIMES_ABOVE > most => most.saturating_mul(4).max(LEAST_LIMIT).min(limit),
         false => limit,
@@ -220,6 +221,7 @@ mod tests {
         assert_eq!(suiting_limit(&counts, 15_000), 15_000);
         assert_eq!(suiting_limit(&[70_000, 72_000, 80_000], 100_000), 100_000);
         assert_eq!(suiting_limit(&counts, 100_000), 3996);
+        assert_eq!(suiting_limit(&[997, 997, 998], 1000), 2000);
         assert_eq!(suiting_limit(&[5], 100_000), LEAST_LIMIT);
         assert_eq!(suiting_limit(&[], 1000), 8000, "points may escape later");
         assert_eq!(suiting_limit(&[MOST_ITERATIONS - 1], MOST_ITERATIONS), MOST_ITERATIONS);

@@ -54,6 +54,9 @@ pub struct Joined {
     pub build: String,
     pub target: String,
     pub cores: u32,
+    /// 0 if the notification comes from another process.
+    #[serde(skip)]
+    pub slots: u32,
     pub took: Duration,
     pub stats: LaunchStats,
     /// Warnings about the agent's environment.

@@ -104,7 +104,7 @@ impl HostTask {
         };
         let remarks = remarks(&hello.surroundings, self.lease(), self.launcher.is_local());
         let Hello { build, target, cores, .. } = hello;
-        let joined = Joined { build, target, cores, took, stats: link.stats, remarks };
+        let joined = Joined { build, target, cores, slots: capacity.slots, took, stats: link.stats, remarks };
         let releases_at_start = release_count(wanted);
         let (is_local, is_alone) = (self.launcher.is_local(), hello.is_alone && held.len() < MAX_HELD);
         self.emit(HostEvent::Joined { host: self.id, worker, capacity, commands, joined, is_local, is_alone, held })

@@ -25,6 +25,8 @@ pub struct HostTally {
     pub state: HostState,
     /// Tasks that it completed.
     pub done: u64,
+    /// Its number of slots, or 0 if that is unknown.
+    pub slots: u32,
     /// Tasks that it runs now.
     pub running: u64,
     /// Bytes of agent that were sent to it.
@@ -218,6 +220,7 @@ impl Tally {
                 let tally = self.host(*host);
                 tally.state = HostState::Healthy;
                 (tally.has_joined, tally.is_hopeless) = (true, false);
+                tally.slots = joined.slots;
                 tally.sent_bytes += joined.stats.sent_bytes.unwrap_or(0);
             }
             Notification::Trouble { host, error } => {
@@ -392,7 +395,10 @@ impl Tally {
             0.0 => 1.0,
             turnaround => (self.compute.as_secs_f64() / turnaround).clamp(0.0, 1.0),
         };
-        let compute = work.mul_f64(share);
+        // A task's turnaround includes its wait in the agent's queue, during which the slots compute other tasks.
+        let slots: u32 = self.hosts.iter().map(|host| host.slots).sum();
+        let per_slot = self.compute.checked_div(slots).unwrap_or_default();
+        let compute = work.mul_f64(share).max(per_slot).min(work);
         Division { start_up: first - self.begun, compute, transfer: work - compute, encoding: ended - last }
     }
 }
@@ -433,6 +439,16 @@ pub struct Division {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn waiting_for_a_busy_slot_is_not_transfer_time() {
+        let (mut tally, second) = (Tally::new(["a".to_owned()]), Duration::from_secs(1));
+        let start = Instant::now();
+        (tally.first_start, tally.last_end) = (Some(start), Some(start + 10 * second));
+        (tally.hosts[0].slots, tally.compute, tally.turnaround) = (2, 18 * second, 40 * second);
+        let Division { compute, transfer, .. } = tally.division(start + 10 * second);
+        assert_eq!((compute, transfer), (9 * second, second));
+    }
 
     #[test]
     fn failures_of_one_kind_differ_in_names_only() {
