@@ -1,6 +1,7 @@
 //! The color options: a palette, and how iteration counts map to positions in its gradient.
 
 use super::FORMAT_2;
+use super::location::{Settings, saved};
 use super::palette_file::{self, PaletteFile};
 use super::palettes::{self, Colours, Mapping};
 use crate::typed::{given, named, number, refused};
@@ -31,15 +32,34 @@ impl Coloring {
         if request.options.contains_key(FORMAT_2) {
             palette.mapping = Mapping::DEFAULT;
         }
+        // A palette that Titan has saved comes with its density and offset.
+        let (settings, mut request) =
+            (Settings::of_lines(request.options.get("palette").map_or("", String::as_str)), request.clone());
+        for name in ["color-density", "color-offset"] {
+            if let Some(value) = saved::option(&settings, name) {
+                request.options.entry(name.to_owned()).or_insert(value);
+            }
+        }
         let density = |text: &str| number(text).filter(|density| (1.0 / MAX_DENSITY..=MAX_DENSITY).contains(density));
-        let density = given(request, "color-density", density, "expected a number from 1e-6 to 1e6, such as 0.5")?;
+        let density = given(&request, "color-density", density, "expected a number from 1e-6 to 1e6, such as 0.5")?
+            .unwrap_or(1.0);
         let offset = |text: &str| number(text).filter(|offset: &f64| offset.is_finite());
-        let offset = given(request, "color-offset", offset, "expected a fraction of the gradient, such as 0.25")?;
-        if palette.colours.are_counted() && density.or(offset).is_some() {
-            let option = if density.is_some() { "color-density" } else { "color-offset" };
+        let offset = given(&request, "color-offset", offset, "expected a fraction of the gradient, such as 0.25")?
+            .unwrap_or(0.0);
+        if palette.colours.are_counted() && (density, offset) != (1.0, 0.0) {
+            let option = if offset == 0.0 { "color-density" } else { "color-offset" };
             return Err(refused(option, "the titan palette has no gradient".to_owned(), "choose another --palette"));
         }
-        Ok(Self { palette, density: density.unwrap_or(1.0), offset: offset.unwrap_or(0.0) })
+        Ok(Self { palette, density, offset })
+    }
+
+    /// Returns the options that restore these colors.
+    pub(super) fn options(&self) -> [(&'static str, String); 3] {
+        [
+            ("color-density", self.density.to_string()),
+            ("color-offset", self.offset.to_string()),
+            ("palette", palette_file::saved(&self.palette)),
+        ]
     }
 
     /// The mapping for an image.

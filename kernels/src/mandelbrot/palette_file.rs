@@ -3,6 +3,7 @@
 
 use super::gradient::Stop;
 use super::location::Settings;
+use super::location::saved::PALETTE;
 use super::palettes::{CYCLES_PER_DOUBLING, Colours, FIRST_PLACE, Mapping, NAMES, Transfer};
 use crate::OptionError;
 use crate::typed::{choose, refused};
@@ -15,8 +16,6 @@ const KFP_POSITIONS: f64 = 1024.0;
 const MAX_STOPS_PER_CYCLE: f64 = 32.0;
 /// Maximum number of colors in a gradient.
 pub(super) const MOST_STOPS: usize = 4096;
-/// The setting that holds the palette in Titan's own files.
-pub(super) const SAVED: &str = "Titan-palette";
 
 /// The contents of a palette file.
 #[derive(Debug, Clone, PartialEq)]
@@ -40,7 +39,7 @@ pub(super) fn parse(text: &str, gradient: Option<&str>) -> Result<PaletteFile, O
         of_ugr(&gradients[index].1).and_then(sorted).map(PaletteFile::new)
     } else if gradient.is_some() {
         return Err(no_gradients());
-    } else if let Some(saved) = settings.get(SAVED) {
+    } else if let Some(saved) = settings.get(PALETTE) {
         of_saved(saved)
     } else if let Some(colors) = settings.get("Colors") {
         of_kfp(colors, &settings)
@@ -260,7 +259,7 @@ mod tests {
             text in "(gradient:| index=| color=|Colors: |\nIterDiv: |[0-9],[0-9],[0-9],|[0-9 \n={}é-]){0,12}"
         ) {
             if let Ok(palette) = parse(&text, None) {
-                prop_assert_eq!(parse(&format!("{SAVED}: {}\n", saved(&palette)), None), Ok(palette));
+                prop_assert_eq!(parse(&format!("{PALETTE}: {}\n", saved(&palette)), None), Ok(palette));
             }
         }
     }

@@ -42,6 +42,10 @@ impl Scene {
     /// # Errors
     /// An option or a file is invalid.
     pub fn of(typed: &Request) -> Result<Self, OptionError> {
+        Self::with_default_view(typed, views::NAMES[0])
+    }
+
+    pub(super) fn with_default_view(typed: &Request, view: &str) -> Result<Self, OptionError> {
         let mut location = Location::of(typed, size(typed)?)?;
         // Files specify a height, so the width depends on the size, which Titan's own files specify too.
         if let Some(size) = location.options.get("size").filter(|_| !typed.options.contains_key("size")) {
@@ -52,7 +56,13 @@ impl Scene {
         }
         let Location { options, mut notices } = location;
         notices.extend(typed.options.get("palette").and_then(|text| palette_file::notice(text)));
+        if typed.options.contains_key("view") && typed.options.contains_key("location") {
+            notices.push(
+                "--location takes precedence over --view; to move the image, use --center and --width".to_owned(),
+            );
+        }
         let mut request = typed.clone();
+        request.options.entry("view".to_owned()).or_insert_with(|| view.to_owned());
         for (name, value) in options {
             request.options.entry(name.to_owned()).or_insert(value);
         }
@@ -72,25 +82,34 @@ impl Scene {
         let coloring = Coloring::of(request)?;
         let mut params = params(request, (center, width), &coloring, view.iterations)?;
         let is_format_2 = request.options.contains_key(FORMAT_2);
-        let is_custom = ["center", "width"].iter().any(|name| request.options.contains_key(*name));
-        let mut sample = Sample::of(&params);
-        let limit = match iterations(request, typed)? {
-            Some(Limit::Fixed(limit)) => limit,
+        let sets_location =
+            |request: &Request| ["center", "width"].iter().any(|name| request.options.contains_key(*name));
+        let (limit, is_custom) = (iterations(request, typed)?, sets_location(request));
+        // A file's limit is meant for the file's own location, and a preset's for the preset's.
+        let may_raise = match limit {
+            Some(Limit::Fixed(limit)) => {
+                params.iterations = limit;
+                sets_location(typed) && !typed.options.contains_key("iterations")
+            }
+            _ => is_custom,
+        };
+        let (mut sample, default) = (Sample::of(&params), params.iterations);
+        let limit = match limit {
             Some(Limit::Auto) => sample.best_limit(),
             None if is_custom && params.is_too_narrow() => sample.best_limit(),
-            None if is_custom && !is_format_2 => {
-                let (default, limit) = (view.iterations, sample.raised_limit());
+            _ if may_raise && !is_format_2 => {
+                let limit = sample.raised_limit();
                 let notice =
                     format!("raised the iteration limit from {default} to {limit}; use --iterations N to set it");
                 notices.extend((limit != default).then_some(notice));
                 limit
             }
-            None => view.iterations,
+            _ => default,
         };
         let orbit = sample.orbit;
         params.iterations = limit;
         params.check()?;
-        let description = (!is_format_2).then(|| saved::text(request, (center, width), &params, &coloring));
+        let description = (!is_format_2).then(|| saved::text((center, width), &params, &coloring.options()));
         Ok(Self { center: center.to_owned(), width: width.to_owned(), params, coloring, description, notices, orbit })
     }
 
@@ -317,6 +336,10 @@ mod tests {
         for width in ["1e-8", "1e-10"] {
             assert!(matches!(scene(seahorse, width, &[]), (2000.., 1)), "{width}");
             assert_eq!(scene(seahorse, width, &[("iterations", "1000")]), (1000, 0));
+            assert!(matches!(
+                scene(seahorse, width, &[("location", "Re: 0\nIm: 0\nZoom: 1\nIterations: 99\n")]),
+                (2000.., 1)
+            ));
             assert_eq!(scene(seahorse, width, &[(FORMAT_2, "")]), (1000, 0));
         }
         for (center, width) in
@@ -351,6 +374,8 @@ mod tests {
         let text = Scene::of(&request(&[("color-density", "2"), ("size", "64x64")])).unwrap().description.unwrap();
         let params = parsed(&[("location", &text), ("color-density", "3"), ("size", "32x16")]);
         assert_eq!((params.mapping.density, params.tiling.size, params.width), (3.0, (32, 16), 3.0));
+        assert_eq!(parsed(&[("palette", &text)]).mapping.density, 2.0);
+        assert_eq!(parsed(&[("location", &text), ("palette", "titan")]).mapping.density, 1.0);
         assert_eq!(parsed(&[("location", &text.replace("Zoom: 1.33333E0", "Zoom: 8"))]).width, 0.5);
     }
 

@@ -137,6 +137,8 @@ fn the_page_opens_files_takes_coordinates_and_finds_minibrots() {
     browser.click("[data-panel=keep]");
     browser.click("[value=film]");
     browser.wait_for("/^titan run zoom .*--palette ultra/.test(command.textContent) && !shaded.hidden");
+    browser.press("p");
+    browser.wait_for("!command.textContent.includes('--palette ultra') && shaded.hidden");
     assert_eq!(browser.complaints(), [""; 0]);
     titan.signal(Signal::TERM);
     titan.wait().expect(143);

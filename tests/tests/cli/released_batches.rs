@@ -4,6 +4,7 @@
 use std::fs;
 use std::path::Path;
 
+use titan_tests::cli::picture::read_png;
 use titan_tests::cli::{Desk, Outcome, Running};
 
 /// Folder in which the batches were begun.
@@ -86,7 +87,8 @@ fn they_are_gone_on_with() {
     assert_eq!(fs::read_to_string(Path::new(FOLDER).join("all")).unwrap(), "1\n2\n3\n");
     titan(&desk, "resume 69eb").expect(0);
     desk.run("run mandelbrot --size 32x32 --tiles 4x2 --iterations 100 -o eye.png").expect(0);
-    assert!(fs::read(Path::new(FOLDER).join("eye.png")).unwrap() == desk.read("eye.png"));
+    // Only the new image stores its parameters.
+    assert!(read_png(&Path::new(FOLDER).join("eye.png")) == read_png(&desk.path("eye.png")));
     titan(&desk, "resume --retry-failed gt46").expect(1);
     fs::remove_dir_all(Path::new(FOLDER).parent().unwrap()).unwrap();
 }

@@ -94,8 +94,8 @@ fn films_that_cannot_be_are_refused_with_a_way_out() {
     let desk = Desk::new();
     for (options, said) in [
         ("--size 31x30", "32x30"),
-        ("--to 5", "--from 3 --to 1e-20"),
-        ("--from x", "3 shows the whole set"),
+        ("--to 50", "--from 3 --to 1e-20"),
+        ("--from x", "to start with the whole set"),
         ("--seconds 0", "specify the duration in seconds, such as 60"),
         ("--fps 0", "expected an integer from 1 to 240"),
         ("--to 1e-6000", "below the minimum of 1e-5000"),

@@ -199,7 +199,7 @@ mod tests {
     fn the_command_for_a_film_suits_any_names() {
         let line = |folder: &str| command(Path::new(folder), (6, Some(12)), Path::new("film.mp4"));
         assert!(line("film").starts_with("ffmpeg -framerate 6 -i film/%05d.png -frames:v 12 -vf "));
-        assert!(line("film").ends_with(":range=tv film.mp4"));
+        assert!(line("film").ends_with(":range=tv' film.mp4"));
         assert!(line("it's 5%").contains(r"-i 'it'\''s 5%%/%05d.png' "), "{}", line("it's 5%"));
     }
 }

@@ -1,5 +1,7 @@
 //! Decimal numbers as people type them, with all of their digits: `-1.75`, `2.5e-300`.
 
+use std::fmt;
+
 use super::fixed::Fixed;
 use super::wide::Wide;
 
@@ -95,12 +97,38 @@ impl Decimal {
     }
 }
 
+/// Writes all digits, in the same way however the number was typed.
+impl fmt::Display for Decimal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let all: String = self.digits.iter().map(|digit| char::from(b'0' + digit)).collect();
+        let point = self.point - (all.len() - all.trim_start_matches('0').len()) as i32;
+        let (sign, digits) = (if self.is_negative { "-" } else { "" }, all.trim_matches('0'));
+        match point {
+            _ if digits.is_empty() => f.write_str("0"),
+            -5..=0 => write!(f, "{sign}0.{}{digits}", "0".repeat(-point as usize)),
+            1.. if digits.len() <= point as usize => write!(f, "{sign}{digits:0<0$}", point as usize),
+            1.. => write!(f, "{sign}{}.{}", &digits[..point as usize], &digits[point as usize..]),
+            // The exponent of a parsed number is limited.
+            _ if point.unsigned_abs() as usize >= MOST_PLACES => f.write_str("0"),
+            _ if digits.len() == 1 => write!(f, "{sign}{digits}e{}", point - 1),
+            _ => write!(f, "{sign}{}.{}e{}", &digits[..1], &digits[1..], point - 1),
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn value(text: &str) -> Option<f64> {
         Some(Decimal::parse(text)?.to_fixed(20)?.to_wide().parts().0)
+    }
+
+    #[test]
+    fn a_number_has_one_spelling() {
+        let written = ["-0.0", "+02.50", "12e2", "-.0040", "10e-31", "0.00000000125"]
+            .map(|text| Decimal::parse(text).unwrap().to_string());
+        assert_eq!(written, ["0", "2.5", "1200", "-0.004", "1e-30", "1.25e-9"]);
     }
 
     #[test]

@@ -41,7 +41,8 @@ impl Minibrot {
             let (mut orbit, mut candidates) = (Iteration::new(&center), 0);
             for period in 1..=limit {
                 advance(&mut orbit, period, cancel)?;
-                if orbit.has_root_within(radius) {
+                // Period 1 is the whole set.
+                if period > 1 && orbit.has_root_within(radius) {
                     if let Some(found) = newton(center.clone(), period, width, cancel)? {
                         return Ok(Some(found));
                     }

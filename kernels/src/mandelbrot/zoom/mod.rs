@@ -220,7 +220,6 @@ fn plan(request: &Request) -> Result<VideoPlan, OptionError> {
     let is_preview = request.options.contains_key("preview");
     // The last frame is a picture, whose options have the same names but for its width.
     let mut last = Request { outputs: [options::PICTURE.to_owned()].into(), ..request.clone() };
-    last.options.entry("view".to_owned()).or_insert_with(|| "flake".to_owned());
     last.options.entry("size".to_owned()).or_insert_with(|| "1280x720".to_owned());
     last.options.entry("samples".to_owned()).or_insert_with(|| "1".to_owned());
     last.options.insert("tiles".to_owned(), "1x1".to_owned());
@@ -232,7 +231,7 @@ fn plan(request: &Request) -> Result<VideoPlan, OptionError> {
         _ => error,
     };
     let Scene { center, width: to, mut params, coloring, notices, mut orbit, .. } =
-        Scene::of(&last).map_err(in_words)?;
+        Scene::with_default_view(&last, "flake").map_err(in_words)?;
     params.mapping = coloring.video_mapping();
     if params.colours.are_shaded() {
         let names = super::palettes::NAMES_FOR_FILMS.join(", ");

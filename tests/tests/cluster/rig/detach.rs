@@ -25,18 +25,28 @@ fn a_detached_batch_gets_over_a_host_that_is_switched_off() {
 
 #[test]
 fn a_film_is_the_same_from_hosts_of_which_one_is_switched_off() {
+    let video = ["run", "zoom", "--view", "amulet", "--size", "96x54", "--seconds", "8", "--fps", "30"];
+    assert_same_when_a_host_is_powered_off(&video, ["local.y4m", "remote.y4m"]);
+}
+
+#[test]
+fn a_deep_image_is_the_same_from_hosts_of_which_one_is_powered_off() {
+    let image = ["run", "mandelbrot", "--view", "flake", "--width", "1e-150", "--size", "192x108", "--tiles", "16x12"];
+    let style = ["--iterations", "auto", "--rotate", "20", "--color-density", "2"];
+    assert_same_when_a_host_is_powered_off(&[&image[..], &style].concat(), ["local.webp", "remote.webp"]);
+}
+
+fn assert_same_when_a_host_is_powered_off(command: &[&str], [local, remote]: [&str; 2]) {
     let Some(scene) = scene_with(2) else { return };
-    let film = ["run", "zoom", "--view", "amulet", "--size", "96x54", "--seconds", "8", "--fps", "30"];
-    titan(&scene, &[&film[..], &["-o", "here.y4m"]].concat()).expect(0);
+    titan(&scene, &[command, &["-o", local]].concat()).expect(0);
     let cluster = scene.write_cluster(&ClusterText::of(&TWO, UNTIL_FINISH).short_lease());
-    let place = ["--cluster", cluster.to_str().unwrap(), "--detach", "-o", "there.y4m"];
-    titan(&scene, &[&film[..], &place].concat()).expect(0);
+    titan(&scene, &[command, &["--cluster", cluster.to_str().unwrap(), "--detach", "-o", remote]].concat()).expect(0);
     wait_until_running(&scene, 0, 4);
     scene.rig.host("beta").power_off();
     scene.unblock(&TWO);
     titan(&scene, &["attach"]).expect(0);
     let read = |name: &str| std::fs::read(scene.rig.laptop().work_dir().join(name)).unwrap();
-    assert!(read("here.y4m") == read("there.y4m"));
+    assert!(read(local) == read(remote));
     scene.rig.host("beta").power_on();
     titan(&scene, &["clean"]).expect(0);
     scene.assert_no_process(KILLED_CLEAN_SPAN);

@@ -93,17 +93,24 @@ pub(super) fn folders(run: &KernelRun) -> Result<(), Failure> {
     }
 }
 
+/// Checks that each file can have the format that its extension names.
+pub(super) fn formats(plan: &dyn Plan, run: &KernelRun) -> Result<(), Failure> {
+    for (name, target) in &run.outputs {
+        if let Target::File(path) = target {
+            image_format::check(plan, name, path)?;
+        }
+    }
+    Ok(())
+}
+
 /// Checks whether every output can be written. Its path is relative to `folder`.
-pub(super) fn targets_writable(plan: &dyn Plan, run: &KernelRun, folder: &Path) -> Result<(), Failure> {
+pub(super) fn targets_writable(run: &KernelRun, folder: &Path) -> Result<(), Failure> {
     let mut places: BTreeMap<PathBuf, &str> = BTreeMap::new();
     for (name, target) in &run.outputs {
         let Some(path) = target.path() else { continue };
         if let Some(other) = places.insert(outputs::place_of(&folder.join(path)), name) {
             let problem = format!("--{other} and --{name} both write to {}", path.display());
             return Err(Failure::hinted(exit::USAGE, problem, "use a different path for each output"));
-        }
-        if let Target::File(_) = target {
-            image_format::check(plan, name, path)?;
         }
         outputs::check(target, folder).map_err(|reason| Failure::plain(exit::USAGE, format!("--{name}: {reason}")))?;
     }

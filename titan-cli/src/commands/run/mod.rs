@@ -75,10 +75,11 @@ pub(super) fn run(args: &RunArgs) -> Result<u8, Failure> {
     if !batch.printing.is_quiet {
         plan.notices().iter().for_each(|notice| to_stderr(&format!("titan: {notice}")));
     }
+    checks::formats(&*plan, &run)?;
     if args.dry_run {
         return dry_run(&*plan, &batch);
     }
-    checks::targets_writable(&*plan, &run, &batch.folder)?;
+    checks::targets_writable(&run, &batch.folder)?;
     checks::local_memory(&*plan, &batch.cluster)?;
     batch.jobs = vec![job(run.clone())];
     let batch_dir = args.common.state.batch_dir.as_deref();
@@ -108,7 +109,7 @@ pub(super) fn check(batch: &Batch, directory: &Path) -> Result<(), Failure> {
     for run in kernels {
         checks::stdout(run, batch.printing.json)?;
         let plan = checks::plan(run)?;
-        checks::targets_writable(&*plan, run, &batch.folder)?;
+        checks::targets_writable(run, &batch.folder)?;
         checks::local_memory(&*plan, &batch.cluster)?;
         space::check(&*plan, directory, run, &batch.folder)?;
     }

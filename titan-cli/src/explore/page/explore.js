@@ -118,6 +118,7 @@ function take(message, pixels, layer) {
     look.iterations = message.iterations;
     layer.fromCount = message.from_count;
     command = message.command;
+    if (!byId('keep').hidden) showCommand();
     if (look.isAuto) byId('iterations').value = look.iterations;
   } else if (message.done) {
     isDrawing = false;
@@ -190,6 +191,7 @@ byId('coordinates').addEventListener('submit', (event) => {
   if (parts.length !== 2 || !parts.every(Decimal.parse)) return tell('Enter the center as RE,IM, such as -0.746,0.102.');
   const width = Decimal.parse(byId('width').value);
   if (!width || !Camera.allows(width)) return tell('Enter a width from 1e-4990 to 12.');
+  tell('');
   goTo({ center: parts.join(), width: byId('width').value, iterations: 1 });
   map.focus({ preventScroll: true });
 });
