@@ -13,6 +13,10 @@ pub(super) const BYTES_PER_STEP: u64 = (2 * size_of::<Bla>() as u64) >> MIN_LEVE
 /// Maximum relative error of a step.
 const ERROR: f64 = 1.0 / (1u64 << 48) as f64;
 
+/// Maximum ratio of a step's quadratic term to its linear term. A delta with a larger one may cancel a reference point within the step.
+/// The polynomial would still hold, but the pixel would miss its rebase and lose precision.
+const MAX_QUADRATIC: f64 = 1.0 / 16.0;
+
 /// Maximum coefficient of a usable step. Larger ones would overflow f64.
 const MAX_COEFFICIENT: f64 = f64::from_bits((1023 + 900) << 52);
 
@@ -101,7 +105,7 @@ impl Bla {
         let fourth = bend * (own * own + 2.0 * size(self.s)) + 3.0 * size(next.s) * size(next.a) * size(next.a) * own;
         let near = next.radius - moved;
         let near = if fourth * near * near * near <= ERROR { near } else { libm::cbrt(ERROR / fourth).min(near) };
-        let radius = near / size(self.a);
+        let radius = (near / size(self.a)).min(MAX_QUADRATIC / (size(q) * size(a)));
         let is_small =
             [a, b, q, s].into_iter().all(|factor| size(factor) < MAX_COEFFICIENT) && 2.0 * bend * moved <= ERROR;
         Self { a, b, q, s, radius: if is_small { radius.min(self.radius).max(0.0) } else { 0.0 } }

@@ -78,6 +78,14 @@ fn counts_are_those_of_orbits_with_all_bits() {
     assert!(wrong("starfish", 304) <= 1);
 }
 
+#[test]
+fn no_approximation_step_skips_a_rebase() {
+    // The location `rug` of rust-fractal-core. Its reference orbit passes closer to 0 than the deltas of its pixels.
+    let center = "-0.7985611590204708567171630392809740137619313134790635328292948548669324869519,\
+                  -0.1659296203839650236898870138072480490346065399244869387004276756584620522659";
+    assert_eq!(wrong_at(&place(center, "2.14e-56"), 100000, 100), 0);
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: 12, max_shrink_iters: 0, rng_seed: RngSeed::Fixed(39), ..ProptestConfig::default() })]
 
