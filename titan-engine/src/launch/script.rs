@@ -84,6 +84,8 @@ receive() {{
 {{ s=$(take); }} 3>&1
 if [ -z "$s" ]; then say failed "the agent upload to $d is incomplete"; exit 0; fi
 if ! whole; then say failed "the uploaded agent is corrupt"; exit 0; fi
+# Another host that shares the directory may already be running an identical file.
+if {{ ln "$x" "$1" || {{ [ ! -L "$1" ] && [ -x "$1" ] && cmp -s "$x" "$1"; }}; }} 2>/dev/null; then rm -f "$x"; return; fi
 mv -f "$x" "$1" || {{ say failed "cannot install the agent in $d"; exit 0; }}
 }}
 runs() {{

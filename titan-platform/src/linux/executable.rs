@@ -27,18 +27,24 @@ struct Bundle {
 }
 
 static BUNDLE: LazyLock<Option<Bundle>> = LazyLock::new(|| {
-    let loader = fs::read_link(SELF).ok()?;
-    // The name ends in " (deleted)" if another host that shares the directory has uploaded the same file.
-    let is_loader = loader.file_name()?.as_bytes().starts_with(LOADER.as_bytes());
+    let loader = self_path().ok()?;
+    let is_loader = loader.file_name()? == LOADER;
     let directory = loader.parent().filter(|parent| is_loader && parent.extension() == Some(EXTENSION.as_ref()))?;
     let program = directory.with_extension("");
     let lock = File::open(&program).ok().filter(|file| file.try_lock_shared().is_ok());
     Some(Bundle { directory: directory.to_owned(), program, _lock: lock })
 });
 
+/// Returns the target of [`SELF`], without the suffix that Linux appends once the file has been replaced.
+fn self_path() -> io::Result<PathBuf> {
+    let path = fs::read_link(SELF)?;
+    let original = path.as_os_str().as_bytes().strip_suffix(b" (deleted)");
+    Ok(original.map_or_else(|| path.clone(), |bytes| OsStr::from_bytes(bytes).into()))
+}
+
 /// Returns the path of this program.
 pub fn path() -> io::Result<PathBuf> {
-    BUNDLE.as_ref().map_or_else(std::env::current_exe, |bundle| Ok(bundle.program.clone()))
+    BUNDLE.as_ref().map_or_else(self_path, |bundle| Ok(bundle.program.clone()))
 }
 
 /// Returns a path from which the running program can be read, or `None` if it cannot serve as the agent of Linux hosts.
@@ -129,6 +135,23 @@ mod tests {
         assert!(names.contains(&"libc.so.6"), "{names:?}");
         assert_eq!(names.iter().position(|name| name.starts_with("ld")), Some(names.len() - 1), "{names:?}");
         assert!(libraries.iter().all(|(_, path)| path.is_file()), "{libraries:?}");
+    }
+
+    #[test]
+    fn a_program_knows_its_path_after_its_file_was_replaced() {
+        const LINK: &str = "TITAN_TEST_OWN_LINK";
+        if let Some(link) = std::env::var_os(LINK) {
+            fs::remove_file(&link).unwrap();
+            fs::write(&link, "").unwrap();
+            return assert_eq!(path().unwrap(), link);
+        }
+        let own = path().unwrap();
+        let directory = tempfile::tempdir_in(own.parent().unwrap()).unwrap();
+        let link = directory.path().join("program");
+        fs::hard_link(&own, &link).unwrap();
+        let output = Command::new(&link).arg("a_program_knows_its_path").env(LINK, &link).output().unwrap();
+        let stdout = String::from_utf8_lossy(&output.stdout);
+        assert!(stdout.contains("ok. 1 passed"), "{stdout}");
     }
 
     #[test]

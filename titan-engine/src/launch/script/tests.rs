@@ -3,7 +3,7 @@
 use super::super::parcel::{Packing, Parcel};
 use super::*;
 use std::io::{BufRead, BufReader, Write};
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::process::{Command, Output, Stdio};
 
 const SPAN: Duration = Duration::from_secs(10);
@@ -41,7 +41,11 @@ fn write_program(path: &Path, text: &str) {
 
 /// Returns an agent of several pieces: a script that prints its arguments.
 fn agent() -> Binary {
-    binary(&[b"#!/bin/sh\necho runs \"$@\"\nexit\n", &b"all of it is read by nobody\n".repeat(100_000)[..]].concat())
+    binary(&agent_content())
+}
+
+fn agent_content() -> Vec<u8> {
+    [b"#!/bin/sh\necho runs \"$@\"\nexit\n", &b"all of it is read by nobody\n".repeat(100_000)[..]].concat()
 }
 
 /// Runs the start script in that shell, sends the agent when it is wanted, and returns all that was said.
@@ -95,6 +99,31 @@ fn every_shell_that_is_here_takes_an_agent() {
         assert!(text.ends_with("mark placed\nruns agent meet\n"), "{shell:?}: {text}");
         let text = start_in(shell, home.path());
         assert!(text.starts_with("mark have") && text.ends_with("runs agent meet\n"), "{shell:?}: {text}");
+    }
+}
+
+/// A host that runs the file from a network file system would lose its executable.
+#[test]
+fn an_agent_that_another_host_installs_during_the_upload_is_replaced_only_if_it_differs() {
+    for shell in shells() {
+        for (content, is_kept) in [(agent_content(), true), (b"damaged".to_vec(), false)] {
+            let home = tempfile::tempdir().unwrap();
+            let (cache, other) = (home.path().join(".cache/titan"), home.path().join("other"));
+            let installed = cache.join(format!("agent-{}", agent().hash));
+            std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&cache).unwrap();
+            std::fs::write(home.path().join("content"), content).unwrap();
+            // A child of another test could inherit a descriptor of this process, which would make the file busy.
+            run("sh", "cd && cp content other && chmod 700 other", home.path());
+            let text = start_after("", shell, home.path(), Duration::MAX, |_| {
+                if !installed.exists() {
+                    std::fs::hard_link(&other, &installed).unwrap();
+                }
+            });
+            assert!(text.ends_with("mark placed\nruns agent meet\n"), "{shell:?}: {text}");
+            let inode = |path: &Path| path.metadata().unwrap().ino();
+            assert_eq!(inode(&installed) == inode(&other), is_kept, "{shell:?}");
+            assert_eq!(std::fs::read_dir(&cache).unwrap().count(), 1, "{shell:?}");
+        }
     }
 }
 
