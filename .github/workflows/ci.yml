@@ -41,7 +41,7 @@ jobs:
         run: |
           titan hosts --local
           titan run mandelbrot --size 32x32 -o image.png
-          cmp image.png tests/stored/format-2/image/expected
+          .ci/check-image image.png
           titan map --detach --managers local -i {} -o {}.copy cp {} {}.copy ::: image.png
           titan attach
           cmp image.png image.png.copy
