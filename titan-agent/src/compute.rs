@@ -14,6 +14,7 @@ use crate::crew::Crew;
 use crate::faults;
 use crate::panics;
 use crate::process::{AttemptNews, Listener, timed_out};
+use crate::suspension::Stopwatch;
 
 /// Number of ended computations that are reported together while others wait for threads.
 const HEARD_TOGETHER: usize = 128;
@@ -38,7 +39,7 @@ struct Running {
     cancel: Cancel,
     timeout_ms: u64,
     /// Start of the computation, once it has begun.
-    begun: OnceLock<Instant>,
+    begun: OnceLock<Stopwatch>,
     is_overdue: AtomicBool,
 }
 
@@ -117,7 +118,7 @@ impl Pool {
         self.crew.replace_ended();
         for running in self.running.values().filter(|running| running.timeout_ms > 0) {
             let most = Duration::from_millis(running.timeout_ms);
-            if running.begun.get().is_some_and(|begun| begun.elapsed() >= most) {
+            if running.begun.get().and_then(|begun| begun.reaches(most)).is_some_and(|at| Instant::now() >= at) {
                 running.is_overdue.store(true, Ordering::Relaxed);
                 running.cancel.set();
             }
@@ -151,7 +152,9 @@ fn load(name: &str, params: &[u8]) -> Result<Arc<dyn Compute>, String> {
 
 fn compute(kernel: &dyn Compute, task: u32, running: &Running) -> Computed {
     let (started, cancel) = (Instant::now(), &running.cancel);
-    let _ = running.begun.set(started);
+    if running.timeout_ms > 0 {
+        running.begun.get_or_init(Stopwatch::start);
+    }
     let outcome = panics::caught(|| {
         faults::before_task(task, cancel)?;
         kernel.compute(task, cancel)

@@ -13,6 +13,7 @@
 //! - [`gpu`]: detects and assigns GPUs. `venv`: Python environments.
 //! - `process`: commands: their processes, their output, and their limits.
 //! - [`addresses`]: where other hosts may reach this one.
+//! - `suspension`: the time for which the agent was stopped.
 //! - `panics`: handles panics of the agent's threads.
 //! - `room`: number of tasks for which a machine has room at once; [`descriptors`]: limit of open files.
 //! - [`machine`]: cores, memory and load of this machine.
@@ -37,6 +38,7 @@ mod panics;
 mod process;
 mod room;
 pub mod serve;
+mod suspension;
 mod venv;
 
 pub use compute::PRECOMPUTED_VARIABLE;

@@ -14,7 +14,6 @@ use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, getpid, kill_process};
-use titan_config::cluster::Reach;
 use titan_control::client::Placement;
 use titan_engine::ending::Ending;
 use titan_engine::intake::Intake;
@@ -50,9 +49,9 @@ pub(crate) fn hands_over(options: &CommonOptions) -> bool {
     let place = Surroundings::of_this_process()
         .and_then(|surroundings| HostSelection::resolve(&options.place, &surroundings, true));
     // What is wrong with the place is told where the batch is made.
-    // Nodes of Slurm need this machine, which asks for them.
+    // A pool without a login node needs this machine, which requests its hosts.
     let is_elsewhere = place.is_ok_and(|place| {
-        let has_lent = place.cluster.hosts.iter().any(|host| matches!(host.reach, Reach::Slurm(_)));
+        let has_lent = place.cluster.hosts.iter().any(|host| host.pool().is_some() && host.login_node().is_none());
         // `--managers local` means this machine, unless a host has that name.
         let names_local = matches!(&placement, Placement::Hosts(names) if names == &["local"]);
         let is_local = place.cluster.is_local() || (names_local && place.cluster.find_host("local").is_none());

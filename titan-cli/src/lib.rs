@@ -20,6 +20,7 @@ mod report;
 mod rules;
 mod signals;
 mod snapshot;
+mod srun_ranks;
 mod tell;
 
 use std::panic;

@@ -10,6 +10,7 @@ pub mod cluster;
 mod error;
 pub mod paths;
 pub mod pattern;
+pub mod ranges;
 pub mod saved;
 pub mod suggest;
 pub mod text;

@@ -20,6 +20,7 @@
 pub mod client;
 mod connection;
 pub mod daemon;
+pub mod daemon_hosts;
 pub mod diagnostics;
 pub mod membership;
 mod protocol;

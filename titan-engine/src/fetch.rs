@@ -128,9 +128,12 @@ impl Fetch<'_> {
 
     async fn find(&self, leftovers: &Leftovers, launching: &Launching) -> Found {
         let mut found = Found::default();
-        let (nodes, others): (Vec<&Host>, Vec<&Host>) =
-            self.cluster.hosts.iter().partition(|host| matches!(host.reach, Reach::Slurm(_)));
-        let hosts = others.into_iter().chain(nodes.first().copied()).map(without_allocation);
+        // A pod's files are deleted with it.
+        let hosts = self.cluster.hosts.iter().filter(|host| host.pod().is_none());
+        let (nodes, others): (Vec<&Host>, Vec<&Host>) = hosts.partition(|host| matches!(host.reach, Reach::Slurm(_)));
+        let mut homes: Vec<Host> = nodes.iter().copied().map(without_allocation).collect();
+        homes.dedup_by(|one, other| one.reach == other.reach);
+        let hosts = others.into_iter().cloned().chain(homes);
         self.list(hosts.collect(), leftovers, launching, &mut found).await;
         // A node is allocated only if its cache is not in the shared home directory.
         let lacking: BTreeSet<&str> = self.lacking(leftovers, &found).collect();

@@ -14,7 +14,8 @@ use titan_proto::message::Outcome;
 use super::Attempt;
 
 /// Variables that no task inherits: those for the agent, and those of a task in which titan itself runs.
-const NOT_INHERITED: [&str; 11] = [
+const NOT_INHERITED: [&str; 12] = [
+    crate::serve::LIFELINE_VARIABLE,
     crate::faults::VARIABLE,
     super::watcher::VARIABLE,
     super::lease::VARIABLE,

@@ -64,14 +64,15 @@ impl Holder {
         Ok((holder, told))
     }
 
-    /// Waits until the agent has ended or its lease is over. True: the lease is over.
-    pub(super) fn wait(&mut self, agent: BorrowedFd<'_>) -> io::Result<bool> {
+    /// Waits until the agent has ended or its lease is over. True: the lease is over, or the `lifeline` is broken.
+    pub(super) fn wait(&mut self, agent: BorrowedFd<'_>, lifeline: Option<BorrowedFd<'_>>) -> io::Result<bool> {
         loop {
             // The clock is read before the pipe, since this process may have been stopped while the agent renewed the lease.
             let left = self.deadline.map_or(CHECK_INTERVAL, |deadline| deadline.saturating_sub(since_boot()));
-            match wait([Some(agent), self.pipe.as_ref().map(AsFd::as_fd)], left.min(CHECK_INTERVAL)) {
-                [true, _] => return Ok(false),
-                [_, true] => self.hear()?,
+            match wait([Some(agent), self.pipe.as_ref().map(AsFd::as_fd), lifeline], left.min(CHECK_INTERVAL)) {
+                [true, ..] => return Ok(false),
+                [.., true] => return Ok(true),
+                [_, true, _] => self.hear()?,
                 _ if left.is_zero() => return Ok(true),
                 _ => {}
             }
@@ -118,7 +119,7 @@ mod tests {
         if left.is_none() {
             agent.kill().unwrap();
         }
-        let is_over = holder.wait(exited.as_fd()).unwrap();
+        let is_over = holder.wait(exited.as_fd(), None).unwrap();
         let _ = agent.kill();
         agent.wait().unwrap();
         is_over

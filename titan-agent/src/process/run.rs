@@ -30,6 +30,7 @@ use super::start::Unspawned;
 use super::tree::Tree;
 use super::{Attempt, AttemptNews, Order, command, limits, setup, start};
 use crate::core::Computed;
+use crate::suspension::Stopwatch;
 
 /// Longest wait between two looks at what no descriptor tells, such as the memory.
 const LOOK_SPAN: Duration = Duration::from_millis(100);
@@ -189,14 +190,19 @@ impl Running {
         directory: Option<&mut TaskDirectory>,
     ) -> Computed {
         let timeout_ms = attempt.job.spec.timeout_ms;
-        let timeout = self.begun.checked_add(Duration::from_millis(timeout_ms)).filter(|_| timeout_ms > 0);
-        let deadlines = [(timeout, Ending::TimedOut), (preemption(attempt), Ending::Preempted)];
-        let deadline = deadlines.into_iter().filter_map(|(at, ending)| Some((at?, ending))).min_by_key(|(at, _)| *at);
+        let stopwatch = (timeout_ms > 0).then(Stopwatch::start);
+        let next_deadline = |attempt: &Attempt| {
+            let timeout = stopwatch.and_then(|stopwatch| stopwatch.reaches(Duration::from_millis(timeout_ms)));
+            let deadlines = [(timeout, Ending::TimedOut), (preemption(attempt), Ending::Preempted)];
+            deadlines.into_iter().filter_map(|(at, ending)| Some((at?, ending))).min_by_key(|(at, _)| *at)
+        };
+        let mut deadline = next_deadline(attempt);
         let mut ending = None;
         let mut kill_at = None;
         while !self.step(attempt, stopped, ending.is_some(), kill_at.or(deadline.as_ref().map(|(at, _)| *at))) {
             let now = Instant::now();
             if ending.is_none() {
+                deadline = next_deadline(attempt);
                 ending = self.find_ending(attempt, deadline.as_ref(), now);
                 if ending.is_some() {
                     match &attempt.job.spec.service {

@@ -10,12 +10,13 @@ use std::sync::Arc;
 
 use rustix::io::{FdFlags, fcntl_setfd};
 use rustix::process::Pid;
-use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
+use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
 use titan_platform::{cgroup, descriptors, executable, exits, tree};
 
 use super::lease::{self, Holder};
 use super::scratch::ScratchRoot;
 use crate::files;
+use crate::serve::LIFELINE_VARIABLE;
 use crate::serve::meeting::Meeting;
 
 /// Variable that makes a process the watched agent. Its value names the scratch folder of both.
@@ -43,6 +44,14 @@ pub(crate) fn watch(meeting: Option<&Meeting>) -> std::io::Result<ExitCode> {
     tree::adopt_orphans();
     let (mut lease, told) = Holder::new()?;
     agent.args(words).arg(WORD).env(VARIABLE, &word).env(lease::VARIABLE, lease::number(&told));
+    let lifeline =
+        std::env::var(LIFELINE_VARIABLE).ok().and_then(|number| descriptors::duplicate(number.parse().ok()?).ok());
+    if lifeline.is_some() {
+        // A shell ignores these in its background processes. Unlike that, a handler is not passed on to tasks.
+        for signal in [SIGINT, SIGQUIT] {
+            signal_hook::flag::register(signal, Arc::default())?;
+        }
+    }
     let mut agent = agent.spawn()?;
     drop(told);
     outlast_the_agent()?;
@@ -51,7 +60,8 @@ pub(crate) fn watch(meeting: Option<&Meeting>) -> std::io::Result<ExitCode> {
     files::kept::remove_expired();
     let number = agent.id();
     // If the lease can't be waited for, only the agent's own clock is left.
-    if exits::of_child(Pid::from_child(&agent)).and_then(|exited| lease.wait(exited.as_fd())).unwrap_or(false) {
+    let exited = exits::of_child(Pid::from_child(&agent));
+    if exited.and_then(|exited| lease.wait(exited.as_fd(), lifeline.as_ref().map(AsFd::as_fd))).unwrap_or(false) {
         agent.kill()?;
     }
     let status = agent.wait()?;

@@ -38,6 +38,9 @@ const DETACHED: &str = "detached";
 /// The name with which a host checks that it can run the agent. It has the form of a rendezvous name, so programs that embed Titan
 /// accept it.
 pub const SELF_CHECK: &str = "000000000000000000000001";
+/// Environment variable with an inherited descriptor: the write end of a pipe. The agent is stopped when the pipe has no reader
+/// left, because Slurm loses track of a detached process unless it uses cgroups.
+pub const LIFELINE_VARIABLE: &str = "TITAN_AGENT_LIFELINE";
 /// The output of a successful check.
 pub const SELF_CHECK_PASSED: &str = "titan-agent-ok";
 

@@ -407,6 +407,7 @@ impl Server {
 
     /// Does what is due now and then, whatever happens.
     fn look_around(&mut self) -> Result<(), String> {
+        crate::suspension::tick();
         tree::reap_orphans();
         if let Some(executors) = &self.executors {
             executors.look_around();

@@ -70,7 +70,8 @@ pub(super) fn check(Entry { job, places, .. }: &Entry, hosts: &[KnownHost], prob
             places.of("gpus"),
             Request { gpu_thousandths: request.gpu_thousandths, ..none() },
             "enough GPUs".to_owned(),
-            "request them in the Slurm options, as in --gres=gpu:1".to_owned(),
+            "request them in the Slurm options, as in --gres=gpu:1, or in the Kubernetes settings, as in gpus=1"
+                .to_owned(),
         ),
         (
             places.of("cpus"),

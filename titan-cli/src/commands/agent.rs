@@ -2,6 +2,7 @@
 
 use std::process::ExitCode;
 
+use titan_engine::launch::gateway;
 use titan_engine::launch::local::AGENT_WORD;
 
 /// Checks whether the command line asks this process to run as an agent.
@@ -11,5 +12,8 @@ pub(crate) fn is_asked_for() -> bool {
 
 pub(crate) fn run() -> ExitCode {
     let words: Vec<String> = std::env::args_os().skip(2).map(|word| word.to_string_lossy().into_owned()).collect();
+    if words == [gateway::NAME] {
+        return gateway::main();
+    }
     titan_control::daemon::process::main(&words).unwrap_or_else(titan_agent::main)
 }

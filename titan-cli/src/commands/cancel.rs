@@ -25,7 +25,7 @@ use titan_config::cluster::Host;
 use titan_config::text::printable;
 use titan_control::client::{Client, Delivery};
 use titan_engine::driver::handshake::{read_hello, rendezvous_name, shut_down_agent};
-use titan_engine::launch::{Launching, launcher_for};
+use titan_engine::launch::{LaunchError, Launching, launcher_for};
 use titan_engine::request::Request;
 use titan_engine::state::detached::Detached;
 use titan_engine::state::dir::{BatchDir, Conclusion, Opened};
@@ -172,11 +172,16 @@ fn cancel_interrupted(store: &Store, batch: &Stored) -> Result<EndMark, Failure>
 /// Ends agents that are still alive on hosts that can be reached. On other hosts they end with their lease.
 fn stop_agents(batch: &Stored, Opened { directory, specification, past }: &Opened) -> Result<(), Failure> {
     let cluster = &specification.batch.cluster;
-    let launching = Arc::new(Launching::new(cluster, batch.id.as_str(), Some(&directory.temporaries()))?);
+    let launching =
+        Arc::new(Launching::new(cluster, batch.id.as_str(), Some(&directory.temporaries()))?.for_batch(directory));
     let (secret, epoch) = (specification.secret, Epoch(past.epoch.0 + 1));
     let act = move |host: Host, launching: Arc<Launching>| async move {
         // The folder of the tasks may be gone, and isn't needed to meet the agent.
         let launcher = launcher_for(&Host { workdir: None, ..host.clone() }, &launching.ssh);
+        if let Some(allocator) = launcher.allocator() {
+            let is_gone = allocator.kill(&launching).await;
+            return if is_gone { Ok(()) } else { Err(LaunchError::lost("cannot cancel the allocation")) };
+        }
         let mut link = launcher.launch(&launching, &rendezvous_name(secret, &host.name)).await?;
         let (agent, _) = read_hello(&mut link).await?;
         shut_down_agent(link, agent, epoch).await;

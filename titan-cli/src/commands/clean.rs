@@ -12,9 +12,11 @@ use crate::host_selection::{HostOptions, HostSelection, Surroundings};
 use crate::json;
 use crate::options::StateArgs;
 use crate::tell::{print, to_stderr};
+use titan_config::cluster::{Cluster, Host};
 use titan_config::text::{counted, printable};
 use titan_config::units::human_size;
 use titan_control::client::Client;
+use titan_engine::launch::allocation::kubernetes;
 use titan_engine::launch::{LaunchError, bootstrap, launcher_for};
 use titan_engine::state::detached::Detached;
 use titan_engine::state::dir::FETCHED;
@@ -22,7 +24,7 @@ use titan_engine::state::ended::EndMark;
 use titan_engine::state::leftovers::Leftovers;
 use titan_engine::state::{Store, Stored, lock};
 
-/// Remove finished batches, and clear Titan's caches on the hosts
+/// Remove finished batches and leftover Kubernetes pods, and clear Titan's caches on the hosts
 #[derive(Debug, Args)]
 #[command(after_help = CLEAN_EXAMPLES)]
 pub(crate) struct CleanArgs {
@@ -51,8 +53,16 @@ struct Gone {
     state: &'static str,
 }
 
-/// A host's name, and the folders that titan keeps there with their sizes in bytes, or why they can't be listed.
-type Caches = (String, Result<Vec<(String, u64)>, LaunchError>);
+/// What Titan has left on a host.
+#[derive(Default)]
+struct Left {
+    /// Cache directories, with their sizes in bytes.
+    caches: Vec<(String, u64)>,
+    pods: Vec<String>,
+}
+
+/// A host's name, and what is left there, or why that can't be listed.
+type Caches = (String, Result<Left, LaunchError>);
 
 pub(super) fn run(args: &CleanArgs) -> Result<u8, Failure> {
     let store = Store::existing(args.state.batch_dir.as_deref())?;
@@ -66,9 +76,12 @@ pub(super) fn run(args: &CleanArgs) -> Result<u8, Failure> {
         })?;
     }
     let batches = remove_batches(&store, removes);
-    let hosts = ask_each_host(&place.cluster, "clean", move |host, launching| async move {
+    let hosts = ask_each_host(&without_allocations(place.cluster), "clean", move |host, launching| async move {
+        if host.pod().is_some() {
+            return Ok(Left { pods: kubernetes::clean(&host, &launching, removes).await?, ..Left::default() });
+        }
         let mut shell = launcher_for(&host, &launching.ssh).shell(&launching).await?;
-        bootstrap::clean(&mut shell, removes).await
+        Ok(Left { caches: bootstrap::clean(&mut shell, removes).await?, ..Left::default() })
     })?;
     match args.json {
         true => json::print("clean", object(&batches, &hosts, args.dry_run))?,
@@ -76,6 +89,17 @@ pub(super) fn run(args: &CleanArgs) -> Result<u8, Failure> {
     };
     let failed = hosts.iter().filter(|(_, kept)| kept.is_err()).count();
     Ok(if failed == 0 { exit::SUCCESS } else { exit::TASKS_FAILED })
+}
+
+/// Replaces a pool behind a login node with that node, which shares its cache, and a pool of pods with one of them.
+fn without_allocations(mut cluster: Cluster) -> Cluster {
+    let stand_in = |host: Host| match host.pod() {
+        Some(pod) => Host { name: pod.pool, ..host },
+        None => host.login_node().unwrap_or(host),
+    };
+    cluster.hosts = cluster.hosts.into_iter().map(stand_in).collect();
+    cluster.hosts.dedup_by(|one, other| one.name == other.name);
+    cluster
 }
 
 /// Removes the copies of batches on hosts that were unreachable when the results were downloaded.
@@ -120,15 +144,18 @@ fn table(batches: &[Gone], hosts: &[Caches], is_dry: bool) -> String {
     }
     for (host, kept) in hosts {
         match kept {
-            Ok(folders) => lines.extend(
-                folders
-                    .iter()
-                    .map(|(path, bytes)| format!("{}  {}  {}", printable(host), printable(path), human_size(*bytes))),
-            ),
+            Ok(Left { caches, pods }) => {
+                let host = printable(host);
+                lines.extend(
+                    caches.iter().map(|(path, bytes)| format!("{host}  {}  {}", printable(path), human_size(*bytes))),
+                );
+                lines.extend(pods.iter().map(|pod| format!("{host}  pod {pod}")));
+            }
             Err(error) => lines.push(format!("{}: {}", printable(host), error.reason)),
         }
     }
-    let kept = hosts.iter().filter_map(|(_, kept)| kept.as_ref().ok()).flatten().map(|(_, bytes)| bytes);
+    let kept =
+        hosts.iter().filter_map(|(_, kept)| kept.as_ref().ok()).flat_map(|left| &left.caches).map(|(_, bytes)| bytes);
     let bytes: u64 = batches.iter().map(|gone| gone.bytes).chain(kept.copied()).sum();
     let word = if is_dry { "would remove" } else { "removed" };
     lines.push(format!("{word}: {}", human_size(bytes)));
@@ -141,11 +168,11 @@ fn object(batches: &[Gone], hosts: &[Caches], is_dry: bool) -> Value {
         json!({ "batch": batch.id.as_str(), "name": name, "state": state, "bytes": bytes })
     };
     let host = |(host, kept): &Caches| match kept {
-        Ok(folders) => {
-            let folders = folders.iter().map(|(path, bytes)| json!({ "path": path, "bytes": bytes }));
-            json!({ "host": host, "caches": folders.collect::<Vec<_>>(), "reason": null })
+        Ok(Left { caches, pods }) => {
+            let folders = caches.iter().map(|(path, bytes)| json!({ "path": path, "bytes": bytes }));
+            json!({ "host": host, "caches": folders.collect::<Vec<_>>(), "pods": pods, "reason": null })
         }
-        Err(error) => json!({ "host": host, "caches": [], "reason": error.reason }),
+        Err(error) => json!({ "host": host, "caches": [], "pods": [], "reason": error.reason }),
     };
     json!({
         "dry_run": is_dry,

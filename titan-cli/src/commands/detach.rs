@@ -85,11 +85,11 @@ fn check(batch: &Stored, cluster: &Cluster, managers: Option<&Managers>) -> Resu
             format!("to run the batch in the background on the local machine, use: {}", batch.way_on(" --detach"));
         return Err(Failure::hinted(exit::USAGE, problem, hint));
     }
+    let daemons = titan_control::daemon_hosts::daemon_hosts(cluster);
     if let Some(Managers::Hosts(Placement::Hosts(names))) = managers
-        && let Some(name) = names.iter().find(|name| cluster.find_host(name).is_none_or(|host| !can_run_detached(host)))
+        && let Some(name) = names.iter().find(|name| daemons.iter().all(|host| host.name != **name))
     {
-        let hosts: Vec<String> =
-            cluster.hosts.iter().filter(|host| can_run_detached(host)).map(|host| printable(&host.name)).collect();
+        let hosts: Vec<String> = daemons.iter().map(|host| printable(&host.name)).collect();
         let problem = format!("--managers: '{}' is not a host that can manage batch {}", printable(name), batch.id);
         return Err(Failure::hinted(exit::USAGE, problem, format!("choose from: {}", hosts.join(", "))));
     }

@@ -33,12 +33,17 @@ pub(super) fn show_place(batch: &Batch) {
         };
         let way = match &host.reach {
             Reach::Slurm(node) => {
-                let words: Vec<Vec<u8>> = node.command("titan-ID").into_iter().map(String::into_bytes).collect();
+                let (words, from) = match host.login_node() {
+                    Some(login) => (node.batch_command("titan-ID"), format!(" from {}", printable(&login.name))),
+                    None => (node.command("titan-ID"), String::new()),
+                };
+                let words: Vec<Vec<u8>> = words.into_iter().map(String::into_bytes).collect();
                 format!(
-                    ", allocated on demand with: {}",
+                    ", allocated on demand{from} with: {}",
                     printable(&String::from_utf8_lossy(&shell::for_paste(&words)))
                 )
             }
+            _ if host.pod().is_some() => ", a Kubernetes pod that is created on demand".to_owned(),
             _ => String::new(),
         };
         to_stderr(&format!("  {}: {slots}{way}", printable(&host.name)));

@@ -24,7 +24,7 @@ use titan_control::client::{Survey, survey};
 use titan_engine::launch::bootstrap::{self, Requirements};
 use titan_engine::launch::gate::jittered;
 use titan_engine::launch::prompt::Deadline;
-use titan_engine::launch::{LaunchError, LaunchErrorKind, Launching, Shell, launcher_for, script};
+use titan_engine::launch::{LaunchError, LaunchErrorKind, Launcher, Launching, Shell, launcher_for, script};
 
 /// Check each host's connectivity, latency and resources, without uploading anything
 #[derive(Debug, Args)]
@@ -193,6 +193,14 @@ where
 
 async fn look(host: &Host, launching: &Launching) -> Result<Seen, LaunchError> {
     let launcher = launcher_for(host, &launching.ssh);
+    let seen = probe(host, &*launcher, launching).await;
+    if let Some(allocator) = launcher.allocator() {
+        allocator.release(launching).await;
+    }
+    seen
+}
+
+async fn probe(host: &Host, launcher: &dyn Launcher, launching: &Launching) -> Result<Seen, LaunchError> {
     let mut shell = launcher.shell(launching).await?;
     let mut facts = bootstrap::probe(&mut shell, &Requirements::of(host), &launching.binaries).await?;
     if host.reach == Reach::Local && host.agent.is_none() {

@@ -8,9 +8,10 @@ use clap::Args;
 
 use super::hosts::look_and_print;
 use crate::exit::{self, Failure};
-use crate::host_selection::{MOST_HOSTS, THIS_MACHINE, ranges};
+use crate::host_selection::{MOST_HOSTS, THIS_MACHINE};
 use titan_config::cluster::destination::Destination;
 use titan_config::cluster::{Cluster, Trust};
+use titan_config::ranges;
 
 /// Create a cluster.toml in the current directory and check its hosts
 #[derive(Debug, Args)]

@@ -39,7 +39,9 @@ use titan_control::client::Placement;
 
 use crate::background;
 use crate::exit::{self, Failure};
+use crate::host_selection::HostOptions;
 use crate::options::{CommonOptions, Managers, NoiseOptions};
+use crate::srun_ranks;
 use crate::tell::{self, print};
 
 /// A distributed job scheduler for machines you can reach over SSH
@@ -94,11 +96,28 @@ impl Command {
         };
         common.detach.detach.then_some((&common.noise, Some(common)))
     }
+
+    /// Returns where the command runs a batch, if it runs one.
+    fn batch_hosts(&self) -> Option<&HostOptions> {
+        match self {
+            Self::Run(run::RunArgs { common, .. }) | Self::Batch(batch::BatchArgs { common, .. }) => {
+                Some(&common.place)
+            }
+            Self::Map(args) => Some(&args.common.place),
+            Self::Resume(args) => Some(&args.place),
+            _ => None,
+        }
+    }
 }
 
 impl Cli {
     /// Runs the command, and returns its exit code.
     pub(crate) fn run(self) -> Result<u8, Failure> {
+        if !background::is_here()
+            && self.command.as_ref().and_then(Command::batch_hosts).is_some_and(srun_ranks::is_redundant)
+        {
+            return Ok(exit::SUCCESS);
+        }
         if !self.no_prompt {
             titan_engine::launch::prompt::enable(crate::progress::prompts::on_prompt);
         }

@@ -50,7 +50,7 @@ pub(crate) struct ResumeArgs {
     #[arg(long, value_name = "TIME", value_parser = parse_duration, allow_hyphen_values = true)]
     wait_for_hosts: Option<Duration>,
     #[command(flatten)]
-    place: HostOptions,
+    pub(super) place: HostOptions,
     #[command(flatten)]
     pub(super) noise: NoiseOptions,
     #[command(flatten)]

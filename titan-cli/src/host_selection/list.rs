@@ -6,12 +6,12 @@ use std::collections::HashSet;
 use titan_config::cluster::destination::{Destination, DestinationError};
 use titan_config::cluster::slots::{Jobs, MOST_SLOTS};
 use titan_config::cluster::{Host, LOCAL_NAME, Reach};
+use titan_config::ranges;
 use titan_config::suggest::nearest;
 use titan_config::text::shorten;
 use titan_engine::batch::Origin;
 
 use super::file::ClusterFile;
-use super::ranges;
 use crate::exit::{self, Failure};
 
 /// Text that stands for this machine.

@@ -3,18 +3,19 @@
 //! # Layout
 //! - this file: the options, and the choice between them.
 //! - [`mod@file`]: finds the cluster file.
-//! - [`list`]: the hosts of `--hosts`; [`ranges`]: ranges in them. [`login_file`]: `--sshloginfile`. [`slurm`]: `--slurm`.
+//! - [`list`]: the hosts of `--hosts`. [`login_file`]: `--sshloginfile`. [`slurm`]: `--slurm`. [`kubernetes`]: `--kubernetes`.
 //!
 //! Everything that isn't an argument of titan comes in as [`Surroundings`]: the same input gives the same selection.
 
 mod file;
+mod kubernetes;
 mod list;
 mod login_file;
-pub(crate) mod ranges;
 pub(crate) mod slurm;
 #[cfg(test)]
 mod tests;
 
+use std::collections::HashSet;
 use std::path::PathBuf;
 use std::{env, thread};
 
@@ -64,6 +65,10 @@ pub(crate) struct HostOptions {
     #[arg(long, value_name = "OPTIONS", num_args = 0..=1, value_parser = parse_slurm, require_equals = true, global = true)]
     #[expect(clippy::option_option, reason = "not given, given, given with options")]
     pub(crate) slurm: Option<Option<String>>,
+    /// Run in Kubernetes pods, with an image and settings such as python:3.13,cpus=4,memory=8G,pods=10. The other
+    /// settings are gpus, namespace, context and template
+    #[arg(long, value_name = "SETTINGS", value_parser = kubernetes::parse, global = true, hide_short_help = true)]
+    pub(crate) kubernetes: Option<String>,
     /// Number of concurrent tasks per host. The forms N%, +N and -N are relative to the host's number of cores
     /// [default: 100%]
     #[arg(
@@ -83,7 +88,12 @@ pub(crate) struct HostOptions {
 impl HostOptions {
     /// Returns true if an option says which hosts to use.
     pub(crate) fn selects_hosts(&self) -> bool {
-        self.cluster.is_some() || self.lists_hosts() || self.local.is_some() || self.slurm.is_some()
+        self.cluster.is_some() || self.lists_hosts() || self.adds_hosts()
+    }
+
+    /// Returns true if an option defines hosts without a cluster file or a list.
+    fn adds_hosts(&self) -> bool {
+        self.local.is_some() || self.slurm.is_some() || self.kubernetes.is_some()
     }
 
     fn lists_hosts(&self) -> bool {
@@ -103,7 +113,8 @@ impl HostOptions {
             Some(options) => format!("--slurm={options}"),
             None => "--slurm".to_owned(),
         });
-        cluster.chain(hosts).chain(files).chain(local).chain(slurm).chain(jobs).collect()
+        let kubernetes = self.kubernetes.as_ref().map(|settings| format!("--kubernetes={settings}"));
+        cluster.chain(hosts).chain(files).chain(local).chain(slurm).chain(kubernetes).chain(jobs).collect()
     }
 }
 
@@ -183,8 +194,7 @@ impl HostSelection {
     ) -> Result<Self, Failure> {
         let listed = [options.hosts.clone(), login_file::read(&options.sshloginfile, surroundings)?].concat();
         let list = list::parse(&listed)?;
-        let is_chosen = options.local.is_some() || options.slurm.is_some();
-        let only_local = options.cluster.is_none() && list.is_empty() && is_chosen;
+        let only_local = options.cluster.is_none() && list.is_empty() && options.adds_hosts();
         let file = if only_local { None } else { ClusterFile::find(options.cluster.as_deref(), surroundings)? };
         let mut hosts = match &file {
             Some(file) if list.is_empty() && file.cluster.hosts.is_empty() && needs_host => {
@@ -214,8 +224,18 @@ impl HostSelection {
         if let Some(asked) = &options.slurm {
             hosts.extend(slurm::nodes(asked.as_deref(), options.jobs)?);
         }
+        if let Some(settings) = &options.kubernetes {
+            let Surroundings { current_dir, home, .. } = surroundings;
+            hosts.extend(kubernetes::pods(settings, options.jobs, current_dir, home.as_deref())?);
+        }
+        let mut names = HashSet::new();
+        if let Some(twice) = hosts.iter().find(|host| !names.insert(&host.name)) {
+            let problem = format!("two hosts are named '{}'", printable(&twice.name));
+            return Err(Failure::hinted(exit::USAGE, problem, "give the host in the cluster file another name"));
+        }
         // As srun does it: clusters share their disks.
-        for host in hosts.iter_mut().filter(|host| matches!(host.reach, Reach::Slurm(_))) {
+        for host in hosts.iter_mut().filter(|host| matches!(host.reach, Reach::Slurm(_)) && host.login_node().is_none())
+        {
             host.workdir.get_or_insert_with(|| surroundings.current_dir.clone());
         }
         let mut choice = Choice {
@@ -223,6 +243,7 @@ impl HostSelection {
             local: options.local.map(Option::unwrap_or_default),
             jobs: options.jobs,
             slurm: options.slurm.clone().map(Option::unwrap_or_default),
+            kubernetes: options.kubernetes.clone(),
             ..Choice::default()
         };
         let mut cluster = Cluster::default();
@@ -249,6 +270,7 @@ impl HostSelection {
             local: choice.local.map(|count| (count > 0).then_some(count)),
             jobs: jobs.or(choice.jobs),
             slurm: choice.slurm.map(|options| Some(options).filter(|options| !options.is_empty())),
+            kubernetes: choice.kubernetes,
         };
         let surroundings = Surroundings {
             current_dir: batch.folder.clone(),
@@ -298,7 +320,8 @@ fn source(options: &HostOptions, hosts: &[Host], file: Option<&ClusterFile>) -> 
         Some(asked) => format!("Slurm nodes ({})", printable(asked)),
         None => "the nodes of the current Slurm allocation".to_owned(),
     });
-    let agents = [agents, lent].into_iter().flatten().reduce(|agents, lent| format!("{agents} and {lent}"));
+    let pods = options.kubernetes.as_ref().map(|settings| format!("Kubernetes pods ({})", printable(settings)));
+    let agents = [agents, lent, pods].into_iter().flatten().reduce(|agents, lent| format!("{agents} and {lent}"));
     let option = if options.hosts.is_empty() { "--sshloginfile" } else { "--hosts" };
     let hosts = match file {
         None if hosts.is_empty() => return agents.map(|agents| format!("hosts: {agents}")),

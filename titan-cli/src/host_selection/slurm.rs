@@ -13,8 +13,9 @@ use super::with_slots;
 use crate::exit::{self, Failure};
 
 /// Options of srun, and none of titan's, that somebody may write alone.
-const ALONE: [&str; 14] = [
+const ALONE: [&str; 15] = [
     "--account",
+    "--clusters",
     "--constraint",
     "--cpus-per-task",
     "--exclusive",
@@ -67,7 +68,7 @@ pub(super) fn nodes(words: Option<&str>, jobs: Option<Jobs>) -> Result<Vec<Host>
             let problem = "--slurm requires srun options, because Titan is not running inside a Slurm allocation";
             Err(Failure::hinted(exit::USAGE, problem, "pass srun options, such as --slurm='-p batch -c 8 -t 1h -N 4'"))
         }
-        (Some(_), _) => Ok(asked.hosts(&like, asked.nodes.unwrap_or(1))),
+        (Some(_), _) => Ok(asked.hosts(&like, asked.max_nodes())),
     }
 }
 

@@ -262,7 +262,7 @@ proptest! {
     ) {
         let mut machine = Machine::new().with("here/cluster.toml", FOUND);
         machine.surroundings.cores = cores;
-        let options = HostOptions { sshloginfile: Vec::new(), cluster: None, hosts, local, slurm: None, jobs: jobs.map(Jobs::Count) };
+        let options = HostOptions { sshloginfile: Vec::new(), cluster: None, hosts, local, slurm: None, kubernetes: None, jobs: jobs.map(Jobs::Count) };
         if let Ok(place) = HostSelection::resolve(&options, &machine.surroundings, true) {
             let mut names: Vec<_> = place.cluster.names().collect();
             prop_assert!(!names.is_empty());

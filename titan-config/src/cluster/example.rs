@@ -40,7 +40,9 @@ fn the_example_as_it_is_changes_nothing() {
 #[test]
 fn the_shown_defaults_are_those_of_the_code() {
     let needed = |line: &str| {
-        ["ssh = ", "local = ", "container = ", "slurm = ", "command = "].iter().any(|key| line.starts_with(key))
+        ["ssh = ", "local = ", "container = ", "slurm = ", "command = ", "kubernetes = "]
+            .iter()
+            .any(|key| line.starts_with(key))
     };
     let cluster = parse(&example_with(|line| !line.ends_with(NO_DEFAULT) || needed(line)));
 
@@ -51,7 +53,8 @@ fn the_shown_defaults_are_those_of_the_code() {
     let lxc = Reach::Command(["lxc", "exec", "c2", "--", "sh"].map(str::to_owned).to_vec());
     let slurm = Reach::Slurm(Asked::parse("-p batch -c 8 -t 1h").unwrap().node);
     let hosts = [("render1", render1), ("localhost", Reach::Local), ("c1", docker), ("slurm", slurm), ("c2", lxc)];
-    assert_eq!(cluster.hosts, hosts.map(|(name, reach)| Host::new(name, reach)));
+    assert_eq!(cluster.hosts[..hosts.len()], hosts.map(|(name, reach)| Host::new(name, reach)));
+    assert_eq!(cluster.hosts[5].pool().and_then(|pool| pool.idle), Some(super::slurm::IDLE));
 }
 
 #[test]

@@ -14,10 +14,16 @@ impl Host {
         self.env.insert(GPU_LIST.to_owned(), devices.join(","));
     }
 
-    /// Returns the number of GPUs that Titan requests from Slurm for this host, if it makes the request.
+    /// Returns the number of GPUs that Titan requests from Slurm or Kubernetes for this host, if it knows the request.
     #[doc(hidden)]
     pub fn allocated_gpus(&self) -> Option<u32> {
-        let is_requested = matches!(&self.reach, Reach::Slurm(node) if node.node.is_none());
+        let is_requested = match &self.reach {
+            // An exclusive job has all GPUs of its node.
+            Reach::Slurm(node) => {
+                node.node.is_none() && (!node.is_exclusive() || self.resources.contains_key(GPU_RESOURCE))
+            }
+            _ => self.pod().is_some_and(|pod| pod.template.is_none() || pod.gpus.is_some()),
+        };
         is_requested.then(|| self.resources.get(GPU_RESOURCE).copied().unwrap_or(0))
     }
 }

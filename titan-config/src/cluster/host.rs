@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use super::{Advertise, Host, Reach, Trust, advertise};
 use crate::cluster::destination::Destination;
+use crate::cluster::kubernetes::{self, Pod};
 use crate::cluster::slots::{MOST_SLOTS, Slots};
 use crate::cluster::slurm::{self, Asked, MOST_NODES};
 use crate::text::shorten;
@@ -21,6 +22,7 @@ pub(super) const RULES: Rules = Rules {
         "command",
         "container",
         "slurm",
+        "kubernetes",
         "nodes",
         "idle",
         "slots",
@@ -49,6 +51,9 @@ pub(super) const RULES: Rules = Rules {
         ("module", "setup"),
         ("docker", "use container = \"docker:NAME\""),
         ("podman", "use container = \"podman:NAME\""),
+        ("k8s", "kubernetes"),
+        ("image", "use kubernetes = { image = \"NAME\" }"),
+        ("pods", "use kubernetes = { image = \"NAME\", pods = 4 }"),
         ("sbatch", "slurm"),
         ("srun", "slurm"),
         ("partition", "use slurm = \"-p NAME\""),
@@ -80,10 +85,10 @@ pub(super) const DEFAULTS_RULES: Rules = Rules {
     instead_of: RULES.instead_of,
 };
 
-/// The keys that say how a host is reached. Each host has exactly one of them.
-const REACH_KEYS: [&str; 5] = ["ssh", "local", "command", "container", "slurm"];
+/// The keys that say how a host is reached. Each host has exactly one of them, or both `ssh` and `slurm`.
+const REACH_KEYS: [&str; 6] = ["ssh", "local", "command", "container", "slurm", "kubernetes"];
 /// Keys that aren't taken from a file that was merely found: they would run a program, or send one.
-const NAMED_ONLY: [&str; 4] = ["command", "container", "slurm", "agent"];
+const NAMED_ONLY: [&str; 5] = ["command", "container", "slurm", "kubernetes", "agent"];
 /// Labels that titan gives every host itself; see `--where`.
 const OWN_LABELS: [&str; 3] = ["name", "os", "arch"];
 /// Most labels of a host. Nobody needs more to tell hosts apart, and each costs a comparison for each task.
@@ -119,7 +124,9 @@ impl Defaults {
 /// Reads one host, or all nodes of a pool; none if it is so broken that not even its name is known.
 pub(super) fn read(section: &mut Section<'_, '_>, defaults: &Defaults, trust: Trust) -> Option<Vec<Host>> {
     if trust == Trust::Found {
-        Trust::refuse_keys(section, NAMED_ONLY.into_iter());
+        // With `ssh`, Slurm's commands run on the login node.
+        let is_remote = section.has("ssh");
+        Trust::refuse_keys(section, NAMED_ONLY.into_iter().filter(|key| !(is_remote && *key == "slurm")));
     }
     explain_login(section);
     let own = Defaults::read(section);
@@ -134,6 +141,7 @@ pub(super) fn read(section: &mut Section<'_, '_>, defaults: &Defaults, trust: Tr
     let name = match written_name {
         Some(name) => name,
         None if section.has("name") => return None,
+        None if section.has("kubernetes") => kubernetes::NAME.to_owned(),
         None => default_name(section, &reach)?,
     };
     let mut env = defaults.env.clone();
@@ -161,7 +169,16 @@ pub(super) fn read(section: &mut Section<'_, '_>, defaults: &Defaults, trust: Tr
         workdir: own.workdir.or_else(|| defaults.workdir.clone()),
     };
     gpus.into_iter().for_each(|devices| host.set_gpus(devices));
-    Some(pool.map_or_else(|| vec![host.clone()], |(asked, nodes)| asked.hosts(&host, nodes)))
+    Some(match pool {
+        Some(PoolKind::Slurm(asked, nodes)) => {
+            if let Reach::Ssh { destination, user, port } = host.reach.clone() {
+                host.set_login_node(&Destination { host: destination, user, port });
+            }
+            asked.hosts(&host, nodes)
+        }
+        Some(PoolKind::Kubernetes(pod)) => pod.hosts(&host),
+        None => vec![host],
+    })
 }
 
 /// Returns the place of a host's name, or of the key that the name was taken from.
@@ -187,42 +204,60 @@ fn explain_login(section: &mut Section<'_, '_>) {
 }
 
 fn advertise(section: &mut Section<'_, '_>) -> Option<String> {
-    if section.has("advertise") && section.has("slurm") {
+    if section.has("advertise") && (section.has("slurm") || section.has("kubernetes")) && !section.has("ssh") {
         let span = section.key_span("advertise");
-        section.problems().add(span, "'advertise' does not apply to Slurm hosts", "remove this key");
+        let kind = if section.has("slurm") { "Slurm" } else { "Kubernetes" };
+        section.problems().add(span, format!("'advertise' does not apply to {kind} hosts"), "remove this key");
         return None;
     }
     section.parsed("advertise", |text| Advertise::parse(text).map(|_| text.to_owned()))
 }
 
-/// Reads what is asked of Slurm, and the number of nodes.
-fn pool(section: &mut Section<'_, '_>) -> Option<(Asked, u32)> {
+/// The request of a host that stands for a pool.
+enum PoolKind {
+    /// Slurm's options, and the number of nodes.
+    Slurm(Asked, u32),
+    Kubernetes(Pod),
+}
+
+fn pool(section: &mut Section<'_, '_>) -> Option<PoolKind> {
     let nodes = section.integer("nodes", 1..=MOST_NODES);
     let idle = section.duration("idle");
-    if !section.has("slurm") {
-        for key in ["nodes", "idle"].into_iter().filter(|key| section.has(key)).collect::<Vec<_>>() {
-            let span = section.key_span(key);
-            section.problems().add(
-                span,
-                format!("'{key}' only applies to Slurm hosts"),
-                "add slurm = \"-p NAME\", or remove this key",
-            );
+    let (is_slurm, is_kubernetes) = (section.has("slurm"), section.has("kubernetes"));
+    let mut refuse = |key: &str, applies_to: &str, remedy: &str| {
+        let span = section.key_span(key);
+        section.problems().add(span, format!("'{key}' only applies to {applies_to} hosts"), remedy);
+    };
+    match (is_slurm, is_kubernetes) {
+        (false, true) if nodes.is_some() => refuse("nodes", "Slurm", "set 'pods' inside 'kubernetes'"),
+        (false, false) => {
+            let remedy = "add slurm = \"-p NAME\", or remove this key";
+            nodes.inspect(|_| refuse("nodes", "Slurm", remedy));
+            idle.inspect(|_| refuse("idle", "Slurm and Kubernetes", remedy));
         }
+        _ => {}
+    }
+    if let Some(pod) = Pod::read(section) {
+        return Some(PoolKind::Kubernetes(Pod { idle: idle.unwrap_or(pod.idle), ..pod }));
     }
     let mut asked = section.parsed("slurm", Asked::parse)?;
     asked.node.idle = idle.unwrap_or(asked.node.idle);
-    let nodes = nodes.or(asked.nodes).unwrap_or(1);
-    Some((asked, nodes))
+    let nodes = nodes.unwrap_or_else(|| asked.max_nodes());
+    Some(PoolKind::Slurm(asked, nodes))
 }
 
-fn reach(section: &mut Section<'_, '_>, pool: Option<&(Asked, u32)>) -> Option<Reach> {
+fn reach(section: &mut Section<'_, '_>, pool: Option<&PoolKind>) -> Option<Reach> {
     let given: Vec<_> = REACH_KEYS.into_iter().filter(|key| section.has(key)).collect();
     match given[..] {
         ["ssh"] => ssh(section),
         ["local"] => local(section),
         ["command"] => command(section),
         ["container"] => section.parsed("container", container).map(Reach::Command),
-        ["slurm"] => pool.map(|(asked, _)| Reach::Slurm(asked.node.clone())),
+        ["ssh", "slurm"] => ssh(section).filter(|_| pool.is_some()),
+        ["slurm" | "kubernetes"] => pool.map(|pool| match pool {
+            PoolKind::Slurm(asked, _) => Reach::Slurm(asked.node.clone()),
+            PoolKind::Kubernetes(_) => Reach::Command(Vec::new()),
+        }),
         [] => {
             let span = section.span();
             let remedy =

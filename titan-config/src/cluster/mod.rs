@@ -12,8 +12,11 @@ mod file;
 mod fuzz;
 mod gpus;
 mod host;
+#[doc(hidden)]
+pub mod kubernetes;
 pub mod labels;
 mod paths;
+mod pool;
 #[cfg(test)]
 mod refusals;
 pub(crate) mod scheduler;
@@ -32,6 +35,8 @@ use serde::{Deserialize, Serialize};
 
 #[doc(hidden)]
 pub use advertise::Advertise;
+#[doc(hidden)]
+pub use pool::Pool;
 pub use scheduler::{Ports, Scheduler, parse_policy, parse_speculate};
 pub use ssh::{Control, SshOptions};
 pub use state::StateOptions;
@@ -123,9 +128,9 @@ impl Cluster {
         self.hosts.iter().find(|host| host.name == name)
     }
 
-    /// Returns the nodes of the Slurm pool with the given name.
+    /// Returns the hosts of the Slurm or Kubernetes pool with the given name.
     pub fn pool(&self, name: &str) -> impl Iterator<Item = &Host> {
-        self.hosts.iter().filter(move |host| matches!(&host.reach, Reach::Slurm(node) if node.pool == name))
+        self.hosts.iter().filter(move |host| host.pool().is_some_and(|pool| pool.name == name))
     }
 
     /// Returns two differently spelled ssh destinations that probably refer to the same host. The comparison ignores
@@ -208,7 +213,7 @@ impl Host {
         let cores = match &self.reach {
             Reach::Local => titan_agent::machine::cores(),
             Reach::Slurm(node) => node.cores.unwrap_or(GUESSED_CORES),
-            _ => GUESSED_CORES,
+            _ => self.pod().map_or(GUESSED_CORES, |pod| (pod.millicpus.unwrap_or(0) / 1_000).max(1)),
         };
         self.slots.resolve(cores)
     }

@@ -4,6 +4,7 @@ use std::ops::Range;
 
 use toml::de::DeTable;
 
+use super::kubernetes::Pod;
 use super::{Cluster, Reach};
 use crate::text::printable;
 use crate::toml_file::anchor::Anchor;
@@ -17,6 +18,11 @@ impl Cluster {
         let ssh_paths = [&mut ssh.keyfile, &mut ssh.control_directory, &mut ssh.config_file];
         for path in self.hosts.iter_mut().map(|host| &mut host.agent).chain(ssh_paths).flatten() {
             *path = anchor.path(path);
+        }
+        for host in &mut self.hosts {
+            if let Some(pod) = host.pod() {
+                host.set_pod(&Pod { template: pod.template.as_ref().map(|path| anchor.path(path)), ..pod });
+            }
         }
         for host in self.hosts.iter_mut().filter(|host| host.reach == Reach::Local) {
             if let Some(full) = host.workdir.as_deref().and_then(|workdir| anchor.below_home(workdir)) {

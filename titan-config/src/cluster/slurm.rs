@@ -4,8 +4,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use titan_proto::command::GPU_RESOURCE;
 
 use super::{Host, Reach};
+use crate::ranges;
 use crate::text::shorten;
 use crate::units::parse_duration;
 
@@ -56,9 +58,13 @@ pub struct Asked {
     pub resources: BTreeMap<String, u32>,
 }
 
-/// A shell whose job ends with it, also when `srun` was killed, which would leave the job without anything in it. No message comes of that
-/// when `srun` is there, as it would with `scancel`.
-const END_JOB: &str = "sh; scontrol update JobId=$SLURM_JOB_ID TimeLimit=1 >/dev/null 2>&1";
+/// The script of a job or step that `srun` is attached to. Its first line of output shows that the node is allocated.
+const SHELL: &str = "echo titan-allocated $SLURM_JOB_ID $SLURM_CPUS_ON_NODE $SLURM_GPUS_ON_NODE; /bin/sh";
+/// Ends the job if `srun` was killed, which would leave it allocated but empty. Unlike `scancel`, this prints no error
+/// if `srun` is still there.
+const END_JOB: &str = "scontrol update JobId=$SLURM_JOB_ID TimeLimit=1 >/dev/null 2>&1";
+/// The spellings of "no time limit", besides zero.
+const UNLIMITED: [&str; 3] = ["-1", "INFINITE", "UNLIMITED"];
 
 impl SlurmNode {
     /// Returns the `srun` command that starts a shell on the node, with `job` as the Slurm job name.
@@ -66,16 +72,54 @@ impl SlurmNode {
         // Without -u it would pass on whole lines alone.
         let mut words = ["srun", "-u", "-N1", "-n1"].map(str::to_owned).to_vec();
         words.push(format!("--job-name={job}"));
-        match &self.node {
-            // Other steps of the job may have all of its memory.
-            Some(node) => words.extend(["--overlap", "--mem=0", "--cpu-bind=none", "-w", node].map(str::to_owned)),
-            None => words.extend(self.words.clone()),
-        }
-        match &self.node {
-            Some(_) => words.push("sh".to_owned()),
-            None => words.extend(["sh", "-c", END_JOB].map(str::to_owned)),
-        }
+        // Otherwise the step would get only the CPUs of one task.
+        let whole = ["--whole", "--cpu-bind=none"].map(str::to_owned);
+        let script = match &self.node {
+            Some(node) => {
+                // Other steps of the job may have all of its memory.
+                words.extend(whole.into_iter().chain(["--overlap", "--mem=0", "-w", node].map(str::to_owned)));
+                SHELL.to_owned()
+            }
+            None => {
+                words.extend(whole.into_iter().filter(|_| self.is_exclusive() && self.cores.is_none()));
+                words.extend(self.words.clone());
+                format!("{SHELL}; {END_JOB}")
+            }
+        };
+        // The environment may have no PATH, as with `--export=NONE`.
+        words.extend(["/bin/sh".to_owned(), "-c".to_owned(), script]);
         words
+    }
+
+    /// Returns the `sbatch` command that submits the script on its stdin, with `job` as the Slurm job name.
+    #[doc(hidden)]
+    pub fn batch_command(&self, job: &str) -> Vec<String> {
+        let own = ["sbatch", "--parsable", "-N1", "-n1", "--no-requeue", "--output=/dev/null"].map(str::to_owned);
+        own.into_iter().chain([format!("--job-name={job}")]).chain(self.words.clone()).collect()
+    }
+
+    /// Returns the value of `--clusters`.
+    #[doc(hidden)]
+    pub fn clusters(&self) -> Option<&str> {
+        self.option("--clusters=")
+    }
+
+    pub(super) fn is_exclusive(&self) -> bool {
+        self.words.iter().any(|word| word == "--exclusive")
+    }
+
+    fn option(&self, prefix: &str) -> Option<&str> {
+        self.words.iter().rev().find_map(|word| word.strip_prefix(prefix))
+    }
+
+    /// Returns the nodes that `--nodelist` names. A list that is a file is left to Slurm.
+    fn listed_nodes(&self) -> Result<Vec<String>, String> {
+        let mut nodes = Vec::new();
+        for item in self.option("--nodelist=").filter(|list| !list.contains('/')).into_iter().flat_map(ranges::split) {
+            let room = (MOST_NODES as usize).saturating_sub(nodes.len());
+            nodes.extend(ranges::expand(item, room).map_err(|problem| format!("-w {} {problem}", shorten(item)))?);
+        }
+        Ok(nodes)
     }
 }
 
@@ -105,9 +149,22 @@ impl Asked {
                 next.ok_or_else(|| format!("{name} requires a value"))
             };
             match name.as_str() {
-                "-N" | "--nodes" => asked.nodes = Some(number(&name, &value()?)?),
+                "-N" | "--nodes" => {
+                    // Nodes are allocated on demand, so only the maximum of `2-4` or `1,2,4` matters.
+                    let counts =
+                        value()?.split([',', '-']).map(|count| number(&name, count)).collect::<Result<Vec<_>, _>>()?;
+                    asked.nodes = counts.into_iter().max();
+                }
+                "-w" | "--nodelist" => asked.node.words.push(format!("--nodelist={}", value()?)),
+                "-M" | "--cluster" | "--clusters" => asked.node.words.push(format!("--clusters={}", value()?)),
                 "-t" | "--time" => {
                     let text = value()?;
+                    let is_zero = text.bytes().all(|byte| b"0:-".contains(&byte)) && text.starts_with('0');
+                    if is_zero || UNLIMITED.iter().any(|word| text.eq_ignore_ascii_case(word)) {
+                        asked.node.words.push("--time=0".to_owned());
+                        asked.node.time = None;
+                        continue;
+                    }
                     let time = time(&text).ok_or_else(|| {
                         format!(
                             "invalid time limit in {name} {}: expected a time such as 1h, 90m or 2-12:00:00",
@@ -124,10 +181,10 @@ impl Asked {
                 }
                 "-G" | "--gpus" | "--gpus-per-node" | "--gpus-per-task" => {
                     let text = value()?;
-                    // A kind may stand before the number.
-                    let count = text.rsplit(':').next().and_then(|count| count.parse().ok());
-                    asked.resources.insert("gpu".to_owned(), count.unwrap_or(1));
-                    asked.node.words.push(format!("--gpus-per-node={text}"));
+                    asked.resources.insert(GPU_RESOURCE.to_owned(), gpu_request(&text).1);
+                    // `hosts` divides the total among the nodes.
+                    let option = if name.starts_with("--gpus-") { "--gpus-per-node" } else { "--gpus" };
+                    asked.node.words.push(format!("{option}={text}"));
                 }
                 "--gres" => {
                     let text = value()?;
@@ -146,24 +203,47 @@ impl Asked {
                 }
             }
         }
+        asked.node.listed_nodes()?;
         Ok(asked)
+    }
+
+    /// Returns the number of nodes that the options ask for.
+    #[doc(hidden)]
+    pub fn max_nodes(&self) -> u32 {
+        self.nodes.unwrap_or_else(|| self.node.listed_nodes().map_or(1, |nodes| nodes.len().max(1) as u32))
     }
 
     /// Returns the `nodes` hosts of a pool, with `like` as the template. Names are numbered if there are several.
     pub fn hosts(&self, like: &Host, nodes: u32) -> Vec<Host> {
-        let mut resources = self.resources.clone();
-        resources.extend(like.resources.clone());
-        let host = |name: String| Host {
-            name,
-            reach: Reach::Slurm(SlurmNode { pool: like.name.clone(), ..self.node.clone() }),
-            resources: resources.clone(),
-            ..like.clone()
-        };
-        match nodes {
-            1 => vec![host(like.name.clone())],
-            _ => (1..=nodes).map(|number| host(format!("{}-{number}", like.name))).collect(),
+        let listed = self.node.listed_nodes().unwrap_or_default();
+        let mut hosts = like.numbered(nodes);
+        for (index, host) in hosts.iter_mut().enumerate() {
+            let (mut node, mut resources) =
+                (SlurmNode { pool: like.name.clone(), ..self.node.clone() }, self.resources.clone());
+            if !listed.is_empty() {
+                node.words.retain(|word| !word.starts_with("--nodelist="));
+                // As for Slurm, the nodes that -N adds to the list may be any.
+                let name = if self.nodes.is_some() { listed.get(index) } else { listed.get(index % listed.len()) };
+                node.words.extend(name.map(|name| format!("--nodelist={name}")));
+            }
+            if let Some((kind, total)) = self.node.option("--gpus=").map(gpu_request) {
+                let (index, nodes) = (index as u32, self.max_nodes());
+                let share = (total / nodes + u32::from(index % nodes < total % nodes)).max(total.min(1));
+                node.words.retain(|word| !word.starts_with("--gpus="));
+                node.words.push(format!("--gpus-per-node={kind}{share}"));
+                resources.insert(GPU_RESOURCE.to_owned(), share);
+            }
+            resources.extend(like.resources.clone());
+            (host.reach, host.resources) = (Reach::Slurm(node), resources);
         }
+        hosts
     }
+}
+
+/// Splits `a100:2` into `a100:` and the number.
+fn gpu_request(text: &str) -> (&str, u32) {
+    let (kind, count) = text.split_at(text.rfind(':').map_or(0, |colon| colon + 1));
+    (kind, count.parse().unwrap_or(1))
 }
 
 /// Splits an option from a value that is joined to it: `-N4`, `--nodes=4`.
@@ -224,6 +304,44 @@ mod tests {
         assert!(hosts.iter().all(|host| host.labels == like.labels && host.resources["gpu"] == 2));
     }
 
+    fn jobs(options: &str) -> Vec<String> {
+        let asked = Asked::parse(options).unwrap();
+        let words = |host: Host| match host.reach {
+            Reach::Slurm(node) => node.words.join(" "),
+            other => panic!("{other:?}"),
+        };
+        asked.hosts(&Host::new("a", Reach::Local), asked.max_nodes()).into_iter().map(words).collect()
+    }
+
+    #[test]
+    fn a_request_for_several_nodes_is_divided_among_their_jobs() {
+        assert_eq!(jobs("-N 2 --gpus=4"), ["--gpus-per-node=2"; 2]);
+        assert_eq!(jobs("-N 2 -G a100:3"), ["--gpus-per-node=a100:2", "--gpus-per-node=a100:1"]);
+        assert_eq!(jobs("-N 2 --gpus=1"), ["--gpus-per-node=1"; 2]);
+        assert_eq!(jobs("-N 2 --gpus-per-node=4"), ["--gpus-per-node=4"; 2]);
+        assert_eq!(jobs("-w n[1-2] -N 2"), ["--nodelist=n1", "--nodelist=n2"]);
+        assert_eq!(jobs("--nodelist n[08-09],b"), ["--nodelist=n08", "--nodelist=n09", "--nodelist=b"]);
+        assert_eq!(jobs("-wn1 -N2"), ["--nodelist=n1", ""]);
+        assert_eq!(jobs("-w ./nodes"), ["--nodelist=./nodes"]);
+        assert_eq!(jobs("-N 1-2").len(), 2);
+    }
+
+    #[test]
+    fn every_spelling_of_no_time_limit_is_accepted() {
+        for options in ["-t 0", "-t 0:00:00", "-t UNLIMITED", "--time=infinite", "--time=-1"] {
+            assert_eq!((jobs(options), Asked::parse(options).unwrap().node.time), (vec!["--time=0".to_owned()], None));
+        }
+    }
+
+    #[test]
+    fn a_host_with_ssh_and_slurm_is_a_pool_behind_a_login_node() {
+        let text = "[[host]]\nssh = 'ann@hpc:2222'\nslurm = '-c 2'\nnodes = 2";
+        let cluster = crate::cluster::Cluster::parse(text, "c.toml".as_ref(), crate::cluster::Trust::Found).unwrap();
+        assert_eq!(cluster.names().collect::<Vec<_>>(), ["hpc-1", "hpc-2"]);
+        let reach = Reach::Ssh { destination: "hpc".to_owned(), user: Some("ann".to_owned()), port: Some(2222) };
+        assert_eq!(cluster.hosts[1].login_node(), Some(Host::new("hpc", reach)));
+    }
+
     #[test]
     fn what_titan_says_itself_is_refused_with_the_reason() {
         for (text, problem) in [
@@ -232,6 +350,7 @@ mod tests {
             ("batch", "'batch' is not an option"),
             ("-N", "-N requires a value"),
             ("-N many", "expected a number from 1 to 1000"),
+            ("-w n[2-1]", "has a descending range"),
             ("-t soon", "expected a time such as 1h"),
             ("-p 'a", "unclosed quote"),
         ] {
@@ -262,7 +381,7 @@ mod tests {
     proptest! {
         #[test]
         fn any_words_get_an_answer(text in "(-[a-zA-Z]{1,2}=?|--[a-z-]{0,9}|[0-9:'\"-]{0,9}| ){0,12}|.*") {
-            let _ = Asked::parse(&text);
+            let _ = Asked::parse(&text).map(|asked| asked.hosts(&Host::new("a", Reach::Local), 2));
             let _ = time(&text);
         }
     }

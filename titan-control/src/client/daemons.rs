@@ -16,8 +16,9 @@ use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::placement::{Connectivity, Placement, can_run_detached};
+use super::placement::{Connectivity, Placement};
 use crate::connection::{Connection, Connector, daemon_name};
+use crate::daemon_hosts::{daemon_hosts, login_nodes};
 use crate::membership::{Membership, Node, NodeId};
 use crate::protocol::{Call, Listening, Reply};
 use crate::tls::Authority;
@@ -83,7 +84,7 @@ impl Daemons {
         cluster: &Cluster,
         report: Report<'_>,
     ) -> Result<Self, Error> {
-        let hosts: Vec<Host> = cluster.hosts.iter().filter(|host| can_run_detached(host)).cloned().collect();
+        let hosts = daemon_hosts(cluster);
         // Each handover has its own names, so it never meets what an earlier one has left on an unreachable host.
         let (connector, secret) =
             (Connector::new(transport, hosts.clone(), &cluster.ssh)?, RandomState::new().hash_one(0));
@@ -166,9 +167,12 @@ impl Daemons {
     }
 
     /// Returns the hosts whose agents every replica can adopt.
-    pub(super) fn reachable_hosts(&self) -> Vec<String> {
+    pub(super) fn reachable_hosts(&self, cluster: &Cluster) -> Vec<String> {
         let ids = self.connectivity.ids().filter(|id| self.problem_reaching(*id).is_none());
-        ids.map(|id| self.connectivity.host(id).to_owned()).collect()
+        let (daemons, logins): (Vec<&str>, _) =
+            (ids.map(|id| self.connectivity.host(id)).collect(), login_nodes(cluster));
+        let is_reachable = |name: &&str| daemons.contains(&logins.get(*name).map_or(name, |login| &login.name));
+        cluster.names().filter(is_reachable).map(str::to_owned).collect()
     }
 
     /// Returns the replica that receives uploads, and copies them to the others.

@@ -207,7 +207,11 @@ impl Client {
     async fn pause_manager(&self, handover: &Handover, report: Report<'_>) -> Result<(), Error> {
         // Without a lease, an agent exits with its connection, so no task can be adopted.
         let has_lease = !lease_of(&handover.specification).is_zero();
-        let adopted_hosts = if has_lease { handover.daemons.reachable_hosts() } else { Vec::new() };
+        let adopted_hosts = if has_lease {
+            handover.daemons.reachable_hosts(&handover.specification.batch.cluster)
+        } else {
+            Vec::new()
+        };
         let report_wait = async {
             sleep(REPORTED_WAIT).await;
             let workers = Live::read(&self.batch.path).unwrap_or_default().workers;

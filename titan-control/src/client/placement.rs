@@ -23,9 +23,9 @@ pub enum Placement {
     Hosts(Vec<String>),
 }
 
-/// Returns true if a host keeps running without the local machine. A Slurm allocation ends with its connection.
+/// Returns true if a host keeps running without the local machine, from which pools without a login node are allocated.
 pub fn can_run_detached(host: &Host) -> bool {
-    !matches!(host.reach, Reach::Local | Reach::Slurm(_))
+    host.login_node().is_some() || (host.reach != Reach::Local && host.pool().is_none())
 }
 
 /// Which daemons can connect to which. Both lists are in the order of the node IDs.

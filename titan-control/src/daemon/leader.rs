@@ -134,7 +134,7 @@ async fn manage(
     Recovered { batch, directory, past, completed_by }: Recovered,
     requests: mpsc::Receiver<Call>,
 ) -> io::Result<Verdict> {
-    let transport = Arc::new(ThroughDaemons::new(daemon, leadership.clone())?);
+    let transport = Arc::new(ThroughDaemons::new(daemon, leadership.clone(), &batch.cluster)?);
     let Counts { total, completed, failed, .. } = past.counts();
     // No other replica would fare better. Finishing lets the user download the results and resume the batch locally.
     let give_up = |error: Error| match error.kind {

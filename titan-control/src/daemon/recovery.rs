@@ -24,6 +24,7 @@ use titan_raft::{Raft, Stored};
 
 use super::Daemon;
 use super::replicated_log::MAX_BODY_BYTES;
+use crate::daemon_hosts::login_nodes;
 use crate::membership::Membership;
 use crate::record::{Record, ended_attempt};
 use crate::transfer::{self, PARTIAL_RESULTS};
@@ -181,8 +182,11 @@ fn restore_results(
 /// Adapts a batch to this host: it reaches hosts through their daemons, and has copies of the input files.
 fn relocate(batch: Batch, membership: &Membership, work: &Path) -> Batch {
     let copy_of = |path: &Path| work.join(FILES_OF_OTHERS).join(path.strip_prefix("/").unwrap_or(path));
-    let reach =
-        |host: Host| Some(Host { reach: Reach::Deputy(membership.id_of_host(&host.name)?), agent: None, ..host });
+    let logins = login_nodes(&batch.cluster);
+    let reach = |host: Host| match logins.get(&host.name) {
+        Some(login) => membership.id_of_host(&login.name).map(|_| Host { agent: None, ..host }),
+        None => Some(Host { reach: Reach::Deputy(membership.id_of_host(&host.name)?), agent: None, ..host }),
+    };
     let hosts = batch.cluster.hosts.into_iter().filter_map(reach).collect();
     let cluster = Cluster { hosts, state: StateOptions::default(), ..batch.cluster };
     let mut jobs = batch.jobs;

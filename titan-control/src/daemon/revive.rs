@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{Daemon, recovery};
 use crate::connection::Connector;
+use crate::daemon_hosts::daemon_hosts;
 use crate::membership::NodeId;
 use crate::protocol::Call;
 
@@ -46,7 +47,8 @@ async fn revive(daemon: &Arc<Daemon>, backoffs: &mut BTreeMap<NodeId, Backoff>) 
     }
     let (membership, cluster) =
         (daemon.membership()?, recovery::read_specification(&daemon.directory.base())?.batch.cluster);
-    let hosts: Vec<Host> = cluster.hosts.into_iter().filter(|host| matches!(host.reach, Reach::Ssh { .. })).collect();
+    let hosts: Vec<Host> =
+        daemon_hosts(&cluster).into_iter().filter(|host| matches!(host.reach, Reach::Ssh { .. })).collect();
     // Keys, configuration files and jump hosts belong to the machine that started the batch.
     let ssh = SshOptions { user: cluster.ssh.user, port: cluster.ssh.port, ..SshOptions::default() };
     let connector = Connector::new(&daemon.transport, hosts.clone(), &ssh).map_err(io::Error::other)?;

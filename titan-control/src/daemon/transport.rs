@@ -3,6 +3,7 @@
 //! Every message renews an agent's lease, and the next leader reruns that agent's tasks once the lease has expired. So a
 //! deposed or suspended leader must fall silent, which is enforced here, at the last step before the network.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
@@ -11,13 +12,14 @@ use titan_config::Error;
 use titan_config::cluster::{Cluster, Host, SshOptions};
 use titan_engine::launch::{
     BoxFuture, LaunchError, LaunchStats, Launcher, Launching, Link, LinkGuard, Locale, StderrTail, Temporaries,
-    Transport,
+    Transport, allocation,
 };
 use titan_raft::{Leadership, Stream};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, duplex, empty, split};
 use tokio::task::JoinSet;
 
 use super::{Daemon, Platform};
+use crate::daemon_hosts::login_nodes;
 use crate::membership::Membership;
 use crate::protocol::{AgentStart, Call};
 use crate::wire;
@@ -31,11 +33,13 @@ pub(super) struct ThroughDaemons {
     platform: Arc<dyn Platform>,
     membership: Arc<Membership>,
     leadership: Leadership,
+    login_nodes: Arc<BTreeMap<String, Host>>,
 }
 
 impl ThroughDaemons {
-    pub(super) fn new(daemon: &Daemon, leadership: Leadership) -> io::Result<Self> {
-        Ok(Self { platform: Arc::clone(&daemon.platform), membership: daemon.membership()?, leadership })
+    pub(super) fn new(daemon: &Daemon, leadership: Leadership, cluster: &Cluster) -> io::Result<Self> {
+        let (platform, login_nodes) = (Arc::clone(&daemon.platform), Arc::new(login_nodes(cluster)));
+        Ok(Self { platform, membership: daemon.membership()?, leadership, login_nodes })
     }
 
     async fn open(&self, host: &str, start: AgentStart) -> io::Result<Stream> {
@@ -52,11 +56,14 @@ impl ThroughDaemons {
 
 impl Transport for ThroughDaemons {
     fn launching(&self, cluster: &Cluster, name: &str, temporaries: Option<&Temporaries>) -> Result<Launching, Error> {
-        Ok(Launching { locale: Locale::inherited(), ..Launching::new(cluster, name, temporaries)? })
+        // Without hosts there is no guard, which would release the allocations that the next leader is to adopt.
+        let settings = Cluster { hosts: Vec::new(), ..cluster.clone() };
+        Ok(Launching { locale: Locale::inherited(), ..Launching::new(&settings, name, temporaries)? })
     }
 
     fn launcher(&self, host: &Host, _options: &SshOptions) -> Arc<dyn Launcher> {
-        Arc::new(AgentLauncher { daemons: self.clone(), host: host.clone() })
+        let on = |host: &Host| Arc::new(AgentLauncher { daemons: self.clone(), host: host.clone() }) as _;
+        allocation::launcher_for(host, |_| on(&self.login_nodes[&host.name])).unwrap_or_else(|| on(host))
     }
 }
 

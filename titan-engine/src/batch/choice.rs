@@ -25,6 +25,9 @@ pub struct Choice {
     /// What Slurm is asked for; empty: the nodes of the job that titan runs in.
     #[serde(default)]
     pub slurm: Option<String>,
+    /// The value of `--kubernetes`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub kubernetes: Option<String>,
 }
 
 /// Reason why a cluster file was taken.

@@ -1,4 +1,4 @@
-//! Hosts that a scheduler such as Slurm allocates: requested when tasks wait, and released when idle.
+//! Hosts that Slurm or Kubernetes allocates: requested when tasks wait, and released when idle.
 
 use std::time::Duration;
 
@@ -6,8 +6,10 @@ use titan_manager::{Capacity, Event, HostId, Manager, WorkerId};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use titan_config::cluster::{Host, Reach};
+use titan_config::cluster::Host;
 
+/// A host that has too little time this soon after it joined would have too little in any new allocation.
+const FRESH: Duration = Duration::from_secs(2);
 /// Maximum number of a pool's requests in the scheduler's queue, which the user's other jobs share.
 const MAX_PENDING: usize = 2;
 
@@ -17,6 +19,10 @@ pub(crate) struct Wanted {
     pub(crate) is_wanted: bool,
     /// Number of times the allocation has been released.
     pub(crate) releases: u32,
+    /// True if the allocation is an earlier manager's. It may run tasks, so it is kept until its agent has joined.
+    pub(crate) is_adopted: bool,
+    /// True if the allocation was released for lack of time, and another would not help.
+    pub(crate) is_out_of_time: bool,
 }
 
 /// A host that the scheduler allocates on demand.
@@ -31,6 +37,8 @@ struct PoolHost {
     /// Signals the demand to the host task.
     wanted: watch::Sender<Wanted>,
     worker: Option<WorkerId>,
+    /// When the agent of a new allocation joined.
+    joined_at: Option<Instant>,
     idle_since: Option<Instant>,
 }
 
@@ -39,8 +47,10 @@ impl PoolHost {
         self.wanted.borrow().is_wanted
     }
 
-    fn release(&self) {
-        self.wanted.send_modify(|wanted| *wanted = Wanted { is_wanted: false, releases: wanted.releases + 1 });
+    fn release(&mut self, is_out_of_time: bool) -> Option<Event> {
+        let releases = self.wanted.borrow().releases + 1;
+        self.wanted.send_replace(Wanted { is_wanted: false, releases, is_adopted: false, is_out_of_time });
+        self.worker.take().map(|worker| Event::LetGo { worker })
     }
 }
 
@@ -58,21 +68,26 @@ struct Pool {
 pub(crate) struct Allocations(Vec<Pool>);
 
 impl Allocations {
-    /// Adds a host if it is allocated on demand. Its task may launch it while the receiver says that it is wanted.
-    pub(crate) fn add(&mut self, id: HostId, host: &Host) -> Option<watch::Receiver<Wanted>> {
-        let Reach::Slurm(node) = &host.reach else { return None };
+    /// Adds a host if it is allocated on demand. Its task may launch it while it is wanted.
+    pub(crate) fn add(&mut self, id: HostId, host: &Host) -> Option<watch::Sender<Wanted>> {
+        let titan_config::cluster::Pool { name: pool, idle } = host.pool()?;
         // The nodes of the job in which titan runs are already allocated.
-        let is_own = node.node.is_some();
-        let (wanted, receiver) = watch::channel(Wanted { is_wanted: is_own, releases: 0 });
-        let idle = (!is_own).then_some(node.idle);
-        let name = host.name.clone();
-        let member =
-            PoolHost { host: id, name, idle, slots: host.guessed_slots(), wanted, worker: None, idle_since: None };
-        match self.0.iter_mut().find(|pool| pool.name == node.pool) {
+        let wanted = watch::Sender::new(Wanted { is_wanted: idle.is_none(), ..Wanted::default() });
+        let member = PoolHost {
+            host: id,
+            name: host.name.clone(),
+            idle,
+            slots: host.guessed_slots(),
+            wanted: wanted.clone(),
+            worker: None,
+            joined_at: None,
+            idle_since: None,
+        };
+        match self.0.iter_mut().find(|other| other.name == pool) {
             Some(pool) => pool.members.push(member),
-            None => self.0.push(Pool { name: node.pool.clone(), like: None, members: vec![member] }),
+            None => self.0.push(Pool { name: pool, like: None, members: vec![member] }),
         }
-        Some(receiver)
+        Some(wanted)
     }
 
     pub(crate) fn hosts(&self) -> impl Iterator<Item = HostId> {
@@ -84,6 +99,9 @@ impl Allocations {
         for pool in &mut self.0 {
             if let Some(member) = pool.members.iter_mut().find(|member| member.host == host) {
                 (member.worker, member.idle_since, member.slots) = (Some(worker), None, capacity.slots);
+                member.joined_at = (!member.wanted.borrow().is_adopted).then(Instant::now);
+                // The demand may have been withdrawn while the agent was joining.
+                member.wanted.send_modify(|wanted| (wanted.is_wanted, wanted.is_adopted) = (true, false));
                 pool.like = Some(capacity.clone());
             }
         }
@@ -114,11 +132,16 @@ impl Pool {
         let could_help = |member: &PoolHost| {
             missing > 0 || waiting > 0 && like.is_none_or(|like| manager.could_use(&like.of_name(&member.name)))
         };
+        let is_spent = |member: &PoolHost| member.worker.is_some_and(|worker| manager.is_spent(worker));
+        // The job in which titan runs cannot be replaced, so waiting would only use up its time.
+        if self.members.iter().all(|member| member.idle.is_none() && is_spent(member)) {
+            return self.members.iter_mut().filter_map(|member| member.release(true)).collect();
+        }
         let (mut events, mut has_idle) = (Vec::new(), false);
         for member in &mut self.members {
             let Some(idle) = member.idle else { continue };
             let is_over = match member.worker {
-                None => member.is_wanted() && !could_help(member),
+                None => member.is_wanted() && !member.wanted.borrow().is_adopted && !could_help(member),
                 // A new allocation would have more time left.
                 Some(worker) if manager.is_spent(worker) => true,
                 Some(worker) if manager.is_idle(worker) && missing == 0 => {
@@ -131,8 +154,8 @@ impl Pool {
                 }
             };
             if is_over {
-                member.release();
-                events.extend(member.worker.take().map(|worker| Event::LetGo { worker }));
+                let is_out_of_time = is_spent(member) && member.joined_at.is_some_and(|at| now < at + FRESH);
+                events.extend(member.release(is_out_of_time));
             }
         }
         // While one host is idle, another would not help.
@@ -152,7 +175,10 @@ fn request(members: &[&PoolHost], waiting: u64, missing: u64) {
         if asked.len() >= MAX_PENDING || (waiting <= room && missing <= asked.len() as u64) {
             return;
         }
-        let Some(next) = members.iter().find(|member| !member.is_wanted()) else { return };
+        let Some(next) = members.iter().find(|member| !member.is_wanted() && !member.wanted.borrow().is_out_of_time)
+        else {
+            return;
+        };
         next.wanted.send_modify(|wanted| wanted.is_wanted = true);
     }
 }
@@ -164,9 +190,10 @@ mod tests {
     use titan_proto::time::Timestamp;
 
     use super::*;
+    use titan_config::cluster::Reach;
     use titan_config::cluster::slurm::Asked;
 
-    fn allocated(nodes: u32) -> (Allocations, Vec<watch::Receiver<Wanted>>) {
+    fn allocated(nodes: u32) -> (Allocations, Vec<watch::Sender<Wanted>>) {
         let (mut allocations, like) = (Allocations::default(), Host::new("slurm", Reach::Local));
         let hosts = Asked::parse("-c 2").unwrap().hosts(&like, nodes);
         let wanted = hosts.iter().zip(0..).map(|(host, id)| allocations.add(HostId(id), host).unwrap()).collect();

@@ -154,7 +154,7 @@ impl HostTask {
             slots: capacity.slots,
             heartbeat_ms: millis(self.common.heartbeat),
             lease_ms: millis(self.common.lease),
-            ends_with_channel: self.launcher.is_allocated() || self.common.lease.is_zero(),
+            ends_with_channel: self.lease().is_zero(),
             cache_bytes: self.common.cache_bytes,
             reports_load: self.common.reports_load,
             kept_key: kept_key(self.common.secret),

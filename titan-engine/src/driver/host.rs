@@ -22,9 +22,10 @@ use super::handshake::{Agent, CLOSE_TIMEOUT, new_session_id, shut_down_agent};
 use super::messages::HostEvent;
 use super::notification::Notification;
 use super::session::{INITIAL_DELAY, SessionEnd};
+use crate::launch::allocation::Recovered;
 use crate::launch::gate::jittered;
 use crate::launch::prompt::Deadline;
-use crate::launch::{LaunchError, Launcher, Launching};
+use crate::launch::{Allocator, LaunchError, Launcher, Launching};
 use crate::state::checkpoints::Checkpoints;
 use crate::state::journal::Journal;
 use crate::state::spool::Spool;
@@ -70,50 +71,66 @@ pub(crate) struct HostTask {
     pub memory_bytes: Option<u64>,
     pub launcher: Arc<dyn Launcher>,
     /// Whether the host is needed. Set only for hosts that a scheduler allocates.
-    pub wanted: Option<watch::Receiver<Wanted>>,
+    pub wanted: Option<watch::Sender<Wanted>>,
     pub common: Arc<Common>,
 }
 
 impl HostTask {
     /// Runs until titan stops or the host is given up.
-    pub(crate) async fn run(mut self) {
-        let (mut stop, mut wanted) = (self.common.stop.clone(), self.wanted.take());
-        let mut network = self.common.network.clone();
+    pub(crate) async fn run(self) {
+        self.supervise().await;
+        self.release().await;
+    }
+
+    async fn supervise(&self) {
+        let (mut stop, mut network) = (self.common.stop.clone(), self.common.network.clone());
         let mut history = History::default();
         let mut next: Option<Agent> = None;
         let mut unreported = None;
+        let (is_resumed, is_permanent) = (self.common.epoch > Epoch(1), self.wanted.is_none());
         // True if a disconnected agent may be running: one from an earlier epoch, or one whose connection broke.
-        let mut may_be_running = self.common.epoch > Epoch(1) && wanted.is_none();
-        if wanted.is_some()
-            && self.common.epoch > Epoch(1)
-            && self.launcher.kill_leftovers(&self.common.launching).await
-        {
-            self.emit(HostEvent::Emptied { host: self.id }).await;
-        }
+        let mut may_be_running = is_resumed && is_permanent;
+        let mut needs_recovery = is_resumed && !is_permanent;
         loop {
-            tokio::select! {
-                () = wait_for_demand(&mut wanted, true) => {}
-                () = stopped(&mut stop), if !may_be_running => return,
-            }
-            let started = match next.take() {
-                Some(agent) => Ok(agent),
-                None => {
-                    let mut start = pin!(self.start(unreported));
-                    tokio::select! {
-                        started = &mut start => started,
-                        () = wait_for_demand(&mut wanted, false) => continue,
-                        () = stopped(&mut stop) => {
-                            if may_be_running {
-                                self.shut_down_after(start).await;
-                            }
-                            return;
+            let started = if needs_recovery {
+                let recovered = tokio::select! {
+                    recovered = self.recover() => recovered,
+                    () = stopped(&mut stop) => return,
+                };
+                let Err(error) = recovered else {
+                    needs_recovery = false;
+                    continue;
+                };
+                Err(error)
+            } else if !self.is_wanted() {
+                next = None;
+                self.release().await;
+                tokio::select! {
+                    () = self.wait_for_demand(true) => continue,
+                    () = stopped(&mut stop) => return,
+                }
+            } else if let Some(agent) = next.take() {
+                Ok(agent)
+            } else {
+                let mut start = pin!(self.start(unreported));
+                tokio::select! {
+                    biased;
+                    () = stopped(&mut stop) => {
+                        if may_be_running {
+                            self.shut_down_after(start).await;
                         }
+                        return;
+                    }
+                    started = &mut start => started,
+                    () = self.wait_for_demand(false) => {
+                        self.emit(HostEvent::Notification(Notification::Unneeded { host: self.id })).await;
+                        continue;
                     }
                 }
             };
             let is_start = started.is_err();
             let session_end = match started {
-                Ok(agent) => self.serve(agent, &mut history, wanted.as_ref()).await,
+                Ok(agent) => self.serve(agent, &mut history).await,
                 Err(error) => {
                     history.on_start_failed();
                     SessionEnd::Lost(error, None)
@@ -128,14 +145,19 @@ impl HostTask {
                     next = another.map(|agent| *agent);
                     error
                 }
+                SessionEnd::Released if self.is_out_of_time() => {
+                    let error = LaunchError::out_of_time();
+                    return self.emit(HostEvent::Down { host: self.id, error }).await;
+                }
                 SessionEnd::Released => {
+                    self.release().await;
                     self.emit(HostEvent::Notification(Notification::Unneeded { host: self.id })).await;
                     continue;
                 }
                 SessionEnd::Stopped => return,
             };
-            // An allocation ends with its connection.
-            may_be_running |= !is_start && wanted.is_none();
+            // Releasing an allocation stops its agent.
+            may_be_running |= !is_start && is_permanent;
             let Common { lease, waits_at_start, start_timeout, .. } = *self.common;
             let policy = RetryPolicy { lease, waits_at_start, start_timeout };
             let Some(wait) = history.next_wait(Instant::now(), error.kind, policy) else {
@@ -184,7 +206,11 @@ impl HostTask {
             let _ =
                 self.common.events.try_send(HostEvent::Notification(Notification::Queued { host: self.id, reason }));
         };
-        self.launcher.reserve(&self.common.launching, &on_queued).await?;
+        if let Some(allocator) = self.allocator() {
+            // During a handover, the next manager would not know of the request.
+            self.wait_while_paused().await;
+            allocator.reserve(&self.common.launching, &on_queued).await?;
+        }
         self.wait_while_paused().await;
         let deadline = Deadline::after(self.common.start_timeout);
         loop {
@@ -199,20 +225,54 @@ impl HostTask {
         }
     }
 
+    pub(super) fn allocator(&self) -> Option<&dyn Allocator> {
+        self.launcher.allocator()
+    }
+
+    /// Takes over the allocation or the request of an earlier manager.
+    async fn recover(&self) -> Result<(), LaunchError> {
+        let Some((allocator, wanted)) = self.allocator().zip(self.wanted.as_ref()) else { return Ok(()) };
+        match allocator.recover(&self.common.launching).await? {
+            Recovered::Nothing => self.emit(HostEvent::Emptied { host: self.id }).await,
+            Recovered::Ending => {}
+            Recovered::Pending => wanted.send_modify(|wanted| wanted.is_wanted = true),
+            Recovered::Running => wanted.send_modify(|wanted| (wanted.is_wanted, wanted.is_adopted) = (true, true)),
+        }
+        Ok(())
+    }
+
+    /// If this fails, the guard of the control directory tries again, and the allocation ends by itself after the lease.
+    async fn release(&self) {
+        if let Some(allocator) = self.allocator() {
+            allocator.release(&self.common.launching).await;
+        }
+    }
+
+    /// A permanent host is always wanted.
+    fn is_wanted(&self) -> bool {
+        self.wanted.as_ref().is_none_or(|wanted| wanted.borrow().is_wanted)
+    }
+
+    fn is_out_of_time(&self) -> bool {
+        self.wanted.as_ref().is_some_and(|wanted| wanted.borrow().is_out_of_time)
+    }
+
+    /// Returns how many times the host's allocation has been released.
+    pub(super) fn release_count(&self) -> Option<u32> {
+        self.wanted.as_ref().map(|wanted| wanted.borrow().releases)
+    }
+
+    /// Waits until the demand for an allocated host equals `is_wanted`.
+    async fn wait_for_demand(&self, is_wanted: bool) {
+        match &self.wanted {
+            Some(wanted) => drop(wanted.subscribe().wait_for(|wanted| wanted.is_wanted == is_wanted).await),
+            None => std::future::pending().await,
+        }
+    }
+
     pub(super) async fn emit(&self, event: HostEvent) {
         // Sending fails only after the driver has exited.
         let _ = self.common.events.send(event).await;
-    }
-}
-
-/// Waits until the demand for an allocated host equals `is_wanted`. A permanent host is always wanted.
-async fn wait_for_demand(wanted: &mut Option<watch::Receiver<Wanted>>, is_wanted: bool) {
-    let ended = match wanted {
-        Some(wanted) => wanted.wait_for(|wanted| wanted.is_wanted == is_wanted).await.is_err(),
-        None => !is_wanted,
-    };
-    if ended {
-        std::future::pending::<()>().await;
     }
 }
 

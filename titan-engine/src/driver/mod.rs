@@ -7,7 +7,7 @@
 //! - [`requests`], [`updates`], [`handover`]: clients' requests.
 //! - [`host`], [`session`], [`handshake`], [`backoff`], [`connection`], [`ack_gate`], [`offers`], [`result_writer`],
 //!   [`disconnect`]: the task that serves one host. [`messages`]: what it exchanges with the loop.
-//! - [`allocations`]: Slurm nodes. [`staging`]: a task's input files.
+//! - [`allocations`]: Slurm nodes and Kubernetes pods. [`staging`]: a task's input files.
 //! - [`notification`], [`notify`], [`timeline`], [`ended`]: what observers, reports and the caller learn.
 
 pub(crate) mod ack_gate;
@@ -45,6 +45,7 @@ use tokio::task::{AbortHandle, JoinError, JoinSet};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout};
 
 use crate::ending::{Ending, Endings};
+use crate::launch::{Allocator, Launcher};
 use crate::request::Call;
 use crate::reuse::Reuse;
 use crate::state::dir::BatchDir;
@@ -123,6 +124,13 @@ struct Connected {
     /// True if the worker reads input files where they are.
     is_local: bool,
     slots: u32,
+}
+
+/// The running task of a host.
+struct Started {
+    host: HostId,
+    launcher: Arc<dyn Launcher>,
+    task: AbortHandle,
 }
 
 /// Why the loop ended.
@@ -210,13 +218,17 @@ impl<'a> Driver<'a> {
             self.cancel();
         }
         let mut tasks = JoinSet::new();
-        let aborts: Vec<(HostId, AbortHandle)> =
-            hosts.into_iter().map(|host| (host.id, tasks.spawn(host.run()))).collect();
+        let start = |host: HostTask| Started {
+            host: host.id,
+            launcher: Arc::clone(&host.launcher),
+            task: tasks.spawn(host.run()),
+        };
+        let started: Vec<Started> = hosts.into_iter().map(start).collect();
         let exit = self.decide(&mut tasks, endings).await;
         self.inputs.requests.close();
         self.close_timeline();
         match exit {
-            Exit::HandedOver(adopted) => self.leave(tasks, aborts, &adopted, endings).await,
+            Exit::HandedOver(adopted) => self.leave(tasks, started, &adopted, endings).await,
             exit => self.finish(tasks, matches!(exit, Exit::Aborted), endings).await,
         }
     }
@@ -284,15 +296,16 @@ impl<'a> Driver<'a> {
     async fn leave(
         mut self,
         mut tasks: JoinSet<()>,
-        mut aborts: Vec<(HostId, AbortHandle)>,
+        mut started: Vec<Started>,
         adopted: &BTreeSet<HostId>,
         endings: &mut Endings,
     ) -> Ended {
-        aborts.retain(|(host, _)| adopted.contains(host));
-        aborts.iter().for_each(|(_, task)| task.abort());
-        while aborts.iter().any(|(_, task)| !task.is_finished()) {
+        started.retain(|it| adopted.contains(&it.host));
+        started.iter().for_each(|it| it.task.abort());
+        while started.iter().any(|it| !it.task.is_finished()) {
             tasks.join_next().await.into_iter().for_each(resume_panic);
         }
+        started.iter().filter_map(|it| it.launcher.allocator()).for_each(Allocator::hand_over);
         self.stop.send_replace(true);
         self.pause.send_replace(false);
         self.wait_for_disconnect(tasks, disconnect::deadline(Instant::now(), None), false, endings).await;

@@ -2,6 +2,7 @@
 //! connections: when one breaks, the same agent is contacted again.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::ControlFlow;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -15,10 +16,9 @@ use titan_proto::id::SessionId;
 use titan_proto::message::{Held, MAX_HELD};
 use titan_proto::session::Session;
 use tokio::io::AsyncWriteExt;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::allocations::Wanted;
 use super::backoff::History;
 use super::connection::{Connection, End};
 use super::handshake::{Agent, CLOSE_TIMEOUT, new_session_id, remarks, send_goodbye, stderr_suffix};
@@ -29,7 +29,7 @@ use super::offers::Offers;
 use super::result_writer::ResultWriter;
 use crate::launch::gate::jittered;
 use crate::launch::prompt::Deadline;
-use crate::launch::{AllocationTerms, LaunchError, LaunchErrorKind, Link};
+use crate::launch::{AllocationTerms, Allocator, LaunchError, LaunchErrorKind, Link};
 
 /// Lower limit of the idle timeout of a connection.
 const MIN_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -51,12 +51,7 @@ pub(super) enum SessionEnd {
 
 impl HostTask {
     /// Serves an agent until its session ends.
-    pub(super) async fn serve(
-        &self,
-        agent: Agent,
-        history: &mut History,
-        wanted: Option<&watch::Receiver<Wanted>>,
-    ) -> SessionEnd {
+    pub(super) async fn serve(&self, agent: Agent, history: &mut History) -> SessionEnd {
         let common = &self.common;
         let Agent { mut link, hello, decoder, took } = agent;
         let worker = WorkerId(common.next_worker.fetch_add(1, Ordering::Relaxed));
@@ -87,7 +82,11 @@ impl HostTask {
             have: BTreeMap::new(),
             waiting: VecDeque::new(),
             traffic: Traffic::default(),
-            idle_timeout: (common.heartbeat * 2).max(MIN_IDLE_TIMEOUT),
+            idle_timeout: match self.allocator() {
+                // There is no reconnecting to such a job, and it may only be suspended.
+                Some(allocator) if !allocator.is_durable() => Duration::MAX,
+                _ => (common.heartbeat * 2).max(MIN_IDLE_TIMEOUT),
+            },
             gate: common.gate.clone(),
             stop: common.stop.clone(),
         };
@@ -105,13 +104,13 @@ impl HostTask {
         let remarks = remarks(&hello.surroundings, self.lease(), self.launcher.is_local());
         let Hello { build, target, cores, .. } = hello;
         let joined = Joined { build, target, cores, slots: capacity.slots, took, stats: link.stats, remarks };
-        let releases_at_start = release_count(wanted);
-        let (is_local, is_alone) = (self.launcher.is_local(), hello.is_alone && held.len() < MAX_HELD);
+        let releases_at_start = self.release_count();
+        let (is_local, is_alone) = (self.launcher.is_local(), self.is_alone(hello.is_alone) && held.len() < MAX_HELD);
         self.emit(HostEvent::Joined { host: self.id, worker, capacity, commands, joined, is_local, is_alone, held })
             .await;
         let started_at = Instant::now();
-        let is_released = || release_count(wanted) != releases_at_start;
-        let session_end = self.run_session(link, connection, id, started_at, is_released).await;
+        let is_released = || self.release_count() != releases_at_start;
+        let session_end = self.run_session(link, connection, id, is_released).await;
         history.on_session_ended(started_at.elapsed());
         session_end
     }
@@ -143,18 +142,16 @@ impl HostTask {
         mut link: Link,
         mut connection: Connection,
         id: SessionId,
-        started_at: Instant,
         is_released: impl Fn() -> bool,
     ) -> SessionEnd {
         let worker = connection.worker;
         loop {
             let end = connection.run(&mut *link.reader, &mut *link.writer).await;
-            let is_expired = |terms: &AllocationTerms| {
-                terms.allocation.left.is_some_and(|left| started_at.elapsed() + Allocation::NEAR_END >= left)
-            };
-            let reason = match (&end, self.launcher.terms().filter(is_expired)) {
-                (End::Lost(_), Some(terms)) => {
-                    format!("the allocation reached its time limit ({})", terms.allocation.asked)
+            let allocation = self.terms().map(|terms| terms.allocation());
+            let is_expired = |allocation: &Allocation| allocation.left.is_some_and(|left| left <= Allocation::NEAR_END);
+            let reason = match (&end, allocation.filter(is_expired)) {
+                (End::Lost(_), Some(allocation)) => {
+                    format!("the allocation reached its time limit ({})", allocation.asked)
                 }
                 (End::Lost(_), None) => format!("{}{}", end.reason(), stderr_suffix(&mut link).await),
                 _ => end.reason(),
@@ -171,7 +168,10 @@ impl HostTask {
                 }
                 End::GivenUp | End::Broken(_) => return self.lost(worker, &reason, false).await,
                 End::Lost(_) if self.lease().is_zero() => {
-                    let is_dead = self.launcher.kill_leftovers(&self.common.launching).await;
+                    let is_dead = match self.allocator() {
+                        Some(allocator) => allocator.kill(&self.common.launching).await,
+                        None => false,
+                    };
                     return self.lost(worker, &reason, is_dead).await;
                 }
                 End::Lost(_) => {}
@@ -202,10 +202,18 @@ impl HostTask {
             let launched = async {
                 sleep(jittered(wait)).await;
                 self.wait_while_paused().await;
-                self.launch(Deadline::after(self.common.start_timeout)).await
+                if let Some(allocator) = self.allocator()
+                    && let Some(reason) = allocator.end_reason(&self.common.launching).await
+                {
+                    return ControlFlow::Break(reason);
+                }
+                ControlFlow::Continue(self.launch(Deadline::after(self.common.start_timeout)).await)
             };
             let launched = tokio::select! {
-                launched = launched => launched,
+                launched = launched => match launched {
+                    ControlFlow::Continue(launched) => launched,
+                    ControlFlow::Break(reason) => return Err(self.lost(worker, &reason, true).await),
+                },
                 () = connection.given_up() => {
                     return Err(self.lost(worker, "heartbeat timed out", false).await);
                 }
@@ -263,9 +271,18 @@ impl HostTask {
         SessionEnd::Lost(self.emit_lost(worker, reason, is_dead).await, None)
     }
 
-    /// Returns how long the agent keeps running without a connection. An allocation ends with its connection.
-    fn lease(&self) -> Duration {
-        if self.launcher.is_allocated() { Duration::ZERO } else { self.common.lease }
+    /// Returns how long the agent keeps running without a connection.
+    pub(super) fn lease(&self) -> Duration {
+        if self.allocator().is_none_or(Allocator::is_durable) { self.common.lease } else { Duration::ZERO }
+    }
+
+    fn terms(&self) -> Option<AllocationTerms> {
+        self.allocator()?.terms()
+    }
+
+    /// An agent knows only its own machine, and the host's previous allocation may be on another.
+    fn is_alone(&self, is_alone_on_machine: bool) -> bool {
+        is_alone_on_machine && self.terms().is_none_or(|terms| terms.is_only)
     }
 
     async fn emit_lost(&self, worker: WorkerId, reason: &str, is_dead: bool) -> LaunchError {
@@ -275,12 +292,14 @@ impl HostTask {
 
     fn capacity(&self, hello: &Hello) -> Capacity {
         let Host { name, slots, resources, labels: own, .. } = &self.host;
-        let terms = self.launcher.terms();
+        let terms = self.terms();
+        // Without CPU affinity or a CPU limit, the agent sees all cores of its node.
+        let cores = terms.as_ref().and_then(|terms| terms.cores).map_or(hello.cores, |cores| cores.min(hello.cores));
         let allocated = terms.as_ref().map(|terms| terms.resources.clone()).unwrap_or_default();
         let limits = [self.memory_bytes, terms.as_ref().and_then(|terms| terms.memory_bytes)];
         Capacity {
-            slots: slots.resolve(hello.cores),
-            cores: hello.cores,
+            slots: slots.resolve(cores),
+            cores,
             memory_bytes: limits.into_iter().flatten().fold(hello.memory_bytes, u64::min),
             resources: allocated
                 .into_iter()
@@ -289,14 +308,9 @@ impl HostTask {
                 .collect(),
             gpus: self.host.allocated_gpus(),
             labels: labels(name, &hello.target, own),
-            loan: terms.map(|terms| terms.allocation),
+            loan: terms.map(|terms| terms.allocation()),
         }
     }
-}
-
-/// Returns how many times the host's allocation has been released.
-fn release_count(wanted: Option<&watch::Receiver<Wanted>>) -> Option<u32> {
-    wanted.map(|wanted| wanted.borrow().releases)
 }
 
 /// Returns the maximum number of results that an agent may have in flight: one for each running or queued attempt, and

@@ -33,12 +33,7 @@ pub struct Requirements {
 
 impl Requirements {
     pub fn of(host: &Host) -> Self {
-        Self {
-            host: host.name.clone(),
-            agent: host.agent.clone(),
-            env: host.env.clone(),
-            workdir: host.workdir.clone(),
-        }
+        Self { host: host.name.clone(), agent: host.agent.clone(), env: host.task_env(), workdir: host.workdir.clone() }
     }
 }
 

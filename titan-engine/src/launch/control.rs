@@ -2,6 +2,7 @@
 //! After SIGKILL and with a network that is gone, an ssh would wait for its host for as long as TCP does.
 
 use std::fs::{self, DirBuilder};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::os::unix::process::CommandExt;
@@ -15,15 +16,20 @@ use crate::state::temporaries::Temporaries;
 use titan_config::Error;
 use titan_config::cluster::{Cluster, Reach, SshOptions};
 
-/// Script of the guard. It waits until titan is gone, for whatever reason, then ends the processes that are still noted
-/// and removes the folder.
+/// Script of the guard. It waits until titan is gone, for whatever reason, then runs the [`Cleanup`]s, ends the
+/// processes that are still noted and removes the folder.
 const GUARD: &str = r#"trap '' 1 2 3 13 15
 read -r x
+for d in "$1"/cleanup-*; do
+arguments=$(cat "$d"/*.argument 2>/dev/null | tr '\n' ' ')
+[ -z "$arguments" ] || { command=$(cat "$d/command"); /bin/sh -c "$command $arguments" & }
+done
 for f in "$1"/*.pid; do
 case $f in */gentle-*) s=15 ;; *) s=9 ;; esac
 [ -f "$f" ] && kill -$s "$(cat "$f")" 2>/dev/null
 done
-rm -rf "$1""#;
+rm -rf "$1"
+wait"#;
 /// Beginning of the names of processes that the guard ends by SIGTERM.
 pub(super) const GENTLE: &str = "gentle";
 /// Time that the guard may take.
@@ -37,14 +43,14 @@ pub struct ControlDirectory {
 }
 
 impl ControlDirectory {
-    /// Makes a folder if a host is reached by ssh or Slurm. Its path is short, only this user can enter it, and it is noted as
+    /// Makes a folder if a host is reached by ssh or belongs to a pool. Its path is short, only this user can enter it, and it is noted as
     /// temporary if there is a batch.
     pub fn for_cluster(
         cluster: &Cluster,
         name: &str,
         temporaries: Option<&Temporaries>,
     ) -> Result<Option<Self>, Error> {
-        if !cluster.hosts.iter().any(|host| matches!(host.reach, Reach::Ssh { .. } | Reach::Slurm(_))) {
+        if !cluster.hosts.iter().any(|host| matches!(host.reach, Reach::Ssh { .. }) || host.pool().is_some()) {
             return Ok(None);
         }
         Self::new(&cluster.ssh, name, temporaries).map(Some)
@@ -99,6 +105,18 @@ impl ControlDirectory {
         let _ = fs::write(&file, pid.to_string());
         Noted { file, pid }
     }
+
+    /// Has the guard run a command line of `sh` when Titan exits, however it exits. The arguments that are registered for the
+    /// same command are passed together, and are not quoted.
+    pub(super) fn on_exit(&self, command: &str, argument: &str) -> Option<Cleanup> {
+        let directory =
+            self.file(&format!("cleanup-{:x}", BuildHasherDefault::<DefaultHasher>::new().hash_one(command)));
+        if fs::create_dir(&directory).is_ok() {
+            fs::write(directory.join("command"), command).ok()?;
+        }
+        let file = directory.join(format!("{argument}.argument"));
+        fs::write(&file, format!("{argument}\n")).ok().map(|()| Cleanup { file })
+    }
 }
 
 impl Drop for ControlDirectory {
@@ -111,6 +129,18 @@ impl Drop for ControlDirectory {
         let _ = self.guard.kill();
         let _ = self.guard.wait();
         let _ = fs::remove_dir_all(&self.path);
+    }
+}
+
+/// A command that the guard is going to run. Dropping this does not cancel it.
+#[derive(Debug)]
+pub(super) struct Cleanup {
+    file: PathBuf,
+}
+
+impl Cleanup {
+    pub(super) fn cancel(self) {
+        let _ = fs::remove_file(self.file);
     }
 }
 
@@ -155,6 +185,17 @@ mod tests {
         drop(folder);
         assert!(!sleeper.wait().unwrap().success());
         assert_eq!(fs::read_dir(parent.path()).unwrap().count(), 0);
+    }
+
+    #[test]
+    fn the_guard_runs_a_command_once_with_the_arguments_that_were_not_cancelled() {
+        let parent = tempfile::tempdir().unwrap();
+        let directory = ControlDirectory::create(parent.path().join("x")).unwrap();
+        let command = format!("echo >>{}/log", parent.path().display());
+        let [_, cancelled, _] = ["a", "b", "c"].map(|argument| directory.on_exit(&command, argument).unwrap());
+        cancelled.cancel();
+        drop(directory);
+        assert_eq!(fs::read_to_string(parent.path().join("log")).unwrap(), "a c\n");
     }
 
     #[test]

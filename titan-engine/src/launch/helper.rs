@@ -35,10 +35,13 @@ impl HelperError {
     }
 }
 
-/// Returns the machine that stands for the nodes of a Slurm pool: this one, which shares its home directory with them.
+/// Returns the machine that stands for the nodes of a Slurm pool: its login node or this one, which shares its home directory
+/// with them.
 pub(crate) fn without_allocation(host: &Host) -> Host {
     match host.reach {
-        Reach::Slurm(_) => Host { reach: Reach::Local, agent: None, ..host.clone() },
+        Reach::Slurm(_) => {
+            host.login_node().unwrap_or_else(|| Host { reach: Reach::Local, agent: None, ..host.clone() })
+        }
         _ => host.clone(),
     }
 }

@@ -5,7 +5,7 @@
 //! - [`local`], [`ssh`], [`user_ssh`], [`command`]: the kinds of launchers.
 //! - [`master`]: Titan's own ssh connections. [`access`]: remembers refused and interactive logins.
 //! - [`prompt`]: lends the terminal to ssh. [`keys`]: finds locked keys.
-//! - [`slurm`]: nodes that Slurm allocates.
+//! - [`allocation`]: hosts that Slurm or Kubernetes allocates. [`gateway`]: processes on a login node.
 //! - [`bootstrap`] and `script`: turn a shell into an agent, for all kinds that give a shell.
 //! - [`binaries`]: finds the agent for each target. [`parcel`]: sends it.
 //! - [`reasons`]: one-line errors with hints. [`complaints`]: interprets ssh's messages;
@@ -16,6 +16,7 @@
 //! - [`gate`]: limits the logins to one sshd at once.
 
 mod access;
+pub mod allocation;
 pub mod binaries;
 pub mod bootstrap;
 pub mod child;
@@ -25,6 +26,7 @@ mod control;
 #[cfg(test)]
 mod fuzz;
 pub mod gate;
+pub mod gateway;
 pub(crate) mod helper;
 mod keys;
 pub mod local;
@@ -35,29 +37,32 @@ pub(crate) mod parcel;
 pub mod prompt;
 pub mod reasons;
 pub mod script;
-mod slurm;
 pub(crate) mod ssh;
 pub mod ssh_options;
 pub(crate) mod user_ssh;
 
 use std::collections::BTreeMap;
+use std::hash::{BuildHasher, RandomState};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
-use titan_manager::Allocation;
+use sha2::{Digest, Sha256};
 use tokio::io::{AsyncRead, AsyncWrite};
 
+use crate::state::dir::BatchDir;
 pub use crate::state::temporaries::Temporaries;
 use titan_config::Error;
 use titan_config::cluster::{Cluster, Control, Host, Reach, SshOptions};
 
 pub use access::share_logins;
+pub use allocation::{AllocationTerms, Allocator};
 pub use binaries::Binaries;
 pub use child::StderrTail;
 pub use control::ControlDirectory;
 pub use gate::{Gates, LoginPermit};
+use gateway::Gateways;
 pub use locale::Locale;
 use login::Login;
 pub use reasons::{LaunchError, LaunchErrorKind};
@@ -68,6 +73,7 @@ pub struct Launching {
     pub binaries: Binaries,
     /// Limits on logins at once.
     pub gates: Gates,
+    pub gateways: Gateways,
     /// Directory for ssh's control sockets, if any host is reached by ssh.
     pub control: Option<ControlDirectory>,
     pub ssh: SshOptions,
@@ -75,6 +81,12 @@ pub struct Launching {
     pub locale: Option<Locale>,
     /// Id of the batch, for names.
     pub batch: String,
+    /// Distinguishes the batch from others with the same ID.
+    pub token: String,
+    /// The batch's directory.
+    pub directory: Option<PathBuf>,
+    /// Time for which an allocation waits for a connection.
+    pub lease: Duration,
     /// Working directory of local processes. None: titan's own.
     pub folder: Option<PathBuf>,
 }
@@ -86,18 +98,34 @@ impl Launching {
         Ok(Self {
             binaries: Binaries::default(),
             gates: Gates::default(),
+            gateways: Gateways::default(),
             control: ControlDirectory::for_cluster(cluster, name, temporaries)?,
             ssh: cluster.ssh.clone(),
             locale: None,
             batch: name.to_owned(),
+            token: token(RandomState::new().hash_one(0)),
+            directory: None,
+            lease: cluster.scheduler.lease,
             folder: None,
         })
+    }
+
+    /// Makes the launchers use, and find, the allocations of a batch.
+    #[must_use]
+    pub fn for_batch(self, directory: &BatchDir) -> Self {
+        let (batch, token) = (directory.id().to_string(), token(directory.secret()));
+        Self { batch, token, directory: Some(directory.path().to_owned()), ..self }
     }
 
     /// Returns the directory for ssh's control sockets.
     fn control(&self) -> Result<&ControlDirectory, LaunchError> {
         self.control.as_ref().ok_or_else(|| LaunchError::lost("no directory for ssh control sockets"))
     }
+}
+
+/// Derives a name that may be public from a secret.
+fn token(secret: u64) -> String {
+    Sha256::digest(secret.to_le_bytes()).iter().take(8).map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// A stream that reaches an agent; the agent's hello is the first thing on it.
@@ -134,27 +162,8 @@ pub trait Launcher: Send + Sync {
     /// future is dropped, nothing of the connection is left behind.
     fn launch<'a>(&'a self, launching: &'a Launching, rendezvous: &'a str) -> BoxFuture<'a, Result<Link, LaunchError>>;
 
-    /// Waits for an allocation, if the host needs one. `on_pending` receives the reason for the wait.
-    fn reserve<'a>(
-        &'a self,
-        _launching: &'a Launching,
-        _on_pending: &'a (dyn Fn(String) + Sync),
-    ) -> BoxFuture<'a, Result<(), LaunchError>> {
-        Box::pin(async { Ok(()) })
-    }
-
-    /// True if a scheduler allocates the host. Its agent exits with the connection.
-    fn is_allocated(&self) -> bool {
-        false
-    }
-
-    /// Kills what a broken connection left running. Returns true if nothing is left.
-    fn kill_leftovers<'a>(&'a self, _launching: &'a Launching) -> BoxFuture<'a, bool> {
-        Box::pin(async { false })
-    }
-
-    /// Returns the terms of the current allocation.
-    fn terms(&self) -> Option<AllocationTerms> {
+    /// Returns `None` for a permanent host.
+    fn allocator(&self) -> Option<&dyn Allocator> {
         None
     }
 
@@ -167,16 +176,6 @@ pub trait Launcher: Send + Sync {
     fn shell<'a>(&'a self, _launching: &'a Launching) -> BoxFuture<'a, Result<Shell, LaunchError>> {
         Box::pin(async { Err(LaunchError::lost("cannot open a shell on this host")) })
     }
-}
-
-/// What a scheduler has allocated on a host.
-#[derive(Debug, Clone)]
-pub struct AllocationTerms {
-    pub allocation: Allocation,
-    /// Memory that all of its tasks may have together.
-    pub memory_bytes: Option<u64>,
-    /// Counted resources that it has.
-    pub resources: BTreeMap<String, u32>,
 }
 
 /// A shell's streams, and how long it took to get them.
@@ -230,12 +229,15 @@ impl Launcher for Unreachable {
 }
 
 pub fn launcher_for(host: &Host, options: &SshOptions) -> Arc<dyn Launcher> {
+    if let Some(launcher) = allocation::launcher_for(host, |login_node| launcher_for(login_node, options)) {
+        return launcher;
+    }
     match &host.reach {
         Reach::Local => Arc::new(local::Local::new(host)),
         Reach::Command(words) => Arc::new(command::Command::new(host, words)),
         Reach::Ssh { .. } if options.control == Control::User => Arc::new(user_ssh::UserSsh::new(host)),
         Reach::Ssh { .. } => Arc::new(ssh::Ssh::new(host)),
-        Reach::Slurm(node) => Arc::new(slurm::Slurm::new(host, node)),
+        Reach::Slurm(_) => unreachable!("a Slurm node belongs to a pool"),
         Reach::Deputy(_) => Arc::new(Unreachable),
     }
 }

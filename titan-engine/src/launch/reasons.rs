@@ -194,6 +194,14 @@ impl LaunchError {
         Self::new(reason, None, LaunchErrorKind::Unreachable)
     }
 
+    /// An allocation is too short for the pending tasks, and no longer one can be had.
+    pub fn out_of_time() -> Self {
+        let reason = "the allocation has too little time left for any pending task";
+        let hint =
+            "resume the batch in a job with more time; a task needs its --timeout, or as long as similar tasks took";
+        Self::new(reason, Some(hint.to_owned()), LaunchErrorKind::Unreachable)
+    }
+
     /// This titan can't talk to the agent.
     pub fn handshake(error: &titan_proto::handshake::HandshakeError) -> Self {
         Self::new(error.to_string(), None, LaunchErrorKind::Permanent)

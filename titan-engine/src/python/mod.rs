@@ -98,7 +98,7 @@ pub(crate) async fn install(
 /// Returns the machines to install on, each with the names of the hosts that use its cache.
 fn machines(batch: &Batch) -> Vec<(Host, Vec<String>)> {
     let jobs = || batch.jobs.iter().filter(|job| job.has_venv);
-    let is_used = |host: &&Host| jobs().any(|job| job.request.wanted.iter().all(|condition| may_hold(condition, host)));
+    let is_used = |host: &&Host| jobs().any(|job| may_run_on(job, host));
     let mut machines: Vec<(Host, Vec<String>)> = Vec::new();
     for host in batch.cluster.hosts.iter().filter(is_used) {
         let name = if let Reach::Slurm(node) = &host.reach { &node.pool } else { &host.name };
@@ -108,6 +108,10 @@ fn machines(batch: &Batch) -> Vec<(Host, Vec<String>)> {
         }
     }
     machines
+}
+
+pub(crate) fn may_run_on(job: &crate::batch::Job, host: &Host) -> bool {
+    job.request.wanted.iter().all(|condition| may_hold(condition, host))
 }
 
 /// Returns false if the cluster file rules out that a host meets a condition.

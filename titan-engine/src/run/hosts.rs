@@ -121,11 +121,11 @@ impl Ready<'_> {
         // directory.
         let name = format!("{}-{}", self.directory.id(), std::process::id());
         let has_commands = self.jobs.iter().any(|job| matches!(job.spec.work, Work::Command(_)));
-        let launching = self.options.transport.launching(cluster, &name, Some(&temporaries))?;
+        let launching = self.options.transport.launching(cluster, &name, Some(&temporaries))?.for_batch(self.directory);
         Ok(Launching {
             locale: launching.locale.filter(|_| has_commands),
             folder: unless_current_dir(&self.batch.folder),
-            batch: self.directory.id().to_string(),
+            lease: self.scheduler.lease,
             ..launching
         })
     }

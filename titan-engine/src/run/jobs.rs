@@ -20,6 +20,7 @@ pub(super) fn check_jobs(batch: &Batch, jobs: &[ReadyJob]) -> Result<(), Error> 
     let is_too_long = |spec: &&JobSpec| {
         batch.cluster.hosts.iter().any(|host| !connection::fits_in_message(&spec.work, host.setup.as_deref()))
     };
+    check_venv(batch)?;
     for spec in jobs.iter().map(|job| &job.spec) {
         check_time(batch, spec)?;
     }
@@ -29,6 +30,17 @@ pub(super) fn check_jobs(batch: &Batch, jobs: &[ReadyJob]) -> Result<(), Error> 
         spec.name
     );
     Err(Error::asked(problem).with_remedy("put large data in a file, and upload the file with --base or 'inputs'"))
+}
+
+/// Environments are installed before the first task, when no pod exists yet.
+fn check_venv(batch: &Batch) -> Result<(), Error> {
+    let jobs = batch.jobs.iter().filter(|job| job.has_venv);
+    let hosts = batch.cluster.hosts.iter().filter(|host| host.pod().is_some());
+    if !hosts.into_iter().any(|host| jobs.clone().any(|job| crate::python::may_run_on(job, host))) {
+        return Ok(());
+    }
+    let error = Error::asked("cannot install a Python environment (--venv) in Kubernetes pods");
+    Err(error.with_remedy("use an image that contains the packages"))
 }
 
 /// Rejects tasks that may outlast every host's allocation.

@@ -30,6 +30,7 @@ pub use value::Value;
 
 use titan_config::Error;
 use titan_config::cluster::Cluster;
+use titan_engine::launch::gateway;
 use titan_engine::launch::local::AGENT_WORD;
 
 /// Characters in the name under which an agent is met.
@@ -45,7 +46,10 @@ pub fn init() {
     let mut words = std::env::args().skip(1);
     let is_name = |word: String| word.len() == MEETING_CHARS && word.bytes().all(|byte| byte.is_ascii_hexdigit());
     if words.next().is_some_and(|word| word == AGENT_WORD) && words.any(is_name) {
-        titan_agent::main();
+        match std::env::args().nth(2).is_some_and(|name| name == gateway::NAME) {
+            true => gateway::main(),
+            false => titan_agent::main(),
+        };
         process::exit(0);
     }
     IS_READY.store(true, Ordering::Relaxed);

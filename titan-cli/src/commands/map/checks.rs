@@ -94,7 +94,7 @@ pub(super) fn workdir(folder: &OsStr, batch: &Batch) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Refuses a request for GPUs if all hosts are Slurm nodes that would be allocated with too few.
+/// Refuses a request for GPUs if all hosts are Slurm nodes or pods that would be allocated with too few.
 pub(super) fn gpus(cluster: &Cluster, job: &Job) -> Result<(), Failure> {
     let wanted = job.request.gpu_thousandths.div_ceil(WHOLE_GPU);
     if cluster.hosts.is_empty()
@@ -102,6 +102,10 @@ pub(super) fn gpus(cluster: &Cluster, job: &Job) -> Result<(), Failure> {
     {
         return Ok(());
     }
-    let problem = format!("each task needs {}, but the Slurm options request fewer", counted(wanted.into(), "GPU"));
-    Err(Failure::hinted(exit::USAGE, problem, format!("add --gres=gpu:{wanted} to the Slurm options")))
+    let (settings, request) = match cluster.hosts[0].pod() {
+        Some(_) => ("Kubernetes settings", format!("gpus={wanted}")),
+        None => ("Slurm options", format!("--gres=gpu:{wanted}")),
+    };
+    let problem = format!("each task needs {}, but the {settings} request fewer", counted(wanted.into(), "GPU"));
+    Err(Failure::hinted(exit::USAGE, problem, format!("add {request} to the {settings}")))
 }

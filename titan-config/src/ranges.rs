@@ -1,7 +1,7 @@
 //! Host ranges in the notation of Slurm and pdsh: `node[01-16]`, `rack[1-2]n[1,3,5-7]`.
 
 /// Splits a list at the commas that are outside brackets.
-pub(crate) fn split(list: &str) -> impl Iterator<Item = &str> {
+pub fn split(list: &str) -> impl Iterator<Item = &str> {
     let mut is_inside = false;
     list.split(move |c| {
         is_inside = c == '[' || (is_inside && c != ']');
@@ -10,7 +10,7 @@ pub(crate) fn split(list: &str) -> impl Iterator<Item = &str> {
 }
 
 /// Expands the ranges in a host. Brackets that contain a colon are an IPv6 address. The error is a clause about the host.
-pub(crate) fn expand(host: &str, max_hosts: usize) -> Result<Vec<String>, String> {
+pub fn expand(host: &str, max_hosts: usize) -> Result<Vec<String>, String> {
     let (mut hosts, mut rest) = (vec![String::new()], host);
     while let Some((before, after)) = rest.split_once('[') {
         let (inside, after) = after.split_once(']').ok_or("is missing a closing ']'")?;

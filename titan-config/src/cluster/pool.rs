@@ -1,0 +1,72 @@
+//! Pools: hosts that Slurm or Kubernetes allocates on demand.
+//!
+//! A pool's login node and pod settings are entries of [`Host::env`], because a new field or a new variant of [`Reach`]
+//! would break programs that build or match these types.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::destination::Destination;
+use super::kubernetes::Pod;
+use super::{Host, Reach};
+
+const LOGIN_NODE: &str = "TITAN_POOL_LOGIN_NODE";
+const POD: &str = "TITAN_POOL_POD";
+
+/// The pool that a host belongs to.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Pool {
+    pub name: String,
+    /// Idle time after which a host is released. `None` for the nodes of the Slurm job that Titan runs in.
+    pub idle: Option<Duration>,
+}
+
+#[doc(hidden)]
+impl Host {
+    /// Returns `None` for a host that is not allocated on demand.
+    pub fn pool(&self) -> Option<Pool> {
+        match &self.reach {
+            Reach::Slurm(node) => {
+                Some(Pool { name: node.pool.clone(), idle: node.node.is_none().then_some(node.idle) })
+            }
+            _ => self.pod().map(|pod| Pool { name: pod.pool, idle: Some(pod.idle) }),
+        }
+    }
+
+    /// Returns the ssh host from which this Slurm node is allocated. It has the name of the pool.
+    pub fn login_node(&self) -> Option<Self> {
+        let Reach::Slurm(node) = &self.reach else { return None };
+        let reach = Destination::parse(self.env.get(LOGIN_NODE)?).ok()?.into();
+        Some(Self { name: node.pool.clone(), reach, env: self.task_env(), workdir: None, ..self.clone() })
+    }
+
+    /// Returns the settings of this host's Kubernetes pod.
+    pub fn pod(&self) -> Option<Pod> {
+        let Reach::Command(_) = &self.reach else { return None };
+        serde_json::from_str(self.env.get(POD)?).ok()
+    }
+
+    /// Returns the variables that tasks get.
+    pub fn task_env(&self) -> BTreeMap<String, String> {
+        let mut env = self.env.clone();
+        env.retain(|name, _| name != LOGIN_NODE && name != POD);
+        env
+    }
+
+    pub(super) fn set_login_node(&mut self, destination: &Destination) {
+        self.env.insert(LOGIN_NODE.to_owned(), destination.to_string());
+    }
+
+    pub(super) fn set_pod(&mut self, pod: &Pod) {
+        self.reach = Reach::Command(vec!["kubectl".to_owned()]);
+        self.env.insert(POD.to_owned(), serde_json::to_string(pod).expect("a pod's settings are plain data"));
+    }
+
+    /// Returns `count` copies of this host. Their names are numbered if there are several.
+    pub(super) fn numbered(&self, count: u32) -> Vec<Self> {
+        match count {
+            1 => vec![self.clone()],
+            _ => (1..=count).map(|number| Self { name: format!("{}-{number}", self.name), ..self.clone() }).collect(),
+        }
+    }
+}
