@@ -1,142 +1,171 @@
-//! A real Slurm on this machine, in a network of its own: a controller and some nodes of two cores each.
+//! A real Slurm, used by an ordinary user: beside Titan in namespaces of its own, or on a host of a rig. `slurm.sh` describes it.
 
 use std::fs;
 use std::io::Read;
-use std::path::Path;
+use std::os::unix::fs::PermissionsExt;
 use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use tempfile::TempDir;
 use titan_prerequisites::{can_unshare, has_programs, is_root};
 
 use crate::budget::Permit;
-use crate::cli::{Desk, PATIENCE};
+use crate::cli::other_user::OtherUser;
+use crate::cli::{Desk, Outcome, PATIENCE, Running};
 use crate::diagnostics;
-use crate::rig::wait_until;
+use crate::rig::{Host, wait_until};
 
-/// Programs that it needs.
-const PROGRAMS: [&str; 5] = ["slurmctld", "slurmd", "srun", "ip", "nsenter"];
+const PROGRAMS: [&str; 6] = ["slurmctld", "slurmd", "srun", "ip", "nsenter", "setpriv"];
+const SCRIPT: &str = include_str!("slurm.sh");
+const LIST_JOBS: &str = "squeue --all --noheader --format='%T %j'";
+/// Sets up the namespaces, starts Slurm, and kills all of it when stdin is closed. Slurm resolves names only if there is an
+/// interface besides loopback.
+const HOLDER: &str = r#"set -e
+hostname localhost
+ip link set lo up
+ip link add v0 type veth peer name v1
+ip address add 10.9.9.1/24 dev v0
+ip link set v0 up
+ip link set v1 up
+mount --bind "$1/passwd" /etc/passwd
+sh -c "$3" slurm.sh "$1" "$2"
+echo up
+cat >/dev/null
+trap '' TERM
+for link in $(find /proc/[0-9]*/ns/net -maxdepth 0 -lname "net:?$(stat -L -c %i /proc/self/ns/net)?" 2>/dev/null); do
+    pid=${link#/proc/}
+    [ "${pid%%/*}" = $$ ] || kill -KILL "${pid%%/*}" 2>/dev/null || :
+done"#;
 
-/// It ends when this is dropped.
+/// Slurm on the machine that Titan runs on. It stops when this is dropped.
 #[derive(Debug)]
 pub struct Slurm {
-    folder: TempDir,
-    /// Keeps the network, and a name for this machine that leads to it.
+    user: OtherUser,
+    uid: u32,
+    directory: TempDir,
     holder: Child,
-    daemons: Vec<Child>,
     _permit: Permit,
 }
 
 impl Slurm {
-    /// Starts one with that many nodes: n1, n2 and so on. Each has one GPU more than the one before. None: it can't run here.
+    /// Starts the nodes n1, n2 and so on. Returns `None` if the test is skipped.
     pub fn start(nodes: usize) -> Option<Self> {
-        if !(is_root() && has_programs(&PROGRAMS) && can_unshare(&["--net", "--uts"], "true")) {
+        static COUNT: AtomicU32 = AtomicU32::new(0);
+        if !(is_root() && has_programs(&PROGRAMS) && can_unshare(&["--net", "--uts", "--mount"], "true")) {
             return None;
         }
         let permit = Permit::acquire(nodes + 1);
-        let folder = tempfile::tempdir().expect("a folder can be made");
-        // Names are looked up only where there is more than a loopback.
-        let begin = "hostname localhost && ip link set lo up && ip link add v0 type veth peer name v1 && \
-                     ip address add 10.9.9.1/24 dev v0 && ip link set v0 up && ip link set v1 up && echo up && exec cat";
+        let uid = 100_000 + std::process::id() % 10_000 * 100 + COUNT.fetch_add(1, Ordering::Relaxed);
+        let (user, directory) = (OtherUser::become_one(uid)?, tempfile::tempdir().unwrap());
+        fs::set_permissions(directory.path(), fs::Permissions::from_mode(0o755)).unwrap();
+        let passwd = format!("root:x:0:0::/root:/bin/sh\nuser:x:{uid}:{uid}::{}:/bin/sh\n", user.desk.home().display());
+        fs::write(directory.path().join("passwd"), passwd).unwrap();
         let mut holder = Command::new("unshare");
-        let holder = holder.args(["--net", "--uts", "sh", "-c", begin]).stdin(Stdio::piped()).stdout(Stdio::piped());
-        let mut holder = holder.spawn().expect("root may have a network of its own");
-        holder.stdout.as_mut().unwrap().read_exact(&mut [0; 3]).expect("it is up");
-        let mut slurm = Self { folder, holder, daemons: Vec::new(), _permit: permit };
-        slurm.write_files(nodes);
-        slurm.begin("slurmctld", &["-D", "-i"]);
-        for node in 1..=nodes {
-            slurm.begin("slurmd", &["-D", "-N", &format!("n{node}")]);
-        }
-        let are_idle = || slurm.ask("sinfo", &["--noheader", "--format=%D %t"]).trim() == format!("{nodes} idle");
-        wait_until(PATIENCE, "all nodes are idle", are_idle);
-        Some(slurm)
+        holder.args(["--net", "--uts", "--mount", "sh", "-c", HOLDER, "holder"]).arg(directory.path());
+        holder.args([&nodes.to_string(), SCRIPT]).stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut holder = holder.spawn().unwrap();
+        holder.stdout.as_mut().unwrap().read_exact(&mut [0; 3]).expect("Slurm starts");
+        Some(Self { user, uid, directory, holder, _permit: permit })
     }
 
-    fn write_files(&self, nodes: usize) {
-        let root = self.folder.path();
-        let path = |name: &str| root.join(name).display().to_string();
-        for folder in ["state", "log"] {
-            fs::create_dir(root.join(folder)).unwrap();
-        }
-        let mut text = format!(
-            "ClusterName=test\nSlurmctldHost=localhost(127.0.0.1)\nSlurmUser=root\nSlurmdUser=root\nAuthType=auth/none\nCredType=cred/none\n\
-             StateSaveLocation={}\nSlurmdSpoolDir={}\nSlurmctldPidFile={}\nSlurmdPidFile={}\nSlurmctldLogFile={}\nSlurmdLogFile={}\n\
-             ProctrackType=proctrack/linuxproc\nTaskPlugin=task/affinity\nMpiDefault=none\nSwitchType=switch/none\n\
-             SelectType=select/cons_tres\nSelectTypeParameters=CR_Core_Memory\nSlurmdParameters=config_overrides\n\
-             SchedulerParameters=sched_interval=1,bf_interval=1\nReturnToService=2\nKillWait=2\nDefMemPerCPU=100\nGresTypes=gpu\n",
-            path("state"),
-            path("spool-%n"),
-            path("slurmctld.pid"),
-            path("slurmd-%n.pid"),
-            path("log/slurmctld"),
-            path("log/slurmd-%n"),
-        );
-        let mut gpus = String::new();
-        for node in 1..=nodes {
-            let port = 17_000 + node;
-            text.push_str(&format!(
-                "NodeName=n{node} NodeHostname=localhost NodeAddr=127.0.0.1 Port={port} CPUs=2 CoresPerSocket=2 RealMemory=1000 Gres=gpu:{node}\n"
-            ));
-            fs::create_dir(root.join(format!("spool-n{node}"))).unwrap();
-            // Devices that nobody opens.
-            for gpu in 0..node {
-                let device = path(&format!("n{node}-gpu{gpu}"));
-                let made = Command::new("mknod").args([&device, "c", "1", "3"]).status();
-                assert!(made.is_ok_and(|made| made.success()), "root may make devices");
-                gpus.push_str(&format!("NodeName=n{node} Name=gpu File={device}\n"));
-            }
-        }
-        text.push_str("PartitionName=batch Nodes=ALL Default=YES DefaultTime=10 MaxTime=60 State=UP\n");
-        fs::write(self.conf(), text).unwrap();
-        fs::write(root.join("gres.conf"), gpus).unwrap();
+    /// The user's home and working directory.
+    pub fn desk(&self) -> &Desk {
+        &self.user.desk
     }
 
-    fn conf(&self) -> std::path::PathBuf {
-        self.folder.path().join("slurm.conf")
-    }
-
-    fn begin(&mut self, program: &str, words: &[&str]) {
-        let mut daemon = self.enter(Command::new("nsenter"), Path::new(program));
-        let daemon = daemon.args(words).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-        self.daemons.push(daemon.spawn().expect("it was found"));
-    }
-
-    /// Makes a command that runs a program in Slurm's network.
-    fn enter(&self, mut nsenter: Command, program: &Path) -> Command {
-        let target = self.holder.id().to_string();
-        nsenter.args(["--net", "--uts", "--target", &target]).arg(program).env("SLURM_CONF", self.conf());
+    fn enter(&self, mut nsenter: Command) -> Command {
+        nsenter.args(["--net", "--uts", "--mount", "--target", &self.holder.id().to_string()]);
+        nsenter.arg(format!("--wd={}", self.desk().path("").display()));
+        nsenter.env("SLURM_CONF", self.directory.path().join("slurm.conf"));
         nsenter
     }
 
-    /// Makes a command of titan as it is typed on the machine where `srun` works.
-    pub fn titan(&self, desk: &Desk, words: &[&str]) -> Command {
-        let mut titan = self.enter(desk.command("nsenter"), crate::program::titan());
-        titan.args(words);
+    /// Returns a command that runs a program as the user. `$titan` is the program under test.
+    pub fn command(&self, program: &str) -> Command {
+        let mut command = self.enter(self.desk().command("nsenter"));
+        command.args([format!("--setuid={}", self.uid), format!("--setgid={}", self.uid)]).arg(program);
+        command.env("titan", self.user.executable());
+        command
+    }
+
+    /// Returns a command that runs Titan as the user.
+    pub fn titan(&self, arguments: &[&str]) -> Command {
+        let mut titan = self.command(self.user.executable().to_str().unwrap());
+        titan.args(arguments);
         titan
     }
 
-    /// Runs one of Slurm's commands, and returns what it prints.
-    pub fn ask(&self, program: &str, words: &[&str]) -> String {
-        let output = self.enter(Command::new("nsenter"), Path::new(program)).args(words).stdin(Stdio::null()).output();
-        String::from_utf8_lossy(&output.expect("it was found").stdout).into_owned()
+    /// Runs Titan to its end.
+    #[track_caller]
+    pub fn run(&self, arguments: &[&str]) -> Outcome {
+        Running::start(&mut self.titan(arguments)).wait()
     }
 
-    /// Returns the jobs that it has, each with its state.
+    /// Runs a line of `sh` as the user.
+    #[track_caller]
+    pub fn sh(&self, line: &str) -> Outcome {
+        Running::start(self.command("sh").args(["-c", line])).wait()
+    }
+
+    /// Runs a line of `sh` as the administrator, and returns its output.
+    #[track_caller]
+    pub fn administer(&self, line: &str) -> String {
+        Running::start(self.enter(Command::new("nsenter")).args(["sh", "-c", line])).wait().expect(0).text()
+    }
+
+    /// Returns the state and the name of each job.
     pub fn jobs(&self) -> Vec<String> {
-        self.ask("squeue", &["--noheader", "--format=%T %j"]).lines().map(str::to_owned).collect()
+        self.administer(LIST_JOBS).lines().map(str::to_owned).collect()
+    }
+
+    /// Waits until the queue is empty.
+    #[track_caller]
+    pub fn wait_for_no_jobs(&self) {
+        wait_until(PATIENCE, "Slurm has no job left", || self.jobs().is_empty());
     }
 }
 
 impl Drop for Slurm {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            diagnostics::record_kept(self.folder.path());
-            self.folder.disable_cleanup(true);
+            diagnostics::record_kept(self.directory.path());
+            self.directory.disable_cleanup(true);
         }
-        self.ask("scancel", &["--state=PENDING,RUNNING", "--user=root"]);
-        for daemon in self.daemons.iter_mut().chain([&mut self.holder]) {
-            let _ = daemon.kill();
-            let _ = daemon.wait();
-        }
+        drop(self.holder.stdin.take());
+        let _ = self.holder.wait();
+    }
+}
+
+/// Slurm on a host of a rig, which is both the login node and all compute nodes.
+pub struct LoginNode<'h>(pub &'h Host);
+
+impl<'h> LoginNode<'h> {
+    /// Returns true if the test has to be skipped.
+    pub fn is_skipped() -> bool {
+        crate::rig::skipped() || !has_programs(&PROGRAMS)
+    }
+
+    /// Starts Slurm with the nodes n1, n2 and so on. It stops with the host.
+    pub fn start(host: &'h Host, nodes: usize) -> Self {
+        let node = Self(host);
+        node.administer(&format!("mount -t tmpfs -o mode=755 tmpfs /etc/slurm; set -- /etc/slurm {nodes}\n{SCRIPT}"));
+        node
+    }
+
+    /// Runs a line of `sh` as the administrator, and returns its output.
+    #[track_caller]
+    pub fn administer(&self, line: &str) -> String {
+        Outcome::from(self.0.exec(line)).expect(0).text()
+    }
+
+    /// Returns the state and the name of each job.
+    pub fn jobs(&self) -> Vec<String> {
+        self.administer(LIST_JOBS).lines().map(str::to_owned).collect()
+    }
+
+    /// Waits until the queue is empty.
+    #[track_caller]
+    pub fn wait_for_no_jobs(&self) {
+        wait_until(PATIENCE, "Slurm has no job left", || self.jobs().is_empty());
     }
 }

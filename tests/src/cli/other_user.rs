@@ -40,7 +40,8 @@ impl OtherUser {
         Some(user)
     }
 
-    fn executable(&self) -> PathBuf {
+    /// The copy of titan that this user can run.
+    pub fn executable(&self) -> PathBuf {
         self.desk.home().with_file_name("titan")
     }
 

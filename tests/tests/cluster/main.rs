@@ -5,3 +5,4 @@ mod chaos;
 mod matrix;
 mod rig;
 mod slurm;
+mod slurm_sites;

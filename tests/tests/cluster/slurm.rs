@@ -3,23 +3,19 @@
 use std::collections::BTreeSet;
 
 use titan_prerequisites::has_programs;
-use titan_tests::cli::{Desk, PATIENCE, Running};
+use titan_tests::cli::{PATIENCE, Running};
 use titan_tests::project::numpy_wheels;
 use titan_tests::rig::{Signal, wait_until};
 use titan_tests::slurm::Slurm;
 
-fn wait_for_no_jobs(slurm: &Slurm) {
-    wait_until(PATIENCE, "Slurm has no job left", || slurm.jobs().iter().all(|job| job.starts_with("COMPLETING")));
-}
-
 #[test]
 fn nodes_come_when_tasks_wait_and_go_when_they_are_idle() {
     let Some(slurm) = Slurm::start(3) else { return };
-    let desk = Desk::new();
+    let desk = slurm.desk();
     let line =
         format!(": {{}}; echo $SLURMD_NODENAME; until test -e {}; do sleep 0.05; done", desk.path("go").display());
     let words = ["map", "-v", "--slurm", "-c 2 -N 2 -t 5", "-s", &line, ":::", "1", "2", "3", "4"];
-    let mut running = Running::start(&mut slurm.titan(&desk, &words));
+    let mut running = Running::start(&mut slurm.titan(&words));
     for task in ["task 1 started", "task 2 started", "task 3 started", "task 4 started"] {
         running.wait_for(task);
     }
@@ -27,19 +23,17 @@ fn nodes_come_when_tasks_wait_and_go_when_they_are_idle() {
     desk.write("go", "");
     let nodes: BTreeSet<String> = running.wait().expect(0).text().lines().map(str::to_owned).collect();
     assert_eq!(nodes.len(), 2, "{nodes:?}");
-    wait_for_no_jobs(&slurm);
+    slurm.wait_for_no_jobs();
 
     // They run where titan does, since clusters share their disks.
     desk.write("some.txt", "shared\n");
     let seen =
-        Running::start(&mut slurm.titan(&desk, &["map", "--slurm", "--mem=300M", "cat", "{}", ":::", "some.txt"]))
-            .wait();
+        Running::start(&mut slurm.titan(&["map", "--slurm", "--mem=300M", "cat", "{}", ":::", "some.txt"])).wait();
     assert_eq!(seen.expect(0).text(), "shared\n");
 
     // Without options the nodes are those of the job that titan runs in.
-    let titan = titan_tests::program::titan().display();
-    let inside = format!("{titan} map --slurm -k -s 'echo {{}} $SLURMD_NODENAME' ::: 1 2 3 4");
-    let said = slurm.ask("salloc", &["--quiet", "-N2", "-c2", "sh", "-c", &inside]);
+    let said =
+        slurm.sh("salloc --quiet -N2 -c2 $titan map --slurm -k -s 'echo {} $SLURMD_NODENAME' ::: 1 2 3 4").text();
     assert_eq!(said.lines().count(), 4, "{said}");
     assert!(said.lines().all(|line| line.contains(" n")), "{said}");
 
@@ -50,9 +44,9 @@ fn nodes_come_when_tasks_wait_and_go_when_they_are_idle() {
     // Tasks block on the local host only, so the pool is needed first and idle later.
     let line = format!(": {{}}; test $TITAN_HOST != localhost || {}", desk.blocking_script());
     let words = ["map", "-v", "--cluster", "c.toml", "-s", &line, ":::", "1", "2", "3", "4", "5"];
-    let mut running = Running::start(&mut slurm.titan(&desk, &words));
+    let mut running = Running::start(&mut slurm.titan(&words));
     running.wait_for(" started on pool-");
-    wait_for_no_jobs(&slurm);
+    slurm.wait_for_no_jobs();
     desk.unblock();
     running.wait().expect(0);
 }
@@ -60,94 +54,91 @@ fn nodes_come_when_tasks_wait_and_go_when_they_are_idle() {
 #[test]
 fn nothing_is_left_in_the_queue_however_titan_ends() {
     let Some(slurm) = Slurm::start(1) else { return };
-    let desk = Desk::new();
+    let desk = slurm.desk();
     let words = ["map", "--slurm=-c 2", "-v", "-s", "sleep 1000", ":::", "1", "2", "3"];
     for signal in [Signal::TERM, Signal::KILL] {
         // The first one has the only node, and the second one waits.
-        let mut first = Running::start(&mut slurm.titan(&desk, &words));
+        let mut first = Running::start(&mut slurm.titan(&words));
         first.wait_for("task 1 started");
-        let mut second = Running::start(&mut slurm.titan(&desk, &words));
+        let mut second = Running::start(&mut slurm.titan(&words));
         second.wait_for("slurm: pending in the Slurm queue (Resources)");
         assert_eq!(slurm.jobs().len(), 2);
         for mut titan in [second, first] {
             titan.signal(signal);
             titan.wait();
         }
-        wait_for_no_jobs(&slurm);
+        slurm.wait_for_no_jobs();
         wait_until(PATIENCE, "no agent is left", || desk.agents().is_empty());
     }
-    let refused = Running::start(&mut slurm.titan(&desk, &["map", "--slurm=-p none", "echo", ":::", "1"])).wait();
+    let refused = Running::start(&mut slurm.titan(&["map", "--slurm=-p none", "echo", ":::", "1"])).wait();
     refused.expect(3).says("Invalid partition name specified");
 }
 
 #[test]
 fn a_killed_titans_batch_goes_on_without_waiting_for_its_lease() {
     let Some(slurm) = Slurm::start(2) else { return };
-    let desk = Desk::new();
+    let desk = slurm.desk();
     let line = format!("echo {{}}; until test -e {}; do sleep 0.05; done", desk.path("go").display());
     let words = ["map", "-v", "--slurm=-c 2 -N 2", "-s", &line, ":::", "1", "2", "3", "4"];
-    let mut running = Running::start(&mut slurm.titan(&desk, &words));
+    let mut running = Running::start(&mut slurm.titan(&words));
     running.wait_for_times(4, " started on ");
     running.signal(Signal::KILL);
     running.wait();
     desk.write("go", "");
-    let resumed = Running::start(&mut slurm.titan(&desk, &["resume"])).wait().expect(0);
+    let resumed = Running::start(&mut slurm.titan(&["resume"])).wait().expect(0);
     assert!(!resumed.stderr.contains("must not run twice"), "{}", resumed.stderr);
     assert_eq!(resumed.text().lines().collect::<BTreeSet<_>>().len(), 4);
-    wait_for_no_jobs(&slurm);
+    slurm.wait_for_no_jobs();
 }
 
 #[test]
 fn tasks_get_what_slurm_gave_and_go_on_without_a_node_that_is_lost() {
     let Some(slurm) = Slurm::start(2) else { return };
-    let desk = Desk::new();
-    let run = |words: &[&str]| Running::start(&mut slurm.titan(&desk, words)).wait();
-    let large = run(&["map", "--slurm=--mem=300", "--memory", "20G", "echo", ":::", "1"]).expect(1);
+    let desk = slurm.desk();
+    let large = slurm.run(&["map", "--slurm=--mem=300", "--memory", "20G", "echo", ":::", "1"]).expect(1);
     assert!(large.stderr.contains("300 MiB of memory"), "{}", large.stderr);
-    let late = run(&["map", "--slurm=-t 10", "--timeout", "1h", "echo", ":::", "1"]).expect(2);
+    let late = slurm.run(&["map", "--slurm=-t 10", "--timeout", "1h", "echo", ":::", "1"]).expect(2);
     assert!(late.stderr.contains("must be shorter than the allocation's time limit (-t 10)"), "{}", late.stderr);
-    let shown = run(&["map", "--dry-run", "--slurm=-c 2 -t 1h", "echo", ":::", "1"]).expect(0);
+    let shown = slurm.run(&["map", "--dry-run", "--slurm=-c 2 -t 1h", "echo", ":::", "1"]).expect(0);
     assert!(
-        shown.stderr.contains("srun -u -N1 -n1 '--job-name=titan-ID' '--cpus-per-task=2' '--time=60' sh"),
+        shown.stderr.contains("srun -u -N1 -n1 '--job-name=titan-ID' '--cpus-per-task=2' '--time=60' /bin/sh"),
         "{}",
         shown.stderr
     );
 
     // Inside a job its devices count, and with options titan asks for other jobs.
-    let titan = titan_tests::program::titan().display();
-    let inside = format!(
-        "{titan} map --slurm --resource gpu=1 -s 'echo {{}} $CUDA_VISIBLE_DEVICES' ::: 1 && {titan} map --slurm='-w n1' echo ::: 2"
-    );
-    assert_eq!(slurm.ask("salloc", &["--quiet", "-w", "n2", "-c1", "--gres=gpu:2", "sh", "-c", &inside]), "1 0\n2\n");
+    let inside = "$titan map --slurm --resource gpu=1 -s 'echo {} $CUDA_VISIBLE_DEVICES' ::: 1 && $titan map --slurm='-w n1' echo ::: 2";
+    desk.write("inside.sh", inside);
+    assert_eq!(slurm.sh("salloc --quiet -w n2 -c1 --gres=gpu:2 sh inside.sh").expect(0).text(), "1 0\n2\n");
 
     // Somebody else has the first GPU of the second node.
     let mut other =
-        Running::start(&mut slurm.titan(&desk, &["map", "--slurm=-w n2 --gres=gpu:1", "-v", "sleep", ":::", "1000"]));
+        Running::start(&mut slurm.titan(&["map", "--slurm=-w n2 --gres=gpu:1", "-v", "sleep", ":::", "1000"]));
     other.wait_for("task 1 started");
     let line = "echo $CUDA_VISIBLE_DEVICES $TITAN_RESOURCE_GPU; : {}";
-    let given = run(&["map", "--slurm=-w n2 --gres=gpu:1", "--resource", "gpu=1", "-s", line, ":::", "1"]).expect(0);
+    let given =
+        slurm.run(&["map", "--slurm=-w n2 --gres=gpu:1", "--resource", "gpu=1", "-s", line, ":::", "1"]).expect(0);
     assert_eq!(given.text(), "1 0\n", "the second device, which is the only one that this job has");
     other.signal(Signal::TERM);
     other.wait();
 
     let line = format!("{}; echo {{}}", desk.blocking_script());
     let words = ["map", "-v", "--slurm=-c 2 -N 2", "--retries", "1", "-s", &line, ":::", "1", "2", "3", "4"];
-    let mut running = Running::start(&mut slurm.titan(&desk, &words));
+    let mut running = Running::start(&mut slurm.titan(&words));
     running.wait_for_times(4, " started on ");
-    slurm.ask("scontrol", &["update", "nodename=n1", "state=down", "reason=test"]);
+    slurm.administer("scontrol update nodename=n1 state=down reason=test");
     running.wait_for("worker lost: ");
     desk.unblock();
     let outcome = running.wait().expect(0);
     assert_eq!(outcome.text().lines().collect::<BTreeSet<_>>().len(), 4);
-    wait_for_no_jobs(&slurm);
+    slurm.wait_for_no_jobs();
 }
 
 #[test]
 fn a_synced_project_runs_in_its_environment_and_its_files_can_be_fetched() {
     let Some(wheels) = numpy_wheels().filter(|_| has_programs(&["uv"])) else { return };
     let Some(slurm) = Slurm::start(2) else { return };
-    let desk = Desk::new();
-    let run = |words: &[&str]| Running::start(&mut slurm.titan(&desk, words)).wait();
+    let desk = slurm.desk();
     desk.write("requirements.txt", "numpy\n");
     desk.write("uv.toml", format!("no-index = true\nfind-links = ['{}']\n", wheels.display()));
     desk.write(
@@ -156,25 +147,24 @@ fn a_synced_project_runs_in_its_environment_and_its_files_can_be_fetched() {
     );
     // The wheel is for the system's interpreter.
     desk.write("c.toml", "[[host]]\nname = 'pool'\nslurm = '-c 1'\nnodes = 2\nsetup = 'PATH=/usr/bin:/bin'");
-    run(&["map", "--cluster", "c.toml", "--sync", "--venv", "python", "train.py", ":::", "0", "1"])
+    slurm
+        .run(&["map", "--cluster", "c.toml", "--sync", "--venv", "python", "train.py", ":::", "0", "1"])
         .expect(1)
         .says_times(1, "installing");
     assert_eq!(desk.text("0.txt"), "[0 1 2]");
-    run(&["fetch", "map"]).expect(0);
+    slurm.run(&["fetch", "map"]).expect(0);
     assert_eq!(desk.sh("cat ./*-2/1.txt").text(), "[0 1 2]");
-    run(&["map", "--slurm=-c 1", "--gpus", "1", "echo", ":::", "1"]).expect(2).says("add --gres=gpu:1");
-    wait_for_no_jobs(&slurm);
+    slurm.run(&["map", "--slurm=-c 1", "--gpus", "1", "echo", ":::", "1"]).expect(2).says("add --gres=gpu:1");
+    slurm.wait_for_no_jobs();
 }
 
 #[test]
 fn a_checkpoint_is_saved_before_the_time_limit() {
     let Some(slurm) = Slurm::start(1) else { return };
-    let desk = Desk::new();
     let script = ": {}; cat state && exit; trap 'echo saved > state; exit 1' TERM; while :; do sleep 0.1; done";
-    let mut titan =
-        slurm.titan(&desk, &["map", "--slurm=-c 1 -t 1", "--checkpoint", "state", "-s", script, ":::", "1"]);
+    let mut titan = slurm.titan(&["map", "--slurm=-c 1 -t 1", "--checkpoint", "state", "-s", script, ":::", "1"]);
     // The allocation lasts a minute.
     let outcome = titan_tests::cli::Outcome::from(titan.output().unwrap()).expect(0);
     assert_eq!(outcome.says("the allocation is about to expire").text(), "saved\n");
-    wait_for_no_jobs(&slurm);
+    slurm.wait_for_no_jobs();
 }

@@ -13,6 +13,7 @@ mod harness;
 mod homes;
 mod hosts;
 mod locale;
+mod login_node;
 mod logins;
 mod loopback;
 mod manual;
