@@ -7,7 +7,7 @@ export CARGO_TERM_COLOR=never CARGO_INCREMENTAL="${CARGO_INCREMENTAL:-0}" TITAN_
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 tools=$target/ci-tools
 PATH=$tools/bin:$PATH
-export TITAN_TEST_WHEELS=$tools/wheels TITAN_TEST_ROOTS=$tools/roots
+export TITAN_TEST_WHEELS=$tools/wheels TITAN_TEST_ROOTS=$tools/roots TITAN_TEST_CONTAINERS=$tools/containers
 
 # Runs the function stage_NAME for each name, also after a failure, and ends with a summary. Fails if any stage has failed.
 run_stages() {

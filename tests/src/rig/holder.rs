@@ -11,7 +11,7 @@ use std::process::{Child, ChildStdin, ChildStdout, Stdio};
 ///
 /// Its stdin is the lifeline: at its end, and so also when the test is killed, the script ends and takes everything in
 /// the namespaces with it.
-pub(super) struct Holder {
+pub(crate) struct Holder {
     child: Child,
     lifeline: Option<ChildStdin>,
     lines: BufReader<ChildStdout>,
@@ -20,7 +20,7 @@ pub(super) struct Holder {
 
 impl Holder {
     /// Starts `script` in namespaces of its own; `dir` is for the script and what it says on stderr.
-    pub(super) fn start(unshare: &[&str], script: &str, environment: &[(&str, String)], dir: &Path) -> Self {
+    pub(crate) fn start(unshare: &[&str], script: &str, environment: &[(&str, String)], dir: &Path) -> Self {
         let (file, log) = (dir.join("start.sh"), dir.join("start.log"));
         write(&file, script);
         let stderr = File::create(&log).expect("the rig's folder can be written");
@@ -40,12 +40,12 @@ impl Holder {
     }
 
     /// The pid of the program that was started: the script itself, unless unshare forks.
-    pub(super) fn id(&self) -> u32 {
+    pub(crate) fn id(&self) -> u32 {
         self.child.id()
     }
 
     /// The script's next line.
-    pub(super) fn next_line(&mut self) -> String {
+    pub(crate) fn next_line(&mut self) -> String {
         let mut line = String::new();
         let length = self.lines.read_line(&mut line).unwrap_or(0);
         if length == 0 {
@@ -55,13 +55,13 @@ impl Holder {
     }
 
     /// Waits until the script has set everything up.
-    pub(super) fn wait_ready(&mut self) {
+    pub(crate) fn wait_ready(&mut self) {
         let line = self.next_line();
         assert_eq!(line, "ready", "the script says when it is ready");
     }
 
     /// Closes the lifeline, without waiting for the processes that end with it.
-    pub(super) fn hang_up(&mut self) {
+    pub(crate) fn hang_up(&mut self) {
         self.lifeline = None;
     }
 }

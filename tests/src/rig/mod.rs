@@ -38,7 +38,7 @@ mod etc;
 pub mod faults;
 mod files;
 mod folder;
-mod holder;
+pub(crate) mod holder;
 pub mod host;
 pub mod laptop;
 pub mod loopback;
@@ -46,7 +46,7 @@ mod network;
 mod processes;
 pub mod snapshot;
 pub mod spec;
-mod tools;
+pub(crate) mod tools;
 pub mod wait;
 
 pub use availability::skipped;

@@ -13,7 +13,7 @@ pub(super) fn system_path() -> String {
 }
 
 /// A command with nothing of the test's environment but the system's PATH.
-pub(super) fn clean_command(program: impl AsRef<OsStr>) -> Command {
+pub(crate) fn clean_command(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(program);
     command.env_clear().env("PATH", system_path());
     command
@@ -21,7 +21,7 @@ pub(super) fn clean_command(program: impl AsRef<OsStr>) -> Command {
 
 /// Runs a command that the rig can't do without.
 #[track_caller]
-pub(super) fn run(command: &mut Command) -> Output {
+pub(crate) fn run(command: &mut Command) -> Output {
     let output = command.output().unwrap_or_else(|error| panic!("cannot run {command:?}: {error}"));
     assert!(
         output.status.success(),

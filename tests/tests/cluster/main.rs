@@ -1,7 +1,8 @@
-//! Tests of the real program over sshd and Slurm. They are slow and most need root, so they run only on request:
+//! Tests of the real program over sshd, Slurm and containers. They are slow and most need root, so they run only on request:
 //! `cargo test --workspace --test cluster`.
 
 mod chaos;
+mod containers;
 mod matrix;
 mod rig;
 mod slurm;

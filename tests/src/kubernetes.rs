@@ -1,0 +1,68 @@
+//! A real Kubernetes cluster with RBAC and one node, in namespaces of its own. `kubernetes.sh` sets it up.
+//!
+//! The node `node-1` advertises 64 CPUs, 256 GiB and two `nvidia.com/gpu`. Pods are scheduled by their requests, but their limits are not
+//! enforced. The only controller is that of resource quotas, so there are no Jobs, no service accounts and no garbage collection.
+
+use std::io::Write;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use tempfile::NamedTempFile;
+
+use crate::cli::Desk;
+use crate::program;
+use crate::sandbox::{self, Sandbox};
+
+/// The control plane is about as busy as this many hosts while it starts.
+const BUDGET_UNITS: usize = 5;
+
+/// A running cluster. Its daemons and pods are killed when this is dropped.
+pub struct Kubernetes {
+    sandbox: Sandbox,
+}
+
+impl Kubernetes {
+    /// The only image on the node: BusyBox, and the libraries of a dynamically linked titan. Its default command sleeps.
+    pub const IMAGE: &str = sandbox::IMAGE;
+
+    /// Starts a cluster, and waits until its node is ready. None if the test is skipped.
+    pub fn start() -> Option<Self> {
+        let sandbox = Sandbox::start(include_str!("kubernetes.sh"), "kubernetes/bin/kubelet", BUDGET_UNITS)?;
+        Some(Self { sandbox })
+    }
+
+    /// A command that runs at the desk, in the cluster's network, with `kubectl` on PATH. The spawned pid is that of the program.
+    ///
+    /// kubectl acts as the administrator, unless the caller sets `KUBECONFIG`.
+    pub fn command(&self, desk: &Desk, program: impl AsRef<Path>) -> Command {
+        let mut command = self.sandbox.enter_at(desk);
+        command.arg(program.as_ref());
+        command
+    }
+
+    /// A [`command`](Self::command) that runs titan.
+    pub fn titan(&self, desk: &Desk, arguments: &[&str]) -> Command {
+        let mut titan = self.command(desk, program::titan());
+        titan.args(arguments);
+        titan
+    }
+
+    /// Runs kubectl as the administrator, asserts that it succeeds, and returns its stdout.
+    #[track_caller]
+    pub fn kubectl(&self, arguments: &[&str]) -> String {
+        self.sandbox.output("kubectl", arguments)
+    }
+
+    /// Applies a YAML or JSON manifest as the administrator.
+    #[track_caller]
+    pub fn apply(&self, manifest: &str) {
+        let mut file = NamedTempFile::new_in(self.sandbox.path("")).expect("the directory is writable");
+        file.write_all(manifest.as_bytes()).expect("the directory is writable");
+        self.kubectl(&["apply", "--filename", &file.path().to_string_lossy()]);
+    }
+
+    /// The kubeconfig of the user `alice`, who has no permissions until a test binds a role to her.
+    pub fn user_config(&self) -> PathBuf {
+        self.sandbox.path("alice")
+    }
+}
