@@ -7,6 +7,7 @@ mod diagnostics;
 pub mod kubernetes;
 pub mod map_page;
 pub mod matrix;
+pub mod podman;
 pub mod program;
 pub mod project;
 pub mod random;

@@ -1,0 +1,68 @@
+//! A real podman with storage of its own, in namespaces of its own. `podman.sh` sets it up. Containers have no network and no cgroups.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use rustix::process::Signal;
+
+use crate::cli::running::send_signal;
+use crate::cli::{Desk, Running};
+use crate::program;
+use crate::sandbox::{self, Sandbox};
+
+const BUDGET_UNITS: usize = 2;
+
+/// Its containers, and all commands that were started in it, are killed when this is dropped.
+pub struct Podman {
+    sandbox: Sandbox,
+}
+
+impl Podman {
+    /// The only image: BusyBox, and the libraries of a dynamically linked titan. Its default command sleeps.
+    pub const IMAGE: &str = sandbox::IMAGE;
+
+    /// Sets podman up, without any container. None if the test is skipped.
+    pub fn start() -> Option<Self> {
+        let sandbox = Sandbox::start(include_str!("podman.sh"), "debian/usr/bin/podman", BUDGET_UNITS)?;
+        Some(Self { sandbox })
+    }
+
+    /// A command that runs at the desk, in podman's namespaces, with `podman` on PATH. Signal it with [`signal`](Self::signal).
+    pub fn command(&self, desk: &Desk, program: impl AsRef<Path>) -> Command {
+        let mut command = self.sandbox.enter_at(desk);
+        command.arg(program.as_ref());
+        command
+    }
+
+    /// A [`command`](Self::command) that runs titan.
+    pub fn titan(&self, desk: &Desk, arguments: &[&str]) -> Command {
+        let mut titan = self.command(desk, program::titan());
+        titan.args(arguments);
+        titan
+    }
+
+    /// Signals the program of a [`command`](Self::command). It is a child of the spawned process, which forks to enter the pid namespace.
+    pub fn signal(running: &Running, signal: Signal) {
+        let children = fs::read_to_string(format!("/proc/{0}/task/{0}/children", running.pid()));
+        send_signal(children.expect("the command is running").trim().parse().expect("it has one child"), signal);
+    }
+
+    /// Runs podman, asserts that it succeeds, and returns its stdout.
+    #[track_caller]
+    pub fn podman(&self, arguments: &[&str]) -> String {
+        self.sandbox.output("podman", arguments)
+    }
+
+    /// Starts a container whose process 1 is `sleep`, which reaps no orphans.
+    #[track_caller]
+    pub fn run_container(&self, name: &str) {
+        self.podman(&["run", "--detach", "--name", name, Self::IMAGE]);
+    }
+
+    /// The names of all containers, running or not, one per line.
+    #[track_caller]
+    pub fn containers(&self) -> String {
+        self.podman(&["ps", "--all", "--format={{.Names}}"])
+    }
+}
