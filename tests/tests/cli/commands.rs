@@ -155,6 +155,15 @@ fn what_tasks_leave_running_ends_with_them_and_is_said_once() {
 }
 
 #[test]
+fn a_daemon_that_clears_its_environment_is_killed_with_its_task() {
+    let desk = Desk::new();
+    desk.write("daemon.sh", "echo $$ >pid; exec sleep 1000");
+    let start = "env -i setsid sh daemon.sh & until test -s pid; do sleep 0.01; done; exit 1";
+    let script = format!("if test $TITAN_ATTEMPT = 1; then {start}; fi; ! grep -s sleeping /proc/$(cat pid)/status");
+    Running::start(desk.titan("map --retries 1 -n0 -s").args([&script, ":::", "1"])).wait().expect(0);
+}
+
+#[test]
 fn what_ends_by_itself_within_a_moment_still_belongs_to_its_task() {
     let desk = Desk::new();
     prints(&desk, "$titan map -k bash -c 'echo {} > >(sleep 0.01; tee log{})' ::: 1 2", "1\n2\n");

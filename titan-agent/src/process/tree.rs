@@ -47,10 +47,11 @@ impl Tree {
     }
 
     pub(super) fn kill(&self) {
+        // First, because the cgroup would kill a container's monitor before it has cleaned up.
+        self.processes.signal(Signal::KILL);
         if let Some(cgroup) = &self.cgroup {
             cgroup.kill();
         }
-        self.processes.signal(Signal::KILL);
     }
 
     /// Returns true if any process of the task computes, or reads or writes a disk.

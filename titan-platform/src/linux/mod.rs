@@ -8,6 +8,7 @@ pub mod fs;
 pub mod machine;
 pub(crate) mod network;
 pub(crate) mod spawn;
+mod tag;
 pub mod tree;
 
 pub(crate) mod descriptors {

@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use rustix::process::{Pid, PidfdFlags, getpid, pidfd_open};
 
+use super::tag::Tag;
 use crate::exits::{Waiter, wait_without_reaping};
 use crate::signals::AllBlocked;
 use crate::spawn::{Prepared, Process, SpawnError, Used, wait};
@@ -46,6 +47,7 @@ pub(crate) fn pidfd(pid: Pid) -> Option<OwnedFd> {
 struct Child<'p> {
     prepared: &'p Prepared<'p>,
     oom_score: &'static str,
+    tag: Tag,
     is_in_cgroup: bool,
     error: Option<SpawnError>,
 }
@@ -54,7 +56,7 @@ struct Child<'p> {
 struct Stack([MaybeUninit<u8>; STACK_BYTES]);
 
 pub(crate) fn start(prepared: &Prepared<'_>) -> Result<Process, SpawnError> {
-    let mut child = Child { prepared, oom_score: &OOM_SCORE, is_in_cgroup: false, error: None };
+    let mut child = Child { prepared, oom_score: &OOM_SCORE, tag: Tag::unique(), is_in_cgroup: false, error: None };
     let (pid, exited) = clone_watched(&mut child).map_err(SpawnError::Process)?;
     if let Some(error) = child.error {
         let _ = wait(pid);
@@ -112,6 +114,7 @@ extern "C" fn run_child(child: *mut c_void) -> c_int {
         child.is_in_cgroup = child.prepared.program.cgroup.as_ref().is_some_and(joins);
         child
     };
+    child.tag.apply();
     child.error = Some(child.prepared.exec());
     127
 }

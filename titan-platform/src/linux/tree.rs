@@ -1,24 +1,28 @@
 //! Finds the processes of a task in `/proc`. They are its process group, its descendants, and processes that have left both and were
-//! re-parented to the agent, which is a subreaper. Those are recognized by marks in their environment.
+//! re-parented to the agent, which is a subreaper. Those are recognized by the [`Tag`] of the task, or by marks in their environment.
 
 use std::collections::{BTreeSet, HashSet};
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::sync::OnceLock;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rustix::io::Errno;
 use rustix::process::{
     Pid, Signal, WaitOptions, getpid, kill_process, kill_process_group, set_child_subreaper, test_kill_process_group,
-    waitpid,
+    wait, waitpid,
 };
+
+use super::tag::Tag;
 
 /// Interval and maximum number of passes that kill processes. Each pass finds the children that were forked during the last.
 const KILL_INTERVAL: Duration = Duration::from_millis(1);
 const MAX_KILL_PASSES: u32 = 1_000;
 /// Interval at which the watcher checks for remaining processes.
 const LEFTOVER_INTERVAL: Duration = Duration::from_millis(5);
+/// Maximum time for a container's monitor to clean up after the container was killed.
+const MONITOR_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Time between two looks at a process that is being replaced by another program, and most of them.
 const EXEC_LOOK_SPAN: Duration = Duration::from_millis(1);
@@ -56,15 +60,20 @@ impl ProcessTree {
         Ok(self.members().into_iter().filter_map(resident_pages).sum::<u64>() * rustix::param::page_size() as u64)
     }
 
-    /// Signals each process once.
+    /// Signals each process once. SIGKILL waits for the monitors of containers: see [`kill_all`].
     pub fn signal(&self, signal: Signal) {
         // Listed first, so that the signal does not hit the commands that a handler of it starts.
-        let members = self.members();
+        let mut members = self.members();
+        if signal != Signal::KILL && !is_zombie(self.root) {
+            // A client such as `podman run` forwards the signal, and so would the container's monitor.
+            let monitors = self.orphans().into_iter().filter(|pid| is_container_monitor(*pid));
+            with_all_below(monitors.collect()).for_each(|pid| _ = members.remove(&pid));
+        }
         let _ = kill_process_group(self.root, signal);
-        for pid in members {
-            if stat_of(pid).is_some_and(|stat| stat.group != self.root) {
-                let _ = kill_process(pid, signal);
-            }
+        let others = members.into_iter().filter(|pid| stat_of(*pid).is_some_and(|stat| stat.group != self.root));
+        match signal {
+            Signal::KILL => kill_all(others.collect()),
+            _ => others.for_each(|pid| _ = kill_process(pid, signal)),
         }
     }
 
@@ -89,7 +98,14 @@ impl ProcessTree {
     }
 
     fn orphans(&self) -> Vec<Pid> {
-        own_orphans().into_iter().filter(|pid| !is_zombie(*pid) && self.has_marks(*pid)).collect()
+        own_orphans()
+            .into_iter()
+            .filter(|pid| !is_zombie(*pid) && (self.has_tag(*pid) || self.has_marks(*pid)))
+            .collect()
+    }
+
+    fn has_tag(&self, pid: Pid) -> bool {
+        Tag::of(pid).is_some_and(|tag| Tag::of(self.root) == Some(tag))
     }
 
     fn has_marks(&self, pid: Pid) -> bool {
@@ -125,6 +141,7 @@ struct Stat {
     is_zombie: bool,
     is_busy: bool,
     group: Pid,
+    leads_session: bool,
 }
 
 fn stat_of(pid: Pid) -> Option<Stat> {
@@ -134,7 +151,8 @@ fn stat_of(pid: Pid) -> Option<Stat> {
     let (is_zombie, is_busy) = (matches!(state, "Z" | "X"), matches!(state, "R" | "D"));
     // A process that is just going has -1 here.
     let group = parse_pid(fields.nth(1)?)?;
-    Some(Stat { is_zombie, is_busy, group })
+    let leads_session = fields.next().and_then(parse_pid) == Some(pid);
+    Some(Stat { is_zombie, is_busy, group, leads_session })
 }
 
 fn is_zombie(pid: Pid) -> bool {
@@ -203,6 +221,27 @@ pub fn reap_orphans() {
     }
 }
 
+/// Kills processes. The monitors of containers come last, once they have had time to exit by themselves: a monitor that is killed
+/// together with its container neither records the exit nor removes the container.
+fn kill_all(processes: Vec<Pid>) {
+    let (mut monitors, others): (Vec<Pid>, Vec<Pid>) =
+        processes.into_iter().partition(|pid| is_container_monitor(*pid));
+    others.into_iter().for_each(|pid| _ = kill_process(pid, Signal::KILL));
+    let deadline = Instant::now() + MONITOR_TIMEOUT;
+    while !monitors.is_empty() && Instant::now() < deadline {
+        std::thread::sleep(LEFTOVER_INTERVAL);
+        monitors.retain(|pid| !is_zombie(*pid));
+    }
+    monitors.into_iter().for_each(|pid| _ = kill_process(pid, Signal::KILL));
+}
+
+/// Returns true for a daemon, such as Podman's `conmon`, that has a child in another mount namespace.
+fn is_container_monitor(pid: Pid) -> bool {
+    let namespace = |pid: Pid| fs::read_link(format!("/proc/{pid}/ns/mnt")).ok();
+    let has_container = |own| children(pid).into_iter().filter_map(namespace).any(|other| other != own);
+    stat_of(pid).is_some_and(|stat| stat.leads_session) && namespace(pid).is_some_and(has_container)
+}
+
 /// Kills everything that this process has started.
 pub fn kill_descendants() -> io::Result<()> {
     for _ in 0..MAX_KILL_PASSES {
@@ -210,7 +249,7 @@ pub fn kill_descendants() -> io::Result<()> {
         if living.is_empty() {
             break;
         }
-        living.into_iter().for_each(|pid| _ = kill_process(pid, Signal::KILL));
+        kill_all(living);
         std::thread::sleep(KILL_INTERVAL);
     }
     Ok(())
@@ -218,11 +257,11 @@ pub fn kill_descendants() -> io::Result<()> {
 
 /// Kills and reaps everything that an exited child has left. Requires [`adopt_orphans`] before the child was started.
 pub fn kill_leftovers(_child: Pid) -> io::Result<()> {
-    loop {
-        descendants(getpid())?.into_iter().for_each(|pid| _ = kill_process(pid, Signal::KILL));
+    for _ in 0..MAX_KILL_PASSES {
+        kill_all(descendants(getpid())?);
         // This must not block: a process that was forked meanwhile is killed only by the next pass.
         loop {
-            match waitpid(None, WaitOptions::NOHANG) {
+            match wait(WaitOptions::NOHANG) {
                 Ok(Some(_)) | Err(Errno::INTR) => {}
                 Ok(None) => break,
                 Err(_) => return Ok(()),
@@ -230,4 +269,5 @@ pub fn kill_leftovers(_child: Pid) -> io::Result<()> {
         }
         std::thread::sleep(LEFTOVER_INTERVAL);
     }
+    Err(io::Error::other("they did not exit after SIGKILL"))
 }
