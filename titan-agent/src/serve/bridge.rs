@@ -6,7 +6,7 @@ use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom, Write};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
-use std::process::{Command, ExitCode, Stdio};
+use std::process::{Child, Command, ExitCode, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -28,7 +28,18 @@ const READY: &str = "ready";
 
 /// Finds or starts the agent of that name, gives it this process's streams, and waits until it has done with them.
 pub(super) fn run(meeting: &Meeting) -> io::Result<ExitCode> {
-    let mut agent = reach(meeting)?;
+    let (agent, watcher) = reach(meeting)?;
+    let served = hand_over(meeting, agent);
+    // A process without a visible parent was started from outside its container. Process 1 there may be something like `sleep`, which
+    // would leave the orphaned watcher as a zombie forever.
+    if let Some(mut watcher) = watcher.filter(|_| rustix::process::getppid().is_none()) {
+        close_stdout();
+        watcher.wait()?;
+    }
+    served
+}
+
+fn hand_over(meeting: &Meeting, mut agent: UnixStream) -> io::Result<ExitCode> {
     if has_hung_up(io::stdin().as_fd())? {
         // The next titan may already talk to the agent, and streams without a reader would take its place.
         return Ok(ExitCode::SUCCESS);
@@ -62,14 +73,15 @@ fn tell_last_words(mut log: File) {
     }
 }
 
-fn reach(meeting: &Meeting) -> io::Result<UnixStream> {
+/// Connects to the agent. Also returns its watcher, if this process has started it.
+fn reach(meeting: &Meeting) -> io::Result<(UnixStream, Option<Child>)> {
     let deadline = Instant::now() + START_SPAN;
     loop {
         if let Ok(stream) = meeting.connect() {
-            return Ok(stream);
+            return Ok((stream, None));
         }
-        if start(meeting)? {
-            return meeting.connect();
+        if let Some(watcher) = start(meeting)? {
+            return Ok((meeting.connect()?, Some(watcher)));
         }
         if Instant::now() > deadline {
             return Err(io::Error::other("timed out waiting for the previous agent to exit"));
@@ -78,8 +90,8 @@ fn reach(meeting: &Meeting) -> io::Result<UnixStream> {
     }
 }
 
-/// Starts an agent apart from this process. False: there is one already, or what an earlier one ran hasn't ended.
-fn start(meeting: &Meeting) -> io::Result<bool> {
+/// Starts an agent apart from this process, and returns its watcher. None: there is one already, or what an earlier one ran hasn't ended.
+fn start(meeting: &Meeting) -> io::Result<Option<Child>> {
     let mut words = std::env::args_os();
     let program = words.next().unwrap_or_else(|| "titan-agent".into());
     let own: Vec<_> = words.collect();
@@ -95,11 +107,11 @@ fn start(meeting: &Meeting) -> io::Result<bool> {
         BufReader::new(stdout).read_line(&mut said)?;
     }
     if said.trim() == READY {
-        return Ok(true);
+        return Ok(Some(agent));
     }
     let status = agent.wait()?;
     if status.success() {
-        return Ok(false);
+        return Ok(None);
     }
     log.map(tell_last_words)?;
     Err(io::Error::other(format!("the agent exited during startup ({status})")))
@@ -133,6 +145,10 @@ fn can_scope() -> bool {
 pub(super) fn say_ready() {
     let _ = writeln!(io::stdout(), "{READY}");
     let _ = io::stdout().flush();
+    close_stdout();
+}
+
+fn close_stdout() {
     if let Ok(nothing) = fs::File::options().write(true).open("/dev/null") {
         let _ = rustix::stdio::dup2_stdout(&nothing);
     }

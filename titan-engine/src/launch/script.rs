@@ -98,15 +98,23 @@ say library "$z" "$1"
 receive "$f.{EXTENSION}/$2"
 }}
 take() {{
-within='within() {{ case "$l" in new) timeout {seconds} "$@";; old) timeout -t {seconds} "$@";; *) "$@";; esac; }}'
+within='within() {{ case "$l" in pipe) piped "$@";; new) timeout {seconds} "$@";; old) timeout -t {seconds} "$@";; *) "$@";; esac; }}
+piped() {{ {{
+{{ sh -c "echo \$\$ >&4; exec \"\$@\" 4>&-" sh "$@" 4>&1 >&5 5>&-; echo "$?"; }} |
+sh -c "read p; read -t {seconds} r || {{ kill \$p; r=1; }}; exit \$r"
+}} 5>&1; }}'
 pieces='taken() {{ within head -c "$k" 3>&-; }}
 while read -r k z s; do
 if [ "$z" = gzip ]; then taken | gzip -dc 3>&-; else taken; fi >>"$1" || exit 1
 if [ -n "$s" ]; then echo "$s"; exit; fi
 echo "$2 got" >&3
 done'
+# The timeout of BusyBox forks a daemon, which stays as a zombie in a container without an init process. Instead, piped sends the
+# pid and then the status of the command to a shell, which kills the command if the status is late.
+case "$(timeout --help 2>&1 </dev/null)" in *BusyBox*) l=pipe;; *) l=;; esac
+if [ -n "$l" ] && echo | sh -c 'read -t 9 r'; then :
 # That of BusyBox before 1.30 takes the seconds otherwise.
-if timeout 9 sh -c : </dev/null; then l=new; elif timeout -t 9 sh -c : </dev/null; then l=old; else l=; fi 2>/dev/null
+elif timeout 9 sh -c : </dev/null; then l=new; elif timeout -t 9 sh -c : </dev/null; then l=old; else l=; fi 2>/dev/null
 eval "$within"
 within sh -c "l=$l
 $within

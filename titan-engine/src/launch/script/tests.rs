@@ -202,6 +202,35 @@ fn each_way_of_giving_a_time_limit_will_do() {
 }
 
 #[test]
+fn a_host_with_only_busybox_takes_an_agent_and_gives_up_a_stalled_upload() {
+    if !titan_prerequisites::has_programs(&["busybox"]) {
+        return;
+    }
+    let (home, bin) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    for tool in ["sh", "timeout", "head"] {
+        std::os::unix::fs::symlink(titan_prerequisites::find("busybox").unwrap(), bin.path().join(tool)).unwrap();
+    }
+    let path = format!("PATH='{}':$PATH\n", bin.path().display());
+    let text = start_after(&path, &["busybox", "sh"], home.path(), Duration::ZERO, |_| {});
+    assert!(text.ends_with("mark placed\nruns agent meet\n"), "{text}");
+
+    // Before a piece, and within one.
+    for sent in ["", "100 plain\nabc"] {
+        let mut command = Command::new("busybox");
+        command.arg("sh").env("HOME", home.path()).env_remove("XDG_CACHE_HOME");
+        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        let mut stdin = child.stdin.take().unwrap();
+        let script = start("mark", "meet", &[binary(b"x")], &BTreeMap::new(), None, Duration::from_secs(1));
+        stdin.write_all((path.clone() + &script).as_bytes()).unwrap();
+        let mut lines = BufReader::new(child.stdout.take().unwrap()).lines().map(Result::unwrap);
+        assert!(lines.next().unwrap().starts_with("mark want "));
+        stdin.write_all(sent.as_bytes()).unwrap();
+        assert!(lines.next().unwrap().ends_with(" is incomplete"));
+        child.wait().unwrap();
+    }
+}
+
+#[test]
 fn a_missing_loader_is_told_by_whatever_is_sh() {
     let program = std::fs::read("/bin/true").unwrap();
     let text = b"/ld-linux";
