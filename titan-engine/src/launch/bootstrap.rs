@@ -250,9 +250,11 @@ impl Lines {
             return error;
         }
         let stderr = shell.stderr.wait_for_text().await;
-        match &shell.login_by_ssh {
-            Some(login) if !self.heard && login.has_failed() => login.why(&stderr).await,
-            _ => LaunchError::ended(&stderr, &String::from_utf8_lossy(&self.chatter)),
+        let chatter = String::from_utf8_lossy(&self.chatter);
+        match (&shell.login_by_ssh, &shell.command) {
+            (Some(login), _) if !self.heard && login.has_failed() => login.why(&stderr).await,
+            (_, Some(command)) => LaunchError::command_ended(command, &stderr, &chatter),
+            _ => LaunchError::ended(&stderr, &chatter),
         }
     }
 }

@@ -180,5 +180,6 @@ pub(super) fn spawn_with(
         begun,
         permit: None,
         login_by_ssh: None,
+        command: None,
     })
 }

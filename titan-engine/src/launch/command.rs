@@ -25,7 +25,8 @@ impl Command {
             command.current_dir(folder);
         }
         // It may have begun something elsewhere, as `srun` does.
-        child::spawn_with(command, &self.words[0], None, Ending::Gentle)
+        let shell = child::spawn_with(command, &self.words[0], None, Ending::Gentle)?;
+        Ok(Shell { command: Some(self.words.clone()), ..shell })
     }
 }
 

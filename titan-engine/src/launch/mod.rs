@@ -193,6 +193,8 @@ pub struct Shell {
     pub permit: Option<LoginPermit>,
     /// The login by ssh, as long as ssh itself may be what fails.
     pub login_by_ssh: Option<Login>,
+    /// The host's `command`, if that is what started the shell.
+    pub command: Option<Vec<String>>,
 }
 
 /// Decides how this process reaches hosts.

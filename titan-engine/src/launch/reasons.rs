@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::binaries::{install_hint, target_name};
 use super::complaints::{self, MAX_WORDS_CHARS};
-use super::script::NO_LOADER;
+use super::script::{NO_LOADER, quote};
 use titan_config::text::printable;
 
 /// A start that failed.
@@ -111,6 +111,29 @@ impl LaunchError {
         let hint = "check that the login shell can run commands; one possible cause is an 'exec' in a shell startup \
              file"
             .to_owned();
+        Self::new(reason, Some(hint), LaunchErrorKind::Unreachable)
+    }
+
+    /// A host's `command` exited before its shell had started the agent.
+    pub fn command_ended(command: &[String], stderr: &str, chatter: &str) -> Self {
+        let output = format!("{chatter}\n{stderr}");
+        if let Some(error) = complaints::of_nologin(&output) {
+            return error;
+        }
+        // Advice such as "See 'kubectl exec --help'" may follow the error.
+        let error = output.lines().rfind(|line| line.to_ascii_lowercase().contains("error"));
+        let reason = match last_line(error.unwrap_or(&output)) {
+            Some(line) => format!("{} failed: {line}", command[0]),
+            None => "the shell exited without output".to_owned(),
+        };
+        let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./:=@,".contains(c);
+        let quoted = |word: &String| match !word.is_empty() && word.chars().all(is_plain) {
+            true => word.clone(),
+            false => quote(word),
+        };
+        let line: String =
+            command.iter().map(quoted).collect::<Vec<_>>().join(" ").chars().take(MAX_WORDS_CHARS).collect();
+        let hint = format!("check that '{}' starts a shell that reads commands from stdin", printable(&line));
         Self::new(reason, Some(hint), LaunchErrorKind::Unreachable)
     }
 
@@ -221,6 +244,15 @@ mod tests {
     fn what_a_host_says_cannot_move_the_cursor() {
         assert!(!LaunchError::ended("\x1b]0;x\x07", "").reason.contains('\x1b'));
         assert!(!LaunchError::agent_ended("\x1b]0;x\x07").reason.contains('\x1b'));
+    }
+
+    #[test]
+    fn a_command_that_fails_is_reported_with_its_own_error() {
+        let command = ["kubectl", "exec", "my pod", "--", "sh"].map(String::from);
+        let stderr = "error: unknown flag: --x\nSee 'kubectl exec --help' for usage.\n";
+        let error = LaunchError::command_ended(&command, stderr, "");
+        assert_eq!(error.reason, "kubectl failed: error: unknown flag: --x");
+        assert!(error.hint.unwrap().contains("kubectl exec 'my pod' -- sh"));
     }
 
     #[test]

@@ -133,6 +133,7 @@ impl Ssh {
             begun,
             permit: None,
             login_by_ssh: None,
+            command: None,
         })
     }
 }
