@@ -3,6 +3,7 @@
 
 mod chaos;
 mod containers;
+mod kubernetes;
 mod matrix;
 mod rig;
 mod slurm;

@@ -1,5 +1,6 @@
 //! Turns the end of a batch into an exit code, messages to people, and a summary.
 
+use std::collections::HashSet;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::time::Instant;
@@ -12,6 +13,7 @@ use crate::background;
 use crate::exit::{self, Failure};
 use crate::progress::Progress;
 use crate::progress::summary::Summary;
+use titan_config::cluster::Host;
 use titan_config::pattern::shell;
 use titan_config::text::{counted, printable};
 use titan_engine::batch::Kind;
@@ -236,7 +238,13 @@ fn explain_no_workers(running: &Running<'_>, smaller_tasks: Option<&str>, progre
         min => format!("not enough usable workers (min_workers = {min})"),
     };
     let mut lines = vec![format!("error: {what}:")];
+    let mut told = HashSet::new();
     for host in progress.tally.present() {
+        let pool = running.batch.cluster.find_host(&host.name).and_then(Host::pool);
+        // The hosts of a pool usually fail alike.
+        if pool.is_some_and(|pool| !told.insert((pool.name, host.trouble.clone()))) {
+            continue;
+        }
         let (reason, hint) = host.trouble.clone().unwrap_or_else(|| (host.display_word().to_owned(), None));
         let hint = hint.map(|hint| format!(" ({hint})")).unwrap_or_default();
         lines.push(format!("  {}: {reason}{hint}", printable(&host.name)));

@@ -6,7 +6,7 @@ use titan_manager::{Capacity, Event, HostId, Manager, WorkerId};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use titan_config::cluster::Host;
+use titan_config::cluster::{Host, Reach};
 
 /// A host that has too little time this soon after it joined would have too little in any new allocation.
 const FRESH: Duration = Duration::from_secs(2);
@@ -30,6 +30,7 @@ pub(crate) struct Wanted {
 struct PoolHost {
     host: HostId,
     name: String,
+    request: Reach,
     /// Idle time after which the allocation is released. `None` means never.
     idle: Option<Duration>,
     /// Number of slots, as far as it is known.
@@ -76,6 +77,7 @@ impl Allocations {
         let member = PoolHost {
             host: id,
             name: host.name.clone(),
+            request: host.reach.clone(),
             idle,
             slots: host.guessed_slots(),
             wanted: wanted.clone(),
@@ -113,9 +115,15 @@ impl Allocations {
         member.map(|member| member.worker = None).is_some()
     }
 
-    /// Removes a host that titan has given up on.
-    pub(crate) fn give_up(&mut self, host: HostId) {
-        self.0.iter_mut().for_each(|pool| pool.members.retain(|member| member.host != host));
+    /// Removes a host that titan has given up on. If its request was refused before any host of the pool has joined, the
+    /// same request is not repeated for the others. Those are removed too, and returned.
+    pub(crate) fn give_up(&mut self, host: HostId, is_refused: bool) -> Vec<HostId> {
+        let is_host = |member: &PoolHost| member.host == host;
+        let Some(pool) = self.0.iter_mut().find(|pool| pool.members.iter().any(is_host)) else { return Vec::new() };
+        let failed = pool.members.extract_if(.., |member| is_host(member)).next();
+        let refused = failed.filter(|_| is_refused && pool.like.is_none()).map(|member| member.request);
+        let is_same = |member: &mut PoolHost| !member.is_wanted() && Some(&member.request) == refused.as_ref();
+        pool.members.extract_if(.., is_same).map(|member| member.host).collect()
     }
 
     /// Requests hosts while tasks wait, and releases unneeded ones. Returns the events for the manager.
@@ -190,7 +198,6 @@ mod tests {
     use titan_proto::time::Timestamp;
 
     use super::*;
-    use titan_config::cluster::Reach;
     use titan_config::cluster::slurm::Asked;
 
     fn allocated(nodes: u32) -> (Allocations, Vec<watch::Sender<Wanted>>) {
@@ -198,6 +205,14 @@ mod tests {
         let hosts = Asked::parse("-c 2").unwrap().hosts(&like, nodes);
         let wanted = hosts.iter().zip(0..).map(|(host, id)| allocations.add(HostId(id), host).unwrap()).collect();
         (allocations, wanted)
+    }
+
+    #[test]
+    fn a_refused_request_is_not_repeated_for_the_other_hosts_of_the_pool() {
+        let (mut allocations, wanted) = allocated(4);
+        wanted[2].send_modify(|wanted| wanted.is_wanted = true);
+        assert_eq!(allocations.give_up(HostId(0), false), []);
+        assert_eq!(allocations.give_up(HostId(1), true), [HostId(3)]);
     }
 
     #[test]

@@ -13,6 +13,7 @@ use super::messages::HostEvent;
 use super::notification::Notification;
 use super::recorder::Progress;
 use super::{Connected, Driver};
+use crate::launch::LaunchErrorKind;
 use crate::sinks::SinkEvent;
 use crate::tasks::feed::Fed;
 
@@ -108,9 +109,11 @@ impl Driver<'_> {
                 self.handle_at(now, Event::StartFailed { host });
             }
             HostEvent::Down { host, error } => {
-                self.notify(&Notification::Down { host, error });
-                self.allocations.give_up(host);
-                self.handle_at(now, Event::HostDown { host });
+                let is_refused = matches!(error.kind, LaunchErrorKind::Permanent | LaunchErrorKind::Rejected);
+                for host in [host].into_iter().chain(self.allocations.give_up(host, is_refused)) {
+                    self.notify(&Notification::Down { host, error: error.clone() });
+                    self.handle_at(now, Event::HostDown { host });
+                }
             }
             HostEvent::CannotKeep { error } => self.on_unstored(error),
         }

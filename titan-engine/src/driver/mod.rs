@@ -36,7 +36,7 @@ mod timeline;
 pub(crate) mod updates;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use titan_manager::{Event, HostId, JobSpec, Manager, WorkerId};
@@ -55,7 +55,7 @@ use crate::tasks::feed::Fed;
 use allocations::Allocations;
 pub use ended::Ended;
 use handover::Handover;
-use host::HostTask;
+use host::{Common, HostTask};
 use messages::{HostEvent, WorkerCommand};
 use notification::Notification;
 use recorder::Recorder;
@@ -130,6 +130,7 @@ struct Connected {
 struct Started {
     host: HostId,
     launcher: Arc<dyn Launcher>,
+    common: Weak<Common>,
     task: AbortHandle,
 }
 
@@ -221,6 +222,7 @@ impl<'a> Driver<'a> {
         let start = |host: HostTask| Started {
             host: host.id,
             launcher: Arc::clone(&host.launcher),
+            common: Arc::downgrade(&host.common),
             task: tasks.spawn(host.run()),
         };
         let started: Vec<Started> = hosts.into_iter().map(start).collect();
@@ -301,11 +303,14 @@ impl<'a> Driver<'a> {
         endings: &mut Endings,
     ) -> Ended {
         started.retain(|it| adopted.contains(&it.host));
+        // Dropping this would start the guard, which cancels the allocations that have not been handed over.
+        let common = started.first().and_then(|it| it.common.upgrade());
         started.iter().for_each(|it| it.task.abort());
         while started.iter().any(|it| !it.task.is_finished()) {
             tasks.join_next().await.into_iter().for_each(resume_panic);
         }
         started.iter().filter_map(|it| it.launcher.allocator()).for_each(Allocator::hand_over);
+        drop(common);
         self.stop.send_replace(true);
         self.pause.send_replace(false);
         self.wait_for_disconnect(tasks, disconnect::deadline(Instant::now(), None), false, endings).await;

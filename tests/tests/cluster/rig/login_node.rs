@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use super::{titan, wait_until_running};
 use titan_tests::cli::{PATIENCE, Running};
 use titan_tests::rig::{Signal, wait_until};
-use titan_tests::scene::{KILLED_CLEAN_SPAN, Scene};
+use titan_tests::scene::Scene;
 use titan_tests::slurm::LoginNode;
 
 /// Records each start, and blocks until `unblock`.
@@ -31,6 +31,15 @@ fn wait_for_starts(slurm: &LoginNode<'_>, count: usize) {
     wait_until(PATIENCE, &format!("{count} tasks have started"), || starts(slurm) == count);
 }
 
+fn wait_for_no_agent(slurm: &LoginNode<'_>) {
+    wait_until(PATIENCE, "no agent is left", || slurm.0.processes().iter().all(|it| !it.line().contains("agent")));
+}
+
+fn cancel(scene: &Scene) {
+    let status = titan(scene, &["status", "--json"]).json();
+    titan(scene, &["cancel", status[0]["batch"].as_str().unwrap()]).expect(0);
+}
+
 fn job_ids(output: &str) -> BTreeSet<&str> {
     output.lines().filter_map(|line| line.split(' ').nth(1)).collect()
 }
@@ -49,14 +58,15 @@ fn images_and_files_from_slurm_nodes_and_a_workstation_equal_local_ones() {
     assert!(read("local.png") == read("slurm.png") && read("local.local") == read("local.slurm"));
     slurm.wait_for_no_jobs();
 
-    let mixed = titan(&scene, &["map", "--each-host", "-s", "echo $TITAN_HOST $(id -un) ${SLURM_JOB_ID:+job}"])
-        .expect(0)
-        .text();
-    assert_eq!(mixed.lines().collect::<BTreeSet<_>>(), ["beta worker", "hpc-1 worker job", "hpc-2 worker job"].into());
+    let mixed = titan(&scene, &["map", "--each-host", "-s", "echo $(id -un) ${SLURM_JOB_ID:+job}"]).expect(0).text();
+    assert_eq!(
+        mixed.lines().collect::<BTreeSet<_>>(),
+        ["beta\tworker", "hpc-1\tworker job", "hpc-2\tworker job"].into()
+    );
     assert!(titan(&scene, &["hosts"]).expect(0).text().contains("hpc-2"));
     slurm.wait_for_no_jobs();
     titan(&scene, &["clean"]).expect(0);
-    scene.assert_no_process(KILLED_CLEAN_SPAN);
+    wait_for_no_agent(&slurm);
 }
 
 #[test]
@@ -77,18 +87,18 @@ fn a_dropped_connection_costs_neither_jobs_nor_tasks() {
     let slurm = LoginNode::start(scene.rig.host("alpha"), 1);
     let mut running = start(&scene, &[], 3);
     wait_for_starts(&slurm, 2);
-    running.wait_for("hpc-2: pending in the Slurm queue (Resources)");
+    running.wait_for(": pending in the Slurm queue (Resources)");
     let shows_reason = || titan(&scene, &["status"]).text().contains("pending in the Slurm queue (Resources)");
     wait_until(PATIENCE, "the status has Slurm's reason", shows_reason);
     let queue = || slurm.administer("squeue --noheader --format='%i %T'");
     let before = queue();
 
     slurm.0.end_sessions();
-    running.wait_for("hpc-1: reconnected");
+    running.wait_for(": reconnected");
     slurm.0.cut();
-    running.wait_for("hpc-2: cannot query the pending request");
+    running.wait_for(": cannot query the pending request");
     slurm.0.heal();
-    running.wait_for_times(2, "hpc-1: reconnected");
+    running.wait_for_times(2, ": reconnected");
     assert_eq!(queue(), before);
     slurm.administer("touch /tmp/go");
     running.wait().expect(0);
@@ -107,7 +117,7 @@ fn running_and_pending_jobs_are_cancelled_however_titan_ends() {
         running.signal(signal);
         running.wait();
         slurm.wait_for_no_jobs();
-        wait_until(PATIENCE, "no agent is left", || slurm.0.processes().iter().all(|it| !it.line().contains("agent")));
+        wait_for_no_agent(&slurm);
     }
     slurm.administer("touch /tmp/go");
     assert_eq!(titan(&scene, &["resume"]).expect(0).never_says("lease").text().lines().count(), 3);
@@ -115,7 +125,7 @@ fn running_and_pending_jobs_are_cancelled_however_titan_ends() {
 
 #[test]
 fn without_its_laptop_a_job_waits_for_the_lease_and_a_resumed_batch_adopts_it() {
-    let Some(scene) = scene(1, "slurm = '-c 2'") else { return };
+    let Some(scene) = scene(1, "slurm = '-c 2'\n[scheduler]\nheartbeat = '1s'\nunhealthy_after = '4s'") else { return };
     let slurm = LoginNode::start(scene.rig.host("alpha"), 1);
     let lose_laptop = |mut running: Running| {
         slurm.0.stop_sshd();
@@ -126,12 +136,12 @@ fn without_its_laptop_a_job_waits_for_the_lease_and_a_resumed_batch_adopts_it() 
         });
         slurm.0.start_sshd();
     };
-    let running = start(&scene, &["--lease=3s"], 1);
+    let running = start(&scene, &["--lease=6s"], 1);
     wait_for_starts(&slurm, 1);
     lose_laptop(running);
     slurm.wait_for_no_jobs();
     assert_eq!(slurm.administer("squeue --noheader --states=all --format=%T"), "COMPLETED\n");
-    titan(&scene, &["cancel"]).expect(0);
+    cancel(&scene);
 
     let running = start(&scene, &[], 2);
     wait_for_starts(&slurm, 3);
@@ -178,7 +188,7 @@ fn a_detached_batch_is_managed_on_the_login_node_and_keeps_its_jobs() {
     slurm.administer("rm /tmp/go");
     start(&scene, &["--detach"], 1).wait().expect(0).says("managed by hpc");
     wait_for_starts(&slurm, 5);
-    titan(&scene, &["cancel"]).expect(0);
+    cancel(&scene);
     slurm.wait_for_no_jobs();
 }
 
@@ -190,7 +200,7 @@ fn a_site_with_slurm_only_in_login_shells_and_without_srun_works() {
         for name in sbatch scancel squeue; do cp /usr/bin/$name /run/slurm-bin; done
         mount -t overlay -o lowerdir=/usr/bin,upperdir=/run/upper,workdir=/run/work overlay /usr/bin
         rm /usr/bin/sbatch /usr/bin/scancel /usr/bin/srun
-        echo '127.0.0.1 n1' >>/etc/hosts"#;
+        echo "$(hostname -i) n1" >>/etc/hosts"#;
     slurm.administer(setup);
     let login = r#"echo 'echo Welcome; PATH=$PATH:/run/slurm-bin' >.bash_profile
         ssh-keygen -q -N '' -t ed25519 -f .ssh/id_ed25519 && ssh-keyscan n1 >.ssh/known_hosts && cat .ssh/id_ed25519.pub"#;

@@ -132,6 +132,7 @@ impl From<Process> for Shell {
             begun: Instant::now(),
             permit: None,
             login_by_ssh: None,
+            command: None,
         }
     }
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use titan_config::cluster::slurm::time;
+use titan_config::ranges;
 use titan_config::units::parse_size;
 
 use crate::launch::{LaunchError, LaunchErrorKind};
@@ -105,6 +106,37 @@ fn resource(text: &str) -> Option<(String, u32)> {
     Some((name, parts.next_back().and_then(|count| count.parse().ok()).unwrap_or(1)))
 }
 
+/// What a job has on one of its nodes.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct NodeShare {
+    pub(super) memory_bytes: Option<u64>,
+    /// Generic resources as `--gres` takes them.
+    pub(super) gres: Vec<String>,
+}
+
+/// Finds a node in the output of `scontrol --details show job`, in a line such as
+/// `Nodes=n[1-2] CPU_IDs=0-1 Mem=200 GRES=gpu:a100:2(IDX:0,3)`.
+pub(super) fn node_share(details: &str, job: &str, node: &str) -> NodeShare {
+    const MAX_NODES: usize = 100_000;
+    let lists_node = |line: &&str| {
+        let list = line.strip_prefix("Nodes=").and_then(|rest| rest.split(' ').next()).unwrap_or_default();
+        ranges::split(list).any(|item| ranges::expand(item, MAX_NODES).is_ok_and(|all| all.iter().any(|it| it == node)))
+    };
+    // The ID of an array's last element also selects the others.
+    let lines = details.lines().map(str::trim).skip_while(|line| !line.starts_with(&format!("JobId={job} ")));
+    let line = lines.take_while(|line| !line.is_empty()).find(lists_node).unwrap_or_default();
+    let value = |key: &str| line.split(' ').find_map(|field| field.strip_prefix(key)).unwrap_or_default();
+    let without_indices: String = value("GRES=").split(['(', ')']).step_by(2).collect();
+    NodeShare {
+        memory_bytes: value("Mem=").parse::<u64>().ok().filter(|mib| *mib > 0).and_then(|mib| mib.checked_mul(1 << 20)),
+        gres: without_indices
+            .split(',')
+            .filter(|item| item.contains(':') && !item.ends_with(":0"))
+            .map(str::to_owned)
+            .collect(),
+    }
+}
+
 /// Returns the lines of a client's stderr that give a reason.
 fn reasons(stderr: &str) -> impl Iterator<Item = &str> {
     let lines = stderr.lines().map(|line| {
@@ -159,6 +191,16 @@ mod tests {
         assert_eq!(running.resources, [("gpu".to_owned(), 2), ("x".to_owned(), 1)].into());
         assert_eq!((pending.time_left, pending.cluster.as_deref(), pending.resources["gpu"]), (None, Some("west"), 3));
         assert_eq!(pending.pending_reason().unwrap(), "pending in the Slurm queue (Resources)");
+    }
+
+    #[test]
+    fn each_node_of_a_job_has_its_own_share() {
+        let details = "JobId=8 JobName=a\n  Nodes=n2 Mem=1 GRES=\n\nJobId=7 JobName=a\n  Nodes=n1 CPU_IDs=0 Mem=100 GRES=\n  \
+                       Nodes=m,n[2-3] CPU_IDs=0-1 Mem=200 GRES=gpu:a100:2(IDX:0,3),nic:1(IDX:0)\n";
+        let gres = vec!["gpu:a100:2".to_owned(), "nic:1".to_owned()];
+        assert_eq!(node_share(details, "7", "n2"), NodeShare { memory_bytes: Some(200 << 20), gres });
+        assert_eq!(node_share(details, "7", "n1"), NodeShare { memory_bytes: Some(100 << 20), gres: Vec::new() });
+        assert_eq!(node_share(details, "8", "n1"), NodeShare::default());
     }
 
     #[test]

@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use super::super::durable::Durable;
 use super::super::placeholder::GREETING;
 use super::super::{AllocationTerms, Allocator, OnPending, Polling, Recovered, reserve_briefly};
-use super::queue::{self, Entry};
+use super::queue::{self, Entry, NodeShare};
 use super::{Slurm, commands};
 use crate::faults::lock;
 use crate::launch::bootstrap::{self, Lines, Requirements};
@@ -52,12 +52,18 @@ impl Srun {
 
     async fn allocate(&self, launching: &Launching, on_pending: OnPending<'_>) -> Result<(), LaunchError> {
         let (slurm, mut retries) = (self.slurm(), Polling::new(on_pending));
-        let arguments = slurm.node.command(&slurm.job_name(launching));
+        let (mut arguments, share) = (slurm.node.command(&slurm.job_name(launching)), self.node_share(launching).await);
+        if !share.gres.is_empty() {
+            // Otherwise the step would ask this node for the GPUs of the whole job, or only for those of one task.
+            arguments.insert(1, format!("--gres={}", share.gres.join(",")));
+        }
         let script = if self.is_step() { commands::step(&arguments) } else { commands::new_job(&arguments) };
         loop {
             let mut shell = slurm.site.start(launching, script.clone()).await?;
             if let Some(greeting) = self.wait_for_greeting(&mut shell, launching, on_pending).await {
-                *lock(&self.terms) = Some(self.read_terms(&greeting, launching).await);
+                let terms = self.read_terms(&greeting, launching).await;
+                let memory_bytes = share.memory_bytes.or(terms.memory_bytes);
+                *lock(&self.terms) = Some(AllocationTerms { memory_bytes, ..terms });
                 *lock(&self.shell) = Some(shell);
                 return Ok(());
             }
@@ -67,6 +73,17 @@ impl Srun {
                 None => return self.fall_back(queue::failure("srun", &stderr), &stderr, launching, on_pending).await,
             }
         }
+    }
+
+    /// Returns what the job that Titan runs in has on this host, if it is one of that job's nodes.
+    async fn node_share(&self, launching: &Launching) -> NodeShare {
+        let slurm = self.slurm();
+        let (Some(node), Ok(job)) = (&slurm.node.node, std::env::var("SLURM_JOB_ID")) else {
+            return NodeShare::default();
+        };
+        let output =
+            slurm.site.run(launching, commands::client(["scontrol", "--details", "show", "job", &job]), "").await;
+        output.map(|output| queue::node_share(&output.stdout, &job, node)).unwrap_or_default()
     }
 
     /// Returns `None` if `srun` exits first. The queue is polled only to report why the job is pending.

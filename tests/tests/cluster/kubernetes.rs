@@ -1,0 +1,229 @@
+//! Pods that Titan creates on a real Kubernetes, as a user with the role from the manual.
+
+use std::process::Command;
+
+use titan_tests::cli::{Desk, Outcome, PATIENCE, Running};
+use titan_tests::kubernetes::Kubernetes;
+use titan_tests::rig::{Signal, wait_until};
+
+const GUIDE: &str = include_str!("../../../docs/guides/kubernetes.md");
+/// Blocks until `Lab::unblock`.
+const TASK: &str = "echo {} >>/tmp/starts; until test -e /tmp/go; do sleep 0.1; done; echo {} $(hostname)";
+
+/// A cluster on which alice may use the namespace `ml`.
+struct Lab {
+    kubernetes: Kubernetes,
+    desk: Desk,
+}
+
+impl Lab {
+    fn start() -> Option<Self> {
+        let lab = Self::without_role()?;
+        lab.grant(&manifest("Role"));
+        Some(lab)
+    }
+
+    fn without_role() -> Option<Self> {
+        let kubernetes = Kubernetes::start()?;
+        kubernetes.kubectl(&["create", "namespace", "ml"]);
+        kubernetes.kubectl(&["create", "rolebinding", "titan", "--namespace=ml", "--role=titan", "--user=alice"]);
+        Some(Self { kubernetes, desk: Desk::new() })
+    }
+
+    fn grant(&self, role: &str) {
+        self.kubernetes.apply(role);
+        let mut can_i = self.kubernetes.command(&self.desk, "kubectl");
+        can_i.args(["auth", "can-i", "create", "pods", "--namespace=ml", "--as=alice"]);
+        wait_until(PATIENCE, "the role is in effect", || can_i.output().unwrap().status.success());
+    }
+
+    fn titan(&self, arguments: &[&str]) -> Command {
+        let mut titan = self.kubernetes.titan(&self.desk, arguments);
+        titan.env("KUBECONFIG", self.kubernetes.user_config());
+        titan
+    }
+
+    #[track_caller]
+    fn run(&self, arguments: &[&str]) -> Outcome {
+        Running::start(&mut self.titan(arguments)).wait()
+    }
+
+    /// Starts blocking tasks.
+    fn map(&self, options: &[&str], tasks: usize) -> Running {
+        let values = (1..=tasks).map(|task| task.to_string());
+        Running::start(self.titan(&["map", "-v", "-k"]).args(options).args(["-s", TASK, ":::"]).args(values))
+    }
+
+    fn pods(&self) -> Vec<String> {
+        let names =
+            self.kubernetes.kubectl(&["get", "pods", "--namespace=ml", "--output=jsonpath={.items[*].metadata.name}"]);
+        names.split_whitespace().map(str::to_owned).collect()
+    }
+
+    fn unblock(&self, pod: &str) {
+        self.kubernetes.kubectl(&["exec", "--namespace=ml", pod, "--", "touch", "/tmp/go"]);
+    }
+
+    #[track_caller]
+    fn wait_for_no_pods(&self) {
+        wait_until(PATIENCE, "no pod is left", || self.pods().is_empty());
+    }
+
+    /// Kills titan and its guard, as if the machine had lost power.
+    fn kill_without_cleanup(&self, mut titan: Running) {
+        titan.signal(Signal::STOP);
+        let is_guard = |pid: &u32| {
+            std::fs::read_to_string(format!("/proc/{pid}/cmdline")).is_ok_and(|it| it.contains("titan-guard"))
+        };
+        for pid in self.desk.processes().into_iter().map(|(pid, _)| pid).filter(is_guard) {
+            titan_tests::cli::running::send_signal(pid, Signal::KILL);
+        }
+        titan.signal(Signal::KILL);
+        titan.wait();
+    }
+}
+
+/// Returns the manual's manifest of that kind.
+fn manifest(kind: &str) -> String {
+    let mut blocks = GUIDE.split("```yaml\n").skip(1).filter_map(|block| block.split("```").next());
+    blocks.find(|block| block.contains(&format!("kind: {kind}\n"))).unwrap().to_owned()
+}
+
+fn option(settings: &str) -> String {
+    format!("--kubernetes={},namespace=ml{settings}", Kubernetes::IMAGE)
+}
+
+#[test]
+fn images_and_files_from_pods_equal_local_ones() {
+    let Some(lab) = Lab::start() else { return };
+    for (hosts, name) in [("--local=1".to_owned(), "local"), (option(",pods=2"), "pods")] {
+        lab.run(&["run", "mandelbrot", "--size=320x200", "-o", &format!("{name}.png"), &hosts]).expect(0);
+        let output = format!("{{.}}.{name}");
+        lab.run(&["map", &hosts, "--trc", &output, "-s", &format!("cat {{}} {{}} >{output}"), ":::", "local.png"])
+            .expect(0);
+    }
+    assert!(lab.desk.read("local.png") == lab.desk.read("pods.png"));
+    assert!(lab.desk.read("local.local") == lab.desk.read("local.pods"));
+    lab.wait_for_no_pods();
+    assert!(lab.run(&["hosts", &option("")]).expect(0).text().contains("kubernetes"));
+    lab.wait_for_no_pods();
+}
+
+#[test]
+fn pods_are_created_while_tasks_wait_and_deleted_when_idle() {
+    let Some(lab) = Lab::start() else { return };
+    let settings = format!("{{ image = '{}', namespace = 'ml', cpus = 2, pods = 5 }}", Kubernetes::IMAGE);
+    lab.desk.write("c.toml", format!("[[host]]\nkubernetes = {settings}\nidle = '100ms'"));
+    let mut running = lab.map(&["--cluster=c.toml"], 4);
+    running.wait_for_times(4, " started on ");
+    let [first, second] = &lab.pods()[..] else { panic!("four tasks need two pods") };
+    lab.unblock(first);
+    wait_until(PATIENCE, "the idle pod is deleted", || lab.pods() == [second.clone()]);
+    lab.unblock(second);
+    assert_eq!(running.wait().expect(0).text().lines().count(), 4);
+    lab.wait_for_no_pods();
+}
+
+#[test]
+fn the_template_and_the_requests_reach_the_pod() {
+    let Some(lab) = Lab::start() else { return };
+    let template = "apiVersion: v1\nkind: Pod\nmetadata: {namespace: ml}\nspec:\n  containers:\n  - name: main\n    \
+                    image: IMAGE\n    env: [{name: MARK, value: set}]\n    \
+                    securityContext: {readOnlyRootFilesystem: true}\n    \
+                    volumeMounts: [{name: tmp, mountPath: /tmp}]\n  volumes: [{name: tmp, emptyDir: {}}]";
+    lab.desk.write("pod.yaml", template.replace("IMAGE", Kubernetes::IMAGE));
+    let pods = "--kubernetes=template=pod.yaml,gpus=2,memory=1G";
+    let script = "echo {} $MARK $CUDA_VISIBLE_DEVICES";
+    assert_eq!(lab.run(&["map", pods, "--gpus=2", "-s", script, ":::", "1"]).expect(0).text(), "1 set 0,1\n");
+    lab.run(&["map", pods, "--memory=2G", "echo", ":::", "1"]).expect(1).says("1 GiB of memory");
+    lab.run(&["map", &option(""), "--gpus=1", "echo", ":::", "1"]).expect(2).says("add gpus=1");
+
+    lab.desk.write("pod.yaml", manifest("Pod").replace("volumes:", "volumez:"));
+    lab.run(&["map", &option(",template=pod.yaml"), "echo", ":::", "1"]).expect(3).says("spec.volumez");
+    lab.desk.write("pod.yaml", manifest("Pod"));
+    let mut pending = lab.map(&[&option(",template=pod.yaml")], 1);
+    pending.wait_for("persistentvolumeclaim \"datasets\" not found");
+    pending.signal(Signal::INT);
+    pending.wait();
+    lab.wait_for_no_pods();
+}
+
+#[test]
+fn the_task_of_an_evicted_pod_runs_in_another() {
+    let Some(lab) = Lab::start() else { return };
+    let mut running = lab.map(&[&option("")], 1);
+    running.wait_for(" started on ");
+    lab.kubernetes.kubectl(&["drain", "node-1", "--force"]);
+    running.wait_for("EvictionByEvictionAPI");
+    running.wait_for("the pod is pending (Unschedulable: 0/1 nodes are available");
+    lab.kubernetes.kubectl(&["uncordon", "node-1"]);
+    running.wait_for_times(2, " started on ");
+    let pod = lab.pods().remove(0);
+    lab.unblock(&pod);
+    assert_eq!(running.wait().expect(0).text(), format!("1 {pod}\n"));
+}
+
+#[test]
+fn running_and_pending_pods_are_deleted_however_titan_ends() {
+    let Some(lab) = Lab::start() else { return };
+    for signal in [Signal::INT, Signal::KILL] {
+        let mut running = lab.map(&[&option(",gpus=2,pods=2")], 2);
+        running.wait_for(" started on ");
+        running.wait_for("Insufficient nvidia.com/gpu");
+        running.signal(signal);
+        running.wait();
+        lab.wait_for_no_pods();
+    }
+}
+
+#[test]
+fn an_abandoned_pod_is_adopted_or_exits_by_itself_and_titan_clean_finds_it() {
+    let Some(lab) = Lab::start() else { return };
+    let mut running = lab.map(&[&option("")], 1);
+    running.wait_for(" started on ");
+    let pod = lab.pods().remove(0);
+    assert!(!lab.run(&["clean", &option("")]).expect(0).text().contains(&pod), "its batch is running");
+    lab.kill_without_cleanup(running);
+    lab.unblock(&pod);
+    assert_eq!(lab.run(&["resume"]).expect(0).text(), format!("1 {pod}\n"));
+    lab.wait_for_no_pods();
+
+    lab.desk.write(
+        "c.toml",
+        "[scheduler]\nheartbeat = '1s'\nunhealthy_after = '4s'\nlease = '6s'\n[[host]]\nslots = 1\n".to_owned()
+            + &format!("kubernetes = '{},namespace=ml,cpus=40,pods=2'", Kubernetes::IMAGE),
+    );
+    let mut running = lab.map(&["--cluster=c.toml"], 2);
+    running.wait_for(" started on ");
+    running.wait_for("Insufficient cpu");
+    lab.kill_without_cleanup(running);
+    let phases =
+        || lab.kubernetes.kubectl(&["get", "pods", "--namespace=ml", "--output=jsonpath={.items[*].status.phase}"]);
+    wait_until(PATIENCE, "the first pod has exited", || phases().contains("Succeeded"));
+    let cleaned = lab.run(&["clean", "--json", &option("")]).expect(0).one_object();
+    assert_eq!(cleaned["hosts"][0]["pods"].as_array().unwrap().len(), 2);
+    lab.wait_for_no_pods();
+}
+
+#[test]
+fn a_missing_permission_image_or_quota_is_reported_with_the_reason_of_kubernetes() {
+    let Some(lab) = Lab::without_role() else { return };
+    let fails = |pods: &str| lab.run(&["map", pods, "echo", ":::", "1"]).expect(3);
+    fails(&option("")).says("User \"alice\" cannot create resource \"pods\"").never_says("startup file");
+    lab.grant(&manifest("Role").replace("pods/exec", "pods/log"));
+    fails(&option("")).says("User \"alice\" cannot").says("\"pods/exec\"");
+    lab.grant(&manifest("Role"));
+    fails("--kubernetes=localhost/missing:1,namespace=ml,pods=20").says("failed to pull");
+    lab.wait_for_no_pods();
+
+    lab.kubernetes.kubectl(&["create", "quota", "team", "--namespace=ml", "--hard=requests.cpu=3"]);
+    let quota =
+        || lab.kubernetes.kubectl(&["get", "quota", "--namespace=ml", "--output=jsonpath={.items[*].status.used}"]);
+    wait_until(PATIENCE, "the quota is in effect", || !quota().is_empty());
+    fails(&option(",cpus=4")).says("exceeded quota: team");
+    let mut running = lab.map(&[&option(",cpus=2,pods=2")], 3);
+    running.wait_for("waiting to create a pod (exceeded quota: team");
+    running.wait_for_times(2, " started on ");
+    lab.unblock(&lab.pods().remove(0));
+    assert_eq!(running.wait().expect(0).text().lines().count(), 3);
+}
