@@ -1,3 +1,4 @@
+# shellcheck shell=sh
 # Configures and starts Slurm in the current namespaces, as root. Arguments: an empty directory and the number of nodes.
 # Node nK has two cores and K GPUs. Jobs with the comment "batch-only" are refused unless they come from sbatch.
 set -eu

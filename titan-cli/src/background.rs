@@ -174,7 +174,7 @@ fn spawn() -> io::Result<(Child, ChildStdout)> {
 }
 
 impl Front {
-    /// Waits until a host works on the batch and all values from a pipe are read. Shows messages meanwhile.
+    /// Waits until a host works on the batch or is queued for it, and all values from a pipe are read. Shows messages meanwhile.
     async fn begun(&mut self, mut stdout: ChildStdout) -> Result<Begun, Failure> {
         let mut reading = tokio::task::spawn_blocking(move || {
             let mut place = Vec::new();
@@ -208,7 +208,9 @@ impl Front {
                 Some(code) => return Ok(Begun::Ended(code)),
                 None => {}
             }
-            let is_well = |worker: &LiveWorker| HostState::of_word(&worker.state) == (HostState::Healthy, false);
+            let is_well = |worker: &LiveWorker| {
+                matches!(HostState::of_word(&worker.state), (HostState::Healthy | HostState::Queued, false))
+            };
             let works = Live::read(&path).is_some_and(|live| live.workers.iter().any(is_well));
             if works && !Intake::is_part(&path) {
                 return Ok(Begun::GoesOn(batch));

@@ -24,7 +24,7 @@ use titan_engine::state::ended::EndMark;
 use titan_engine::state::leftovers::Leftovers;
 use titan_engine::state::{Store, Stored, lock};
 
-/// Remove finished batches and leftover Kubernetes pods, and clear Titan's caches on the hosts
+/// Remove finished batches, leftover pods and Titan's caches on the hosts
 #[derive(Debug, Args)]
 #[command(after_help = CLEAN_EXAMPLES)]
 pub(crate) struct CleanArgs {

@@ -67,7 +67,8 @@ pub(crate) struct HostOptions {
     pub(crate) slurm: Option<Option<String>>,
     /// Run in Kubernetes pods, with an image and settings such as python:3.13,cpus=4,memory=8G,pods=10. The other
     /// settings are gpus, namespace, context and template
-    #[arg(long, value_name = "SETTINGS", value_parser = kubernetes::parse, global = true, hide_short_help = true)]
+    #[arg(long, value_name = "SETTINGS", value_parser = kubernetes::parse, global = true)]
+    #[arg(help_heading = "Kubernetes", hide_short_help = true)]
     pub(crate) kubernetes: Option<String>,
     /// Number of concurrent tasks per host. The forms N%, +N and -N are relative to the host's number of cores
     /// [default: 100%]

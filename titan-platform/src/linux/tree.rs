@@ -1,5 +1,5 @@
 //! Finds the processes of a task in `/proc`. They are its process group, its descendants, and processes that have left both and were
-//! re-parented to the agent, which is a subreaper. Those are recognized by the [`Tag`] of the task, or by marks in their environment.
+//! re-parented to the agent, which is a subreaper. Those are recognized by the `Tag` of the task, or by marks in their environment.
 
 use std::collections::{BTreeSet, HashSet};
 use std::fs::{self, File};
@@ -60,7 +60,7 @@ impl ProcessTree {
         Ok(self.members().into_iter().filter_map(resident_pages).sum::<u64>() * rustix::param::page_size() as u64)
     }
 
-    /// Signals each process once. SIGKILL waits for the monitors of containers: see [`kill_all`].
+    /// Signals each process once. SIGKILL waits for the monitors of containers: see `kill_all`.
     pub fn signal(&self, signal: Signal) {
         // Listed first, so that the signal does not hit the commands that a handler of it starts.
         let mut members = self.members();

@@ -120,7 +120,7 @@ impl<S: Scheduler> Durable<S> {
                 (JobState::Ending(_), Recovered::Nothing) => recovered = Recovered::Ending,
                 (JobState::Ending(_), _) => {}
                 (JobState::Ended(_), _) | (_, Recovered::Pending | Recovered::Running) => {
-                    _ = self.cancel(&job, launching).await
+                    self.cancel(&job, launching).await;
                 }
                 (state, _) => {
                     let is_running = matches!(state, JobState::Running(_));
@@ -209,14 +209,19 @@ impl<S: Scheduler> Durable<S> {
             reserve_briefly(self, launching).await?;
         }
         let mut errors = Vec::new();
-        for command in self.current().into_iter().flat_map(|job| job.connect) {
+        for command in self
+            .current()
+            .filter(|job| matches!(job.state, JobState::Running(_)))
+            .into_iter()
+            .flat_map(|job| job.connect)
+        {
             let mut shell = self.scheduler.site().start(launching, command).await?;
             if Lines::new(GREETING).next(&mut shell.reader).await.is_ok() {
                 return Ok(shell);
             }
             errors.extend(shell.stderr.wait_for_text().await.trim().lines().next_back().map(str::to_owned));
         }
-        let reason = if errors.is_empty() { "the connection was closed".to_owned() } else { errors.join("; ") };
+        let reason = if errors.is_empty() { "it is not running".to_owned() } else { errors.join("; ") };
         let kind = if reason.contains("forbidden") { LaunchErrorKind::Rejected } else { LaunchErrorKind::Transient };
         Err(LaunchError::new(format!("cannot connect to the allocation: {reason}"), None, kind))
     }

@@ -13,6 +13,8 @@ use super::super::durable::JobState;
 use crate::launch::{LaunchError, LaunchErrorKind};
 
 const GPU: &str = "nvidia.com/gpu";
+/// A scheduled pod is reported as pending only if it takes longer than this to start.
+const USUAL_START: Duration = Duration::from_secs(10);
 /// Reasons for a waiting container that do not go away by waiting.
 const STUCK: [&str; 7] = [
     "CreateContainerConfigError",
@@ -143,9 +145,17 @@ pub(super) fn state(pod: &Value) -> JobState {
         return stuck(describe(waiting).unwrap_or_default(), hint);
     }
     let unscheduled = condition("PodScheduled").filter(|it| it["status"] == "False").and_then(describe);
-    JobState::Pending(
-        unscheduled.or_else(|| describe(&worker["waiting"])).map(|why| format!("the pod is pending ({why})")),
-    )
+    let is_slow = age(&pod["metadata"]["creationTimestamp"]) > USUAL_START;
+    let slow_start =
+        describe(&worker["waiting"]).filter(|_| is_slow).map(|why| format!("{why}; see 'kubectl describe pod {name}'"));
+    JobState::Pending(unscheduled.or(slow_start).map(|why| format!("the pod is pending ({why})")))
+}
+
+/// Returns the time since a timestamp, or zero if there is none.
+fn age(timestamp: &Value) -> Duration {
+    let at =
+        humantime::parse_rfc3339(text(timestamp)).ok().and_then(|at| at.duration_since(std::time::UNIX_EPOCH).ok());
+    at.map(|at| Duration::from_millis(crate::state::now_ms()).saturating_sub(at)).unwrap_or_default()
 }
 
 /// Reads what the pod has been granted, which admission may have changed.
@@ -156,9 +166,7 @@ fn terms(pod: &Value) -> AllocationTerms {
     let gpus: u32 =
         limits.filter(|(name, _)| name.ends_with("/gpu")).filter_map(|(_, it)| text(it).parse::<u32>().ok()).sum();
     let deadline = pod["spec"]["activeDeadlineSeconds"].as_u64().map(Duration::from_secs);
-    let started_at = humantime::parse_rfc3339(text(&pod["status"]["startTime"])).ok();
-    let age = started_at.and_then(|at| at.duration_since(std::time::UNIX_EPOCH).ok());
-    let age = age.map(|at| Duration::from_millis(crate::state::now_ms()).saturating_sub(at)).unwrap_or_default();
+    let age = age(&pod["status"]["startTime"]);
     AllocationTerms {
         end: deadline.and_then(|deadline| Instant::now().checked_add(deadline.saturating_sub(age))),
         time_limit: "activeDeadlineSeconds".to_owned(),
