@@ -2,7 +2,7 @@
 //!
 //! # Layout
 //! - this file: the jobs and attempts, and the listener that hears of them.
-//! - [`run`]: one attempt from its spawn to its end.
+//! - [`run`]: one attempt from its spawn to its end; [`ending`]: its outcome.
 //! - [`command`]: makes a program of words, environment and folder; [`search`]: finds its file.
 //! - [`mod@line`]: finds the commands in a line of sh; [`interpreter`]: finds what a program needs to begin.
 //! - [`environment`]: the variables of a task or a setup.
@@ -21,6 +21,7 @@
 mod checkpoint;
 mod command;
 mod directory;
+mod ending;
 mod environment;
 mod exhaustion;
 mod interpreter;
