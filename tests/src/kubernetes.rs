@@ -4,19 +4,19 @@
 //! enforced. The only controller is that of resource quotas, so there are no Jobs, no service accounts and no garbage collection.
 
 use std::io::Write;
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::ops::Deref;
+use std::path::PathBuf;
 
 use tempfile::NamedTempFile;
 
-use crate::cli::Desk;
-use crate::program;
 use crate::sandbox::{self, Sandbox};
 
 /// The control plane is about as busy as this many hosts while it starts.
 const BUDGET_UNITS: usize = 5;
 
 /// A running cluster. Its daemons and pods are killed when this is dropped.
+///
+/// In its commands, kubectl acts as the administrator unless the caller sets `KUBECONFIG`.
 pub struct Kubernetes {
     sandbox: Sandbox,
 }
@@ -29,22 +29,6 @@ impl Kubernetes {
     pub fn start() -> Option<Self> {
         let sandbox = Sandbox::start(include_str!("kubernetes.sh"), "kubernetes/bin/kubelet", BUDGET_UNITS)?;
         Some(Self { sandbox })
-    }
-
-    /// A command that runs at the desk, in the cluster's network, with `kubectl` on PATH. The spawned pid is that of the program.
-    ///
-    /// kubectl acts as the administrator, unless the caller sets `KUBECONFIG`.
-    pub fn command(&self, desk: &Desk, program: impl AsRef<Path>) -> Command {
-        let mut command = self.sandbox.enter_at(desk);
-        command.arg(program.as_ref());
-        command
-    }
-
-    /// A [`command`](Self::command) that runs titan.
-    pub fn titan(&self, desk: &Desk, arguments: &[&str]) -> Command {
-        let mut titan = self.command(desk, program::titan());
-        titan.args(arguments);
-        titan
     }
 
     /// Runs kubectl as the administrator, asserts that it succeeds, and returns its stdout.
@@ -64,5 +48,13 @@ impl Kubernetes {
     /// The kubeconfig of the user `alice`, who has no permissions until a test binds a role to her.
     pub fn user_config(&self) -> PathBuf {
         self.sandbox.path("alice")
+    }
+}
+
+impl Deref for Kubernetes {
+    type Target = Sandbox;
+
+    fn deref(&self) -> &Sandbox {
+        &self.sandbox
     }
 }

@@ -12,6 +12,7 @@ pub mod program;
 pub mod project;
 pub mod random;
 pub mod rig;
-mod sandbox;
+pub mod same_bytes;
+pub mod sandbox;
 pub mod scene;
 pub mod slurm;

@@ -1,14 +1,12 @@
 //! A real podman with storage of its own, in namespaces of its own. `podman.sh` sets it up. Containers have no network and no cgroups.
 
 use std::fs;
-use std::path::Path;
-use std::process::Command;
+use std::ops::Deref;
 
 use rustix::process::Signal;
 
+use crate::cli::Running;
 use crate::cli::running::send_signal;
-use crate::cli::{Desk, Running};
-use crate::program;
 use crate::sandbox::{self, Sandbox};
 
 const BUDGET_UNITS: usize = 2;
@@ -28,21 +26,7 @@ impl Podman {
         Some(Self { sandbox })
     }
 
-    /// A command that runs at the desk, in podman's namespaces, with `podman` on PATH. Signal it with [`signal`](Self::signal).
-    pub fn command(&self, desk: &Desk, program: impl AsRef<Path>) -> Command {
-        let mut command = self.sandbox.enter_at(desk);
-        command.arg(program.as_ref());
-        command
-    }
-
-    /// A [`command`](Self::command) that runs titan.
-    pub fn titan(&self, desk: &Desk, arguments: &[&str]) -> Command {
-        let mut titan = self.command(desk, program::titan());
-        titan.args(arguments);
-        titan
-    }
-
-    /// Signals the program of a [`command`](Self::command). It is a child of the spawned process, which forks to enter the pid namespace.
+    /// Signals the program of a [`Sandbox::command`]. It is a child of the spawned process, which forks to enter the pid namespace.
     pub fn signal(running: &Running, signal: Signal) {
         let children = fs::read_to_string(format!("/proc/{0}/task/{0}/children", running.pid()));
         send_signal(children.expect("the command is running").trim().parse().expect("it has one child"), signal);
@@ -64,5 +48,13 @@ impl Podman {
     #[track_caller]
     pub fn containers(&self) -> String {
         self.podman(&["ps", "--all", "--format={{.Names}}"])
+    }
+}
+
+impl Deref for Podman {
+    type Target = Sandbox;
+
+    fn deref(&self) -> &Sandbox {
+        &self.sandbox
     }
 }

@@ -1,7 +1,7 @@
 //! The namespaces in which a container engine runs. Everything in them is killed when the test drops them or is killed.
 
 use std::env;
-use std::path::{self, PathBuf};
+use std::path::{self, Path, PathBuf};
 use std::process::Command;
 
 use tempfile::TempDir;
@@ -9,9 +9,9 @@ use titan_prerequisites::{can_unshare, has_programs, is_root, require};
 
 use crate::budget::Permit;
 use crate::cli::Desk;
-use crate::diagnostics;
 use crate::rig::holder::Holder;
 use crate::rig::tools;
+use crate::{diagnostics, program};
 
 /// The image that every engine has: BusyBox, and the libraries of a dynamically linked titan.
 pub(crate) const IMAGE: &str = "localhost/box:1";
@@ -21,7 +21,7 @@ const VARIABLE: &str = "TITAN_TEST_CONTAINERS";
 const UNSHARE: [&str; 7] = ["--net", "--mount", "--uts", "--ipc", "--pid", "--fork", "--kill-child"];
 
 /// A running script that has set up an engine, and has written `enter`, which runs a command where the engine is reachable.
-pub(crate) struct Sandbox {
+pub struct Sandbox {
     // Dropped first: the daemons write to the directory.
     _holder: Holder,
     directory: TempDir,
@@ -55,11 +55,18 @@ impl Sandbox {
         self.directory.path().join(name)
     }
 
-    /// A command with the desk's environment and working directory, to which the caller adds a program and its arguments.
-    pub(crate) fn enter_at(&self, desk: &Desk) -> Command {
+    /// A command that runs at the desk, in the engine's namespaces, with its client on PATH.
+    pub fn command(&self, desk: &Desk, program: impl AsRef<Path>) -> Command {
         let mut command = desk.command("/bin/sh");
-        command.arg(self.path("enter"));
+        command.arg(self.path("enter")).arg(program.as_ref());
         command
+    }
+
+    /// A [`command`](Self::command) that runs titan.
+    pub fn titan(&self, desk: &Desk, arguments: &[&str]) -> Command {
+        let mut titan = self.command(desk, program::titan());
+        titan.args(arguments);
+        titan
     }
 
     /// Runs the engine's client, which must succeed, and returns its stdout.

@@ -8,6 +8,7 @@ use titan_tests::kubernetes::Kubernetes;
 use titan_tests::podman::Podman;
 use titan_tests::rig::wait::holds_within;
 use titan_tests::rig::{Signal, wait_until};
+use titan_tests::same_bytes::assert_same_bytes;
 
 /// Writes `cluster.toml` with one host.
 fn write_cluster_file(desk: &Desk, container: &str) {
@@ -34,32 +35,13 @@ fn a_pod_runs_commands() {
 }
 
 #[test]
-fn a_podman_container_renders_the_same_image() {
+fn images_and_files_from_a_podman_container_equal_local_ones() {
     let Some(podman) = Podman::start() else { return };
     podman.run_container("c1");
     let desk = Desk::new();
-    desk.run("run mandelbrot --size 96x64 -o local.png").expect(0);
-    write_cluster_file(&desk, "podman:c1");
-    let render = ["run", "mandelbrot", "--size", "96x64", "-o", "container.png", "--cluster", "cluster.toml"];
-    Running::start(&mut podman.titan(&desk, &render)).wait().expect(0).says("c1");
-    assert!(desk.read("container.png") == desk.read("local.png"));
-}
-
-#[test]
-fn a_podman_container_returns_the_same_files() {
-    let Some(podman) = Podman::start() else { return };
-    podman.run_container("c1");
-    let desk = Desk::new();
-    write_cluster_file(&desk, "podman:c1");
-    let bytes: Vec<u8> = (0..=u8::MAX).cycle().take(300_000).collect();
-    desk.write("input", &bytes);
-    for (hosts, output) in [("--local=1", "{}.local"), ("--cluster=cluster.toml", "{}.container")] {
-        let script = format!("cat {{}} {{}} >{output}");
-        let map = ["map", hosts, "--trc", output, "-s", &script, ":::", "input"];
-        Running::start(&mut podman.titan(&desk, &map)).wait().expect(0);
-    }
-    assert!(desk.read("input.local") == bytes.repeat(2));
-    assert!(desk.read("input.container") == bytes.repeat(2));
+    desk.write("c.toml", "[[host]]\ncontainer = 'podman:c1'");
+    let titan = |arguments: &[&str]| Running::start(&mut podman.titan(&desk, arguments)).wait();
+    assert_same_bytes(&desk.path(""), "--cluster=c.toml", titan);
 }
 
 /// Cancels the only batch of the desk.

@@ -42,6 +42,17 @@ fn a_job_is_found_in_a_hidden_partition_and_despite_filters_in_the_environment()
 }
 
 #[test]
+fn detaching_returns_while_the_request_is_pending() {
+    let Some(slurm) = Slurm::start(1) else { return };
+    slurm.administer("scontrol update PartitionName=batch State=DOWN");
+    slurm.run(&["map", "--detach", "--slurm=-c 1", "echo", ":::", "1"]).expect(0);
+    assert!(slurm.run(&["status"]).text().contains("pending in the Slurm queue (PartitionDown)"));
+    slurm.administer("scontrol update PartitionName=batch State=UP");
+    assert_eq!(slurm.run(&["attach"]).expect(0).text(), "1\n");
+    slurm.wait_for_no_jobs();
+}
+
+#[test]
 fn options_for_whole_nodes_and_for_several_nodes_give_what_they_ask_for() {
     let Some(slurm) = Slurm::start(3) else { return };
     let script = together(&slurm, 2, "$(nproc)");

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use super::{titan, wait_until_running};
 use titan_tests::cli::{PATIENCE, Running};
 use titan_tests::rig::{Signal, wait_until};
+use titan_tests::same_bytes::assert_same_bytes;
 use titan_tests::scene::Scene;
 use titan_tests::slurm::LoginNode;
 
@@ -48,14 +49,7 @@ fn job_ids(output: &str) -> BTreeSet<&str> {
 fn images_and_files_from_slurm_nodes_and_a_workstation_equal_local_ones() {
     let Some(scene) = scene(2, "slurm = '-c 2 -N 2'\n[[host]]\nssh = 'beta'\nslots = 1") else { return };
     let slurm = LoginNode::start(scene.rig.host("alpha"), 2);
-    let read = |name: &str| std::fs::read(scene.rig.laptop().work_dir().join(name)).unwrap();
-    for (hosts, name) in [("--local", "local"), ("--hosts=hpc", "slurm")] {
-        titan(&scene, &["run", "mandelbrot", "--size=320x200", "-o", &format!("{name}.png"), hosts]).expect(0);
-        let output = format!("{{.}}.{name}");
-        titan(&scene, &["map", hosts, "--trc", &output, "-s", &format!("od {{}} >{output}"), ":::", "local.png"])
-            .expect(0);
-    }
-    assert!(read("local.png") == read("slurm.png") && read("local.local") == read("local.slurm"));
+    assert_same_bytes(&scene.rig.laptop().work_dir(), "--hosts=hpc", |arguments| titan(&scene, arguments));
     slurm.wait_for_no_jobs();
 
     let mixed = titan(&scene, &["map", "--each-host", "-s", "echo $(id -un) ${SLURM_JOB_ID:+job}"]).expect(0).text();
@@ -95,7 +89,10 @@ fn a_dropped_connection_costs_neither_jobs_nor_tasks() {
 
     slurm.0.end_sessions();
     running.wait_for(": reconnected");
+    // The first drop may have caused either message already.
+    let drops = running.stderr().matches("; reconnecting").count();
     slurm.0.cut();
+    running.wait_for_times(drops + 1, "; reconnecting");
     running.wait_for(": cannot query the pending request");
     slurm.0.heal();
     running.wait_for_times(2, ": reconnected");
