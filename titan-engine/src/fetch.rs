@@ -183,9 +183,10 @@ impl Fetch<'_> {
     fn missing(&self, leftovers: &Leftovers, found: &Found) -> Vec<String> {
         let lacking: BTreeSet<&str> =
             self.lacking(leftovers, found).filter(|host| !found.unreachable.contains_key(*host)).collect();
-        let gone = lacking.into_iter().map(|host| match self.cluster.hosts.iter().any(|known| known.name == host) {
-            true => format!("{host}: some kept files have expired or were deleted"),
-            false => format!("{host}: the host has kept files, but is not among the selected hosts"),
+        let gone = lacking.into_iter().map(|host| match self.cluster.find_host(host) {
+            Some(known) if known.pod().is_some() => format!("{host}: the files were deleted with the pod"),
+            Some(_) => format!("{host}: some kept files have expired or were deleted"),
+            None => format!("{host}: the host has kept files, but is not among the selected hosts"),
         });
         found.unreachable.iter().map(|(host, reason)| format!("{host}: {reason}")).chain(gone).collect()
     }

@@ -270,3 +270,16 @@ fn a_host_with_faults_of_its_own_gets_no_tasks_for_a_while() {
     assert!(told == 0 && state != "quarantined" && faults > 3, "{}", outcome.stderr);
     desk.wait_until_tidy();
 }
+
+#[test]
+fn kubernetes_settings_that_cannot_work_are_refused_before_a_pod_is_created() {
+    let desk = Desk::new();
+    desk.run("map --kubernetes box --gpus=1 echo ::: 1").expect(2).says("add gpus=1");
+    desk.run("map --kubernetes box,memory=1G --memory=2G echo ::: 1").expect(2).says("a pod has 1.0 GiB");
+    desk.run("map --kubernetes namespace=ml echo ::: 1").expect(2).says("need an 'image' or a 'template'");
+    desk.write("c.toml", "[[host]]\nkubernetes = { template = 'pod.yaml' }");
+    for hosts in ["--cluster=c.toml", "--kubernetes=template=pod.yaml"] {
+        desk.run(&format!("map {hosts} echo ::: 1")).expect(2).says("pod.yaml does not exist");
+    }
+    desk.run("map --dry-run --kubernetes box,cpus=4 -j 50% echo ::: 1").expect(0).says("kubernetes: 2 slots, a ");
+}

@@ -5,6 +5,7 @@ use std::process::Command;
 use titan_tests::cli::{Desk, Outcome, PATIENCE, Running};
 use titan_tests::kubernetes::Kubernetes;
 use titan_tests::rig::{Signal, wait_until};
+use titan_tests::same_bytes::assert_same_bytes;
 
 const GUIDE: &str = include_str!("../../../docs/guides/kubernetes.md");
 /// Blocks until `Lab::unblock`.
@@ -96,17 +97,19 @@ fn option(settings: &str) -> String {
 #[test]
 fn images_and_files_from_pods_equal_local_ones() {
     let Some(lab) = Lab::start() else { return };
-    for (hosts, name) in [("--local=1".to_owned(), "local"), (option(",pods=2"), "pods")] {
-        lab.run(&["run", "mandelbrot", "--size=320x200", "-o", &format!("{name}.png"), &hosts]).expect(0);
-        let output = format!("{{.}}.{name}");
-        lab.run(&["map", &hosts, "--trc", &output, "-s", &format!("cat {{}} {{}} >{output}"), ":::", "local.png"])
-            .expect(0);
-    }
-    assert!(lab.desk.read("local.png") == lab.desk.read("pods.png"));
-    assert!(lab.desk.read("local.local") == lab.desk.read("local.pods"));
+    assert_same_bytes(&lab.desk.path(""), &option(",pods=2"), |arguments| lab.run(arguments));
     lab.wait_for_no_pods();
-    assert!(lab.run(&["hosts", &option("")]).expect(0).text().contains("kubernetes"));
+    let host = &lab.run(&["hosts", "--json", &option(",memory=64M")]).expect(0).one_object()["hosts"][0];
+    assert_eq!((host["cores"].as_u64(), host["memory"].as_u64()), (Some(1), Some(64 << 20)));
     lab.wait_for_no_pods();
+}
+
+#[test]
+fn undeclared_files_are_reported_as_deleted_with_their_pod() {
+    let Some(lab) = Lab::start() else { return };
+    let outcome = lab.run(&["map", &option(""), "-o", "out", "-s", "echo {} | tee out log", ":::", "1"]);
+    outcome.expect(0).says("did not download 1 file (2 B) of 1 task on kubernetes: log").never_says("titan fetch");
+    lab.run(&["fetch", "map"]).expect(1).says("kubernetes: the files were deleted with the pod");
 }
 
 #[test]
@@ -135,8 +138,12 @@ fn the_template_and_the_requests_reach_the_pod() {
     let pods = "--kubernetes=template=pod.yaml,gpus=2,memory=1G";
     let script = "echo {} $MARK $CUDA_VISIBLE_DEVICES";
     assert_eq!(lab.run(&["map", pods, "--gpus=2", "-s", script, ":::", "1"]).expect(0).text(), "1 set 0,1\n");
-    lab.run(&["map", pods, "--memory=2G", "echo", ":::", "1"]).expect(1).says("1 GiB of memory");
-    lab.run(&["map", &option(""), "--gpus=1", "echo", ":::", "1"]).expect(2).says("add gpus=1");
+    lab.desk.write(
+        "pod.yaml",
+        lab.desk.text("pod.yaml").replace("    env:", "    resources: {limits: {memory: 1Gi}}\n    env:"),
+    );
+    let too_large = ["map", "--kubernetes=template=pod.yaml", "--memory=2G", "echo", ":::", "1"];
+    lab.run(&too_large).expect(1).says("1 GiB of memory");
 
     lab.desk.write("pod.yaml", manifest("Pod").replace("volumes:", "volumez:"));
     lab.run(&["map", &option(",template=pod.yaml"), "echo", ":::", "1"]).expect(3).says("spec.volumez");
@@ -155,6 +162,7 @@ fn the_task_of_an_evicted_pod_runs_in_another() {
     running.wait_for(" started on ");
     lab.kubernetes.kubectl(&["drain", "node-1", "--force"]);
     running.wait_for("EvictionByEvictionAPI");
+    running.wait_for("; replacing it");
     running.wait_for("the pod is pending (Unschedulable: 0/1 nodes are available");
     lab.kubernetes.kubectl(&["uncordon", "node-1"]);
     running.wait_for_times(2, " started on ");
@@ -200,9 +208,13 @@ fn an_abandoned_pod_is_adopted_or_exits_by_itself_and_titan_clean_finds_it() {
     let phases =
         || lab.kubernetes.kubectl(&["get", "pods", "--namespace=ml", "--output=jsonpath={.items[*].status.phase}"]);
     wait_until(PATIENCE, "the first pod has exited", || phases().contains("Succeeded"));
-    let cleaned = lab.run(&["clean", "--json", &option("")]).expect(0).one_object();
+    let cleaned = lab.run(&["clean", "--json", "--kubernetes=namespace=ml"]).expect(0).one_object();
     assert_eq!(cleaned["hosts"][0]["pods"].as_array().unwrap().len(), 2);
     lab.wait_for_no_pods();
+    lab.run(&["clean", "--kubernetes=namespace=ml"]).expect(0);
+    let as_administrator =
+        Running::start(&mut lab.kubernetes.titan(&lab.desk, &["clean", "--kubernetes=namespace=lm"]));
+    assert!(as_administrator.wait().expect(1).text().contains("namespaces \"lm\" not found"));
 }
 
 #[test]
@@ -213,7 +225,8 @@ fn a_missing_permission_image_or_quota_is_reported_with_the_reason_of_kubernetes
     lab.grant(&manifest("Role").replace("pods/exec", "pods/log"));
     fails(&option("")).says("User \"alice\" cannot").says("\"pods/exec\"");
     lab.grant(&manifest("Role"));
-    fails("--kubernetes=localhost/missing:1,namespace=ml,pods=20").says("failed to pull");
+    // Once when it happens, and once in the summary.
+    fails("--kubernetes=localhost/missing:1,namespace=ml,pods=20").says("failed to pull").says_times(2, "cannot start");
     lab.wait_for_no_pods();
 
     lab.kubernetes.kubectl(&["create", "quota", "team", "--namespace=ml", "--hard=requests.cpu=3"]);

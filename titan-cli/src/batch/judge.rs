@@ -120,6 +120,7 @@ impl Judged {
         }
         misplaced.conflict_lines(&progress.names).iter().for_each(|line| progress.tell(line));
         misplaced.replaced_line().iter().for_each(|line| progress.say(line));
+        misplaced.deleted_lines().iter().for_each(|lines| progress.say(lines));
         misplaced.kept_lines(&to_batch(running, "fetch")).iter().for_each(|lines| progress.say(lines));
         progress.clear();
         if running.batch.printing.json && self.code != exit::BROKEN_PIPE {

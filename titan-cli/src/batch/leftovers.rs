@@ -7,6 +7,7 @@ use std::path::PathBuf;
 
 use serde_json::{Value, json};
 use titan_agent::files::archive;
+use titan_config::cluster::Cluster;
 use titan_config::text::{counted, printable};
 use titan_config::units::human_size;
 use titan_engine::files::Conflict;
@@ -20,6 +21,8 @@ const MAX_LISTED: usize = 5;
 #[derive(Debug, Default)]
 pub(crate) struct Misplaced {
     kept: LeftoverTotals,
+    /// Files that are deleted with their pods.
+    deleted: LeftoverTotals,
     /// Number of tasks whose outputs could not be written here.
     undelivered: u64,
     conflicts: Vec<Conflict>,
@@ -28,35 +31,32 @@ pub(crate) struct Misplaced {
 }
 
 impl Misplaced {
-    pub(super) async fn read(directory: &BatchDir, has_kept_files: bool, conflicts: Vec<Conflict>) -> Self {
-        let mut kept = LeftoverTotals::default();
+    pub(super) async fn read(
+        directory: &BatchDir,
+        cluster: &Cluster,
+        has_kept_files: bool,
+        conflicts: Vec<Conflict>,
+    ) -> Self {
+        let mut leftovers = Leftovers::default();
         if has_kept_files {
             // A journal that cannot be written is reported as the batch's failure.
             let _ = directory.journal().commit().await;
-            kept = Leftovers::read(directory.path()).map(|leftovers| leftovers.totals()).unwrap_or_default();
+            leftovers = Leftovers::read(directory.path()).unwrap_or_default();
         }
+        let pods: BTreeSet<&str> =
+            cluster.hosts.iter().filter(|host| host.pod().is_some()).map(|host| host.name.as_str()).collect();
+        let kept = leftovers.totals(|host| !pods.contains(host));
+        let deleted = leftovers.totals(|host| pods.contains(host));
         let undelivered = std::fs::read_dir(directory.path().join(UNDELIVERED)).map_or(0, Iterator::count) as u64;
         let (backups, mut paths) = (directory.path().join(REPLACED), BTreeSet::new());
         let _ = archive::list(&backups, b"", &mut paths);
         let paths = paths.into_iter().filter(|path| backups.join(OsStr::from_bytes(path)).is_file()).collect();
-        Self { kept, undelivered, conflicts, replaced: (backups, paths) }
+        Self { kept, deleted, undelivered, conflicts, replaced: (backups, paths) }
     }
 
     /// Describes what `fetch`, a command line, would download.
     pub(super) fn kept_lines(&self, fetch: &str) -> Option<String> {
-        let LeftoverTotals { tasks, files, bytes, hosts, example } = &self.kept;
-        let mut lines = Vec::new();
-        if *tasks > 0 {
-            let hosts = if hosts.len() > 3 {
-                counted(hosts.len() as u64, "host")
-            } else {
-                Vec::from_iter(hosts.iter().cloned()).join(", ")
-            };
-            let (such_as, example) = (if *files == 1 { ":" } else { ", such as" }, printable(example));
-            let (files, bytes, tasks, hosts) =
-                (counted(*files, "file"), human_size(*bytes), counted(*tasks, "task"), printable(&hosts));
-            lines.push(format!("titan: kept {files} ({bytes}) of {tasks} on {hosts}{such_as} {example}"));
-        }
+        let mut lines = Vec::from_iter(describe(&self.kept).map(|files| format!("titan: kept {files}")));
         if self.undelivered > 0 {
             lines.push(format!(
                 "titan: kept the outputs of {} in the batch directory",
@@ -64,6 +64,11 @@ impl Misplaced {
             ));
         }
         (!lines.is_empty()).then(|| format!("{}\n  download with: {fetch}", lines.join("\n")))
+    }
+
+    pub(super) fn deleted_lines(&self) -> Option<String> {
+        let hint = "files are deleted with their pod; declare them with -o or --checkpoint, or write them to a volume";
+        describe(&self.deleted).map(|files| format!("titan: did not download {files}\n  hint: {hint}"))
     }
 
     pub(super) fn replaced_line(&self) -> Option<String> {
@@ -95,4 +100,16 @@ impl Misplaced {
         let conflict = |Conflict { task, path, saved_as, .. }: &Conflict| json!({ "job": task.job.0, "task": task.index, "path": path.to_string_lossy(), "saved_as": saved_as.to_string_lossy() });
         self.conflicts.iter().map(conflict).collect()
     }
+}
+
+/// Returns `None` if there are no files.
+fn describe(LeftoverTotals { tasks, files, bytes, hosts, example }: &LeftoverTotals) -> Option<String> {
+    let hosts = match hosts.len() {
+        0 => return None,
+        1..=3 => printable(&Vec::from_iter(hosts.iter().cloned()).join(", ")),
+        count => counted(count as u64, "host"),
+    };
+    let (such_as, example) = (if *files == 1 { ":" } else { ", such as" }, printable(example));
+    let (files, bytes, tasks) = (counted(*files, "file"), human_size(*bytes), counted(*tasks, "task"));
+    Some(format!("{files} ({bytes}) of {tasks} on {hosts}{such_as} {example}"))
 }

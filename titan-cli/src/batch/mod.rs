@@ -147,9 +147,9 @@ impl<'a> Running<'a> {
         {
             return outcome;
         }
-        let misplaced =
-            Misplaced::read(directory, had_kept_files || ended.has_kept_files, std::mem::take(&mut ended.conflicts))
-                .await;
+        let (has_kept_files, conflicts) =
+            (had_kept_files || ended.has_kept_files, std::mem::take(&mut ended.conflicts));
+        let misplaced = Misplaced::read(directory, &self.batch.cluster, has_kept_files, conflicts).await;
         let judged = Judged::of(&self, (is_new, smaller_tasks), &ended, &progress);
         judged.note(&self, &ended)?;
         let code = judged.conclude(&self, &ended, &misplaced, &progress);

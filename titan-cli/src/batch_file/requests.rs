@@ -30,7 +30,7 @@ impl KnownHost {
     fn of(host: &Host, share: u64) -> Self {
         let is_here = host.reach == Reach::Local;
         let cores = if is_here { titan_agent::machine::cores() } else { u32::MAX };
-        let memory_bytes = host.memory.unwrap_or(u64::MAX);
+        let memory_bytes = host.memory.into_iter().chain(host.pod_memory_bytes()).min().unwrap_or(u64::MAX);
         let target = if is_here { titan_agent::machine::target() } else { String::new() };
         let slots = match host.slots {
             Slots::Exactly(slots) => slots,

@@ -124,7 +124,7 @@ fn remove_batches(store: &Store, removes: bool) -> Vec<Gone> {
             .state
             .word();
         let bytes = size_of(&batch.path);
-        let kept = Leftovers::read(&batch.path).map(|leftovers| leftovers.totals().files).unwrap_or(0);
+        let kept = Leftovers::read(&batch.path).map(|leftovers| leftovers.totals(|_| true).files).unwrap_or(0);
         if kept > 0 && !batch.path.join(FETCHED).exists() {
             let (id, files, outcome) =
                 (&batch.id, counted(kept, "file"), if removes { "can no longer" } else { "could no longer" });
@@ -169,8 +169,8 @@ fn object(batches: &[Gone], hosts: &[Caches], is_dry: bool) -> Value {
     };
     let host = |(host, kept): &Caches| match kept {
         Ok(Left { caches, pods }) => {
-            let folders = caches.iter().map(|(path, bytes)| json!({ "path": path, "bytes": bytes }));
-            json!({ "host": host, "caches": folders.collect::<Vec<_>>(), "pods": pods, "reason": null })
+            let caches = caches.iter().map(|(path, bytes)| json!({ "path": path, "bytes": bytes }));
+            json!({ "host": host, "caches": caches.collect::<Vec<_>>(), "pods": pods, "reason": null })
         }
         Err(error) => json!({ "host": host, "caches": [], "pods": [], "reason": error.reason }),
     };

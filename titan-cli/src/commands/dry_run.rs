@@ -27,6 +27,7 @@ pub(super) fn show_place(batch: &Batch) {
     to_stderr(&format!("titan: {}", batch.place.as_deref().unwrap_or(crate::host_selection::DEFAULT)));
     for host in &batch.cluster.hosts {
         let slots = match host.slots {
+            _ if host.allocated_cores().is_some() => counted(host.guessed_slots().into(), "slot"),
             Slots::Cores => "one slot per core".to_owned(),
             Slots::Exactly(slots) => counted(slots.into(), "slot"),
             Slots::Jobs(jobs) => format!("slots: {jobs}"),

@@ -21,6 +21,7 @@ use titan_config::cluster::{Cluster, Host, Reach};
 use titan_config::text::{columns, printable};
 use titan_config::units::{human_duration, human_size};
 use titan_control::client::{Survey, survey};
+use titan_engine::launch::allocation::{AllocationTerms, Allocator};
 use titan_engine::launch::bootstrap::{self, Requirements};
 use titan_engine::launch::gate::jittered;
 use titan_engine::launch::prompt::Deadline;
@@ -208,6 +209,9 @@ async fn probe(host: &Host, launcher: &dyn Launcher, launching: &Launching) -> R
     } else {
         launching.binaries.require(host.agent.as_deref(), facts.get("uname").map_or("", String::as_str)).await?;
     }
+    if let Some(terms) = launcher.allocator().and_then(Allocator::terms) {
+        limit_to_allocation(&mut facts, &terms);
+    }
     let round_trip = round_trip(&mut shell).await?;
     Ok(Seen { login: shell.login, round_trip, facts, is_local: host.reach == Reach::Local })
 }
@@ -218,6 +222,15 @@ fn add_local_facts(facts: &mut BTreeMap<String, String>) {
     let known = [("cores", machine::cores().to_string()), ("memory_kib", (machine::memory_bytes() >> 10).to_string())];
     for (name, value) in known.into_iter().chain(load) {
         facts.entry(name.to_owned()).or_insert(value);
+    }
+}
+
+/// The probe sees the whole node, of which tasks may use only what is allocated.
+fn limit_to_allocation(facts: &mut BTreeMap<String, String>, terms: &AllocationTerms) {
+    let limits = [("cores", terms.cores.map(u64::from)), ("memory_kib", terms.memory_bytes.map(|bytes| bytes >> 10))];
+    for (name, limit) in limits.into_iter().filter_map(|(name, limit)| Some((name, limit?))) {
+        let of_node = facts.get(name).and_then(|value| value.parse().ok());
+        facts.insert(name.to_owned(), limit.min(of_node.unwrap_or(limit)).to_string());
     }
 }
 

@@ -226,9 +226,9 @@ impl HostSelection {
             hosts.extend(slurm::nodes(asked.as_deref(), options.jobs)?);
         }
         if let Some(settings) = &options.kubernetes {
-            let Surroundings { current_dir, home, .. } = surroundings;
-            hosts.extend(kubernetes::pods(settings, options.jobs, current_dir, home.as_deref())?);
+            hosts.extend(kubernetes::pods(settings, options.jobs, surroundings, needs_host)?);
         }
+        kubernetes::check_templates(&hosts)?;
         let mut names = HashSet::new();
         if let Some(twice) = hosts.iter().find(|host| !names.insert(&host.name)) {
             let problem = format!("two hosts are named '{}'", printable(&twice.name));

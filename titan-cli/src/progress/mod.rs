@@ -22,7 +22,7 @@ mod screen;
 pub(crate) mod summary;
 mod watched;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -80,6 +80,8 @@ pub(crate) struct Progress {
     /// The task whose failed try was told last.
     last_failed: Option<TaskId>,
     told: BTreeSet<Once>,
+    /// The pool of each host that is allocated on demand, by name.
+    pools: BTreeMap<String, String>,
     /// Folder to which the batch's state is written, and the time of the next write.
     directory: PathBuf,
     next_live: Instant,
@@ -103,6 +105,8 @@ enum Once {
     Remark(String),
     /// The connection to a host is gone. That is told again if it was back meanwhile.
     Away(HostId),
+    /// A host of this pool is given up for this reason. The others usually fail alike.
+    PoolDown(String, String),
     /// A task has left something running.
     Left,
     /// No manager replica can be reached. That is reported again if one was reached meanwhile.
@@ -144,6 +148,7 @@ impl Progress {
             told_failures: 0,
             last_failed: None,
             told: BTreeSet::new(),
+            pools: batch.cluster.hosts.iter().filter_map(|host| Some((host.name.clone(), host.pool()?.name))).collect(),
             directory: directory.to_owned(),
             next_live: Instant::now() + LIVE_SPAN,
             room,
@@ -187,10 +192,14 @@ impl Progress {
         let with_hint = |hint: &Option<String>| hint.as_ref().map(|hint| format!(" ({hint})")).unwrap_or_default();
         match note {
             Notification::Down { host, error } => {
-                Some(format!("{}: {}{}", name(host), error.reason, with_hint(&error.hint)))
+                let is_new = |pool: &String| self.told.insert(Once::PoolDown(pool.clone(), error.reason.clone()));
+                let is_shown = self.pools.get(self.tally.name(*host)).is_none_or(is_new);
+                is_shown.then(|| format!("{}: {}{}", name(host), error.reason, with_hint(&error.hint)))
             }
             Notification::Lost { host, reason } => {
-                Some(format!("{}: worker lost: {}; restarting the agent", name(host), printable(reason)))
+                let is_allocated = self.pools.contains_key(self.tally.name(*host));
+                let next = if is_allocated { "replacing it if tasks need it" } else { "restarting the agent" };
+                Some(format!("{}: worker lost: {}; {next}", name(host), printable(reason)))
             }
             Notification::Away { host, reason } => {
                 self.told.insert(Once::Away(*host));

@@ -70,6 +70,11 @@ impl Pod {
 
     /// Parses `[IMAGE,]KEY=VALUE,…`. The error describes the problem and how to fix it.
     pub fn parse(text: &str) -> Result<Self, String> {
+        Self::parse_partial(text)?.checked()
+    }
+
+    /// Like [`Pod::parse`], but accepts settings that are enough to find pods and not to create one.
+    pub fn parse_partial(text: &str) -> Result<Self, String> {
         let mut pod = Self::new();
         for (index, item) in text.split(',').map(str::trim).enumerate() {
             let (key, value) = match item.split_once('=') {
@@ -79,7 +84,7 @@ impl Pod {
             };
             pod.set(key, value).map_err(|problem| format!("{}={}: {problem}", shorten(key), shorten(value)))?;
         }
-        pod.checked()
+        Ok(pod)
     }
 
     /// Reads the host key `kubernetes`: a table, or a string as for [`Pod::parse`].

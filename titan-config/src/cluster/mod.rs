@@ -212,8 +212,7 @@ impl Host {
     pub fn guessed_slots(&self) -> u32 {
         let cores = match &self.reach {
             Reach::Local => titan_agent::machine::cores(),
-            Reach::Slurm(node) => node.cores.unwrap_or(GUESSED_CORES),
-            _ => self.pod().map_or(GUESSED_CORES, |pod| (pod.millicpus.unwrap_or(0) / 1_000).max(1)),
+            _ => self.allocated_cores().unwrap_or(if self.pod().is_some() { 1 } else { GUESSED_CORES }),
         };
         self.slots.resolve(cores)
     }

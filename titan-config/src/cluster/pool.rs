@@ -46,6 +46,20 @@ impl Host {
         serde_json::from_str(self.env.get(POD)?).ok()
     }
 
+    /// Returns the number of cores that Titan requests from Slurm or Kubernetes, if it knows the request.
+    pub fn allocated_cores(&self) -> Option<u32> {
+        if let Reach::Slurm(node) = &self.reach {
+            return node.cores;
+        }
+        let pod = self.pod().filter(|pod| pod.template.is_none() || pod.millicpus.is_some())?;
+        Some((pod.millicpus.unwrap_or(0) / 1_000).max(1))
+    }
+
+    /// Returns the memory that Titan requests for this host's pod, if it requests any.
+    pub fn pod_memory_bytes(&self) -> Option<u64> {
+        self.pod()?.memory_bytes.filter(|bytes| *bytes > 0)
+    }
+
     /// Returns the variables that tasks get.
     pub fn task_env(&self) -> BTreeMap<String, String> {
         let mut env = self.env.clone();

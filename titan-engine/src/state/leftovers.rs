@@ -65,9 +65,10 @@ impl Leftovers {
         self.completed.get(&task).is_some_and(|counted| *counted != Some(attempt))
     }
 
-    /// Adds up the files of all attempts that are not superseded.
-    pub fn totals(&self) -> LeftoverTotals {
-        let current = || self.reports.iter().filter(|(_, kept)| !self.is_superseded(kept.task, kept.attempt));
+    /// Adds up the files of all attempts that are not superseded, on the hosts with a selected name.
+    pub fn totals(&self, is_selected: impl Fn(&str) -> bool) -> LeftoverTotals {
+        let reports = self.reports.iter().filter(|(host, _)| is_selected(host));
+        let current = || reports.clone().filter(|(_, kept)| !self.is_superseded(kept.task, kept.attempt));
         let largest = current().min_by_key(|(_, kept)| (std::cmp::Reverse(kept.bytes), kept.task));
         LeftoverTotals {
             tasks: current().map(|(_, kept)| kept.task).collect::<BTreeSet<_>>().len() as u64,

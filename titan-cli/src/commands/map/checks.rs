@@ -9,6 +9,7 @@ use crate::exit::{self, Failure};
 use crate::output::results;
 use titan_config::cluster::{Cluster, Reach};
 use titan_config::text::{counted, printable};
+use titan_config::units::human_size;
 use titan_engine::batch::job::Variable;
 use titan_engine::batch::{Batch, Job};
 use titan_engine::launch::child::is_program;
@@ -108,4 +109,14 @@ pub(super) fn gpus(cluster: &Cluster, job: &Job) -> Result<(), Failure> {
     };
     let problem = format!("each task needs {}, but the {settings} request fewer", counted(wanted.into(), "GPU"));
     Err(Failure::hinted(exit::USAGE, problem, format!("add {request} to the {settings}")))
+}
+
+/// Refuses a request for memory if all hosts are pods that would be created with too little.
+pub(super) fn memory(cluster: &Cluster, job: &Job) -> Result<(), Failure> {
+    let wanted_bytes = job.request.memory_bytes;
+    let largest = cluster.hosts.iter().map(|host| host.pod_memory_bytes().unwrap_or(u64::MAX)).max();
+    let Some(largest) = largest.filter(|bytes| *bytes < wanted_bytes) else { return Ok(()) };
+    let problem =
+        format!("each task needs {} of memory, but a pod has {}", human_size(wanted_bytes), human_size(largest));
+    Err(Failure::hinted(exit::USAGE, problem, "raise 'memory' in the Kubernetes settings, or lower --memory"))
 }

@@ -185,6 +185,7 @@ fn check(args: &MapArgs, batch: &Batch, tasks: &mut Tasks) -> Result<(), Failure
     let command: Vec<Vec<u8>> = command.iter().map(Word::shown).collect();
     checks::function(&batch.cluster, &command, &job.env)?;
     checks::gpus(&batch.cluster, job)?;
+    checks::memory(&batch.cluster, job)?;
     if checks_files {
         staged::check(batch, job, &command, first.as_ref())?;
     }

@@ -136,11 +136,12 @@ pub(super) fn state(pod: &Value) -> JobState {
     let containers = items(&status["initContainerStatuses"]).chain(items(&status["containerStatuses"]));
     let mut waiting = containers.map(|container| &container["state"]["waiting"]);
     if let Some(waiting) = waiting.find(|waiting| STUCK.contains(&text(&waiting["reason"]))) {
-        let is_image = text(&waiting["reason"]).contains("Image");
-        let hint = if is_image {
-            "check the image's name and the template's imagePullSecrets"
-        } else {
-            "check the pod template"
+        let is_bare_word = !text(&container["image"]).contains([':', '/', '@']);
+        let hint = match text(&waiting["reason"]).contains("Image") {
+            // Without its value, the option takes the command for the image.
+            true if is_bare_word => "the image comes before the command, as in: --kubernetes python:3.13 COMMAND",
+            true => "check the image's name and the template's imagePullSecrets",
+            false => "check the pod template",
         };
         return stuck(describe(waiting).unwrap_or_default(), hint);
     }
@@ -234,6 +235,17 @@ mod tests {
         assert!(matches!(pod(json!({ "running": {} })), JobState::Ending(_)));
         let ended = pod(json!({ "terminated": { "reason": "Error" } }));
         assert!(matches!(ended, JobState::Ended(reason) if reason == "pod p has stopped (EvictionByEvictionAPI)"));
+    }
+
+    #[test]
+    fn an_image_that_looks_like_a_command_gets_a_hint_about_the_option() {
+        let hint = |image: &str| {
+            let status = json!({ "containerStatuses": [{ "state": { "waiting": { "reason": "ErrImagePull" } } }] });
+            let state = state(&json!({ "spec": { "containers": [{ "image": image }] }, "status": status }));
+            let JobState::Stuck(error) = state else { panic!("{state:?}") };
+            error.hint.unwrap()
+        };
+        assert!(hint("echo").contains("before the command") && hint("lab/tools:1").contains("imagePullSecrets"));
     }
 
     #[test]

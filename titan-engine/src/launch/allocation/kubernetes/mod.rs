@@ -103,6 +103,15 @@ impl Kubernetes {
         Ok(list.get_mut("items").and_then(Value::as_array_mut).map(std::mem::take).unwrap_or_default())
     }
 
+    /// Kubernetes lists a namespace that does not exist as empty. The check is skipped for users who may not read it.
+    async fn check_namespace(&self, launching: &Launching) -> Result<(), LaunchError> {
+        let Some(namespace) = self.namespace(launching).await? else { return Ok(()) };
+        match self.request(launching, None, &["get", "namespace", namespace], "").await {
+            Err(error) if error.reason.contains("(NotFound)") => Err(error),
+            _ => Ok(()),
+        }
+    }
+
     fn worker_label(&self, launching: &Launching) -> String {
         digest(&format!("{} {}", launching.token, self.host))
     }
@@ -169,6 +178,9 @@ pub async fn clean(host: &Host, launching: &Launching, deletes: bool) -> Result<
         !is_in_use && (has_stopped || metadata["labels"][OWNER_LABEL] == owner())
     };
     let pods = kubernetes.list(launching, MANAGED_BY).await?;
+    if pods.is_empty() {
+        kubernetes.check_namespace(launching).await?;
+    }
     let jobs: Vec<Job> = pods.iter().filter(is_left).map(|pod| kubernetes.job(pod)).collect();
     let names: Vec<String> = jobs.iter().map(|job| job.id.clone()).collect();
     if let Some(delete) = jobs.first().and_then(|job| job.cancel.as_ref()).filter(|_| deletes) {
