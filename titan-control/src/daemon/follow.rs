@@ -24,8 +24,7 @@ pub(super) async fn stream(daemon: &Daemon, from: u64, stream: Stream) -> io::Re
     let (mut reader, writer) = split(stream);
     let writer = Mutex::new(writer);
     tokio::select! {
-        sent = send_records(daemon, from, &writer) => sent,
-        sent = send_notifications(daemon, &writer) => sent,
+        sent = send_events(daemon, from, &writer) => sent,
         sent = send_status(daemon, &writer) => sent,
         _ = reader.read_u8() => Ok(()),
     }
@@ -35,35 +34,45 @@ async fn send(to: &Mutex<impl AsyncWrite + Unpin>, item: &Followed) -> io::Resul
     wire::send(&mut *to.lock().await, item).await
 }
 
-async fn send_records(daemon: &Daemon, mut position: u64, to: &Mutex<impl AsyncWrite + Unpin>) -> io::Result<()> {
+/// Sends each notification before the records that were committed after it: a client stops reading at the batch's end.
+async fn send_events(daemon: &Daemon, mut position: u64, to: &Mutex<impl AsyncWrite + Unpin>) -> io::Result<()> {
     let raft = daemon.raft()?;
-    let mut state = raft.state();
-    loop {
-        let records = raft.read(position, READ_BYTES)?;
-        if records.is_empty() {
-            send(to, &Followed::UpToDate).await?;
-            state.wait_for(|state| state.committed > position).await.map_err(io::Error::other)?;
-        }
-        for record in records {
-            send(to, &Followed::Record { body: record.body()?, header: record.header }).await?;
-            position += 1;
-        }
-    }
-}
-
-async fn send_notifications(daemon: &Daemon, to: &Mutex<impl AsyncWrite + Unpin>) -> io::Result<()> {
-    let mut notifications = daemon.notifications.subscribe();
+    let (mut state, mut notifications) = (raft.state(), daemon.notifications.subscribe());
     let host_states: Vec<Vec<u8>> =
         lock(&daemon.leading).iter().flat_map(|it| it.host_states.values().cloned()).collect();
     for notification in host_states {
         send(to, &Followed::Notification(notification)).await?;
     }
+    let forward = async |received| match received {
+        Ok(notification) => send(to, &Followed::Notification(notification)).await,
+        // Everything that matters is also in the log.
+        Err(RecvError::Lagged(_)) => Ok(()),
+        Err(RecvError::Closed) => Err(io::ErrorKind::BrokenPipe.into()),
+    };
     loop {
-        match notifications.recv().await {
-            Ok(notification) => send(to, &Followed::Notification(notification)).await?,
-            // Everything that matters is also in the log.
-            Err(RecvError::Lagged(_)) => {}
-            Err(RecvError::Closed) => return Ok(()),
+        let records = raft.read(position, READ_BYTES)?;
+        if records.is_empty() {
+            send(to, &Followed::UpToDate).await?;
+            loop {
+                let received = tokio::select! {
+                    committed = state.wait_for(|state| state.committed > position) => {
+                        committed.map_err(io::Error::other)?;
+                        break;
+                    }
+                    received = notifications.recv() => received,
+                };
+                forward(received).await?;
+            }
+        }
+        for record in records {
+            for _ in 0..notifications.len() {
+                if notifications.is_empty() {
+                    break;
+                }
+                forward(notifications.recv().await).await?;
+            }
+            send(to, &Followed::Record { body: record.body()?, header: record.header }).await?;
+            position += 1;
         }
     }
 }

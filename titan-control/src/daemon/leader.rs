@@ -51,6 +51,8 @@ pub(super) struct Leading {
     pub(super) live: Option<Live>,
     /// The last notification about each host's state, for clients that connect later.
     pub(super) host_states: BTreeMap<HostId, Vec<u8>>,
+    /// The reason for each host that was given up, by name. The log does not have it.
+    given_up: BTreeMap<String, String>,
 }
 
 pub(super) async fn run(daemon: &Arc<Daemon>) -> Infallible {
@@ -62,8 +64,8 @@ pub(super) async fn run(daemon: &Arc<Daemon>) -> Infallible {
         // The threads of an earlier term may still be writing to their own directory.
         let work = daemon.directory.work().join(raft.state().borrow().term.to_string());
         let (requester, requests) = Requester::channel();
-        *lock(&daemon.leading) =
-            Some(Leading { requester, work: work.clone(), live: None, host_states: BTreeMap::new() });
+        let (host_states, given_up) = Default::default();
+        *lock(&daemon.leading) = Some(Leading { requester, work: work.clone(), live: None, host_states, given_up });
         tokio::select! {
             biased;
             reason = leadership.lost() => tracing::info!(%reason, "no longer the leader"),
@@ -121,9 +123,12 @@ async fn lead(
     }
     let mut history = History::default();
     recovery::replay(&daemon.directory.base(), raft, |entry| history.add(entry))?;
-    let status = history.status();
+    let mut status = history.status();
     drop(history);
-    lock(&daemon.leading).iter_mut().for_each(|leading| leading.live = Some(status.clone()));
+    if let Some(leading) = &mut *lock(&daemon.leading) {
+        status.workers.iter_mut().for_each(|worker| worker.reason = leading.given_up.remove(&worker.host));
+        leading.live = Some(status);
+    }
     sleep(RETENTION).await;
     daemon.remove_all().await.map(drop)
 }
@@ -206,7 +211,12 @@ impl Observer for Publisher<'_> {
         };
         if let Some((host, event, reason)) = host_state {
             tracing::info!(host = self.tally.name(host), reason, "{event}");
-            lock(&self.daemon.leading).iter_mut().for_each(|leading| drop(leading.host_states.insert(host, encode())));
+            if let Some(leading) = &mut *lock(&self.daemon.leading) {
+                leading.host_states.insert(host, encode());
+                if let Notification::Down { error, .. } = notification {
+                    leading.given_up.insert(self.tally.name(host).to_owned(), error.reason.clone());
+                }
+            }
         }
         if self.daemon.notifications.receiver_count() > 0 {
             let _ = self.daemon.notifications.send(encode());
