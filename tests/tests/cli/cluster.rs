@@ -283,3 +283,11 @@ fn kubernetes_settings_that_cannot_work_are_refused_before_a_pod_is_created() {
     }
     desk.run("map --dry-run --kubernetes box,cpus=4 -j 50% echo ::: 1").expect(0).says("kubernetes: 2 slots, a ");
 }
+
+#[test]
+fn unquoted_slurm_options_get_a_hint_about_quotes() {
+    let desk = Desk::new();
+    for options in ["-p batch -c 2", "-c 2", "--partition batch"] {
+        desk.run(&format!("map --dry-run --slurm {options} echo ::: 1")).expect(2).says("quote all options together");
+    }
+}

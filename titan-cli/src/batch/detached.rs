@@ -11,8 +11,8 @@ use titan_engine::state::Stored;
 use titan_engine::state::detached::Detached;
 use titan_engine::state::specification::refuse;
 
-use super::Running;
 use super::judge::to_batch;
+use super::{Running, first_requests};
 use crate::exit::{self, Failure};
 use crate::progress::Progress;
 use crate::{signals, tell};
@@ -42,7 +42,15 @@ pub(super) async fn start(
     }
     let handover = prepared?;
     progress.clear();
-    commit(handover, &stored, running.batch.printing.is_quiet).await
+    let detached = commit(handover, &stored).await?;
+    tokio::select! {
+        checked = first_requests::check(&client, &detached, &running.batch.cluster) => checked?,
+        _ = endings.next() => {}
+    }
+    if !running.batch.printing.is_quiet {
+        announce(&detached, &stored);
+    }
+    Ok(exit::SUCCESS)
 }
 
 /// Names a host that the detached batch cannot use.
@@ -55,26 +63,28 @@ pub(crate) fn report_left_out(batch: &Batch, report: &mut dyn FnMut(&str)) {
     }
 }
 
-/// Commits a handover, and shows how to reach the batch.
-pub(crate) async fn commit(handover: Handover, batch: &Stored, is_quiet: bool) -> Result<u8, Failure> {
+/// Commits a handover, and prints the batch's ID.
+pub(crate) async fn commit(handover: Handover, batch: &Stored) -> Result<Detached, Failure> {
     let detached = handover.commit(&mut |line| tell::to_stderr(&format!("titan: {line}"))).await?;
     tell::print(format!("{}\n", batch.id))?;
-    if !is_quiet {
-        let names: Vec<String> = detached.replica_names().iter().map(|name| printable(name)).collect();
-        let managers = match &names[..] {
-            [first @ .., last] if !first.is_empty() => format!("{} and {last}", first.join(", ")),
-            _ => names.concat(),
-        };
-        tell::to_stderr(&format!(
-            "titan: batch {} is detached, managed by {managers}\n  download results:  {}\n  show progress:     {}\n  \
-             cancel:            {}",
-            batch.id,
-            batch.command("attach"),
-            batch.command("status"),
-            batch.command("cancel"),
-        ));
-    }
-    Ok(exit::SUCCESS)
+    Ok(detached)
+}
+
+/// Shows how to reach a batch that has been detached.
+pub(crate) fn announce(detached: &Detached, batch: &Stored) {
+    let names: Vec<String> = detached.replica_names().iter().map(|name| printable(name)).collect();
+    let managers = match &names[..] {
+        [first @ .., last] if !first.is_empty() => format!("{} and {last}", first.join(", ")),
+        _ => names.concat(),
+    };
+    tell::to_stderr(&format!(
+        "titan: batch {} is detached, managed by {managers}\n  download results:  {}\n  show progress:     {}\n  \
+         cancel:            {}",
+        batch.id,
+        batch.command("attach"),
+        batch.command("status"),
+        batch.command("cancel"),
+    ));
 }
 
 /// Returns the exit code of a process whose batch was detached: a script must not continue with partial results.

@@ -118,6 +118,14 @@ impl Judged {
             });
             progress.tell(&format!("error: some tasks were not run: {problem}\n  hint: {remedy}"));
         }
+        if !ended.unreleased.is_empty() {
+            progress.tell(&format!(
+                "titan: warning: cannot confirm that these jobs or pods were cancelled: {}\n  \
+                 they exit when the lease expires; to cancel them and the batch sooner, run: {}",
+                ended.unreleased.join(", "),
+                to_batch(running, "cancel")
+            ));
+        }
         misplaced.conflict_lines(&progress.names).iter().for_each(|line| progress.tell(line));
         misplaced.replaced_line().iter().for_each(|line| progress.say(line));
         misplaced.deleted_lines().iter().for_each(|lines| progress.say(lines));

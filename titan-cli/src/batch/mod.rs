@@ -4,12 +4,13 @@
 //! # Layout
 //! - this file: from a batch to its exit code.
 //! - [`begin`]: creates a new batch's directory.
-//! - [`detached`]: detaches a batch, and finishes a download.
+//! - [`detached`]: detaches a batch, and finishes a download. [`first_requests`]: checks its Slurm requests.
 //! - [`inputs`]: the snapshot of the inputs.
 //! - [`judge`]: the exit code and the final messages. [`leftovers`]: those about kept files and conflicts.
 
 pub(crate) mod begin;
 pub(crate) mod detached;
+mod first_requests;
 pub(crate) mod inputs;
 mod judge;
 mod leftovers;

@@ -56,6 +56,9 @@ const MAX_WAIT: Duration = Duration::from_secs(120);
 pub(super) fn run(args: &CancelArgs) -> Result<u8, Failure> {
     let store = Store::existing(args.state.batch_dir.as_deref())?;
     let batch = store.named(&args.batch)?;
+    if EndMark::read(&batch.path).is_some() && Detached::of(&batch.path).is_none() {
+        release_allocations(&store, &batch);
+    }
     let end = titan_engine::runtime::block_on(cancel_running(&batch))?;
     let end = match end.or_else(|| EndMark::read(&batch.path)) {
         Some(end) => end,
@@ -169,6 +172,20 @@ fn cancel_interrupted(store: &Store, batch: &Stored) -> Result<EndMark, Failure>
     Ok(EndMark { state: conclusion.state, verdict, exit_code: conclusion.exit_code, at_ms: now_ms() })
 }
 
+/// Cancels the jobs and pods of a finished batch, whose scheduler may have been unreachable at its end.
+fn release_allocations(store: &Store, batch: &Stored) {
+    let is_requested = |host: &Host| host.pool().is_some_and(|pool| pool.idle.is_some());
+    let specification = batch.specification(&legacy_format::convert_hosts);
+    if specification.is_ok_and(|it| it.batch.cluster.hosts.iter().any(is_requested))
+        && let Ok(mut opened) = store.open(batch, &legacy_format::convert_hosts)
+    {
+        opened.specification.batch.cluster.hosts.retain(is_requested);
+        if let Err(failure) = stop_agents(batch, &opened) {
+            crate::tell::to_stderr(&failure.message.unwrap_or_default());
+        }
+    }
+}
+
 /// Ends agents that are still alive on hosts that can be reached. On other hosts they end with their lease.
 fn stop_agents(batch: &Stored, Opened { directory, specification, past }: &Opened) -> Result<(), Failure> {
     let cluster = &specification.batch.cluster;
@@ -189,11 +206,19 @@ fn stop_agents(batch: &Stored, Opened { directory, specification, past }: &Opene
     };
     let told =
         titan_engine::runtime::block_on(async { Ok::<_, Failure>(on_each_host(cluster, &launching, act).await) })?;
-    let unreached = told.into_iter().filter(|(_, told)| told.is_err()).map(|(name, _)| printable(&name));
-    let unreached = unreached.collect::<Vec<_>>().join(", ");
-    if !unreached.is_empty() {
+    let unreached: Vec<&Host> =
+        cluster.hosts.iter().zip(told).filter(|(_, (_, told))| told.is_err()).map(|(host, _)| host).collect();
+    let mut names: Vec<String> =
+        unreached.iter().map(|host| printable(&host.pool().map_or_else(|| host.name.clone(), |it| it.name))).collect();
+    names.dedup();
+    if !names.is_empty() {
+        let retry = match unreached.iter().any(|host| host.pool().is_some()) {
+            true => format!("\n  to cancel its jobs or pods sooner, run again: {}", batch.command("cancel")),
+            false => String::new(),
+        };
         crate::tell::to_stderr(&format!(
-            "titan: cannot reach {unreached}; any tasks still running there will stop when the lease expires"
+            "titan: cannot reach {}; any tasks still running there will stop when the lease expires{retry}",
+            names.join(", ")
         ));
     }
     Ok(())

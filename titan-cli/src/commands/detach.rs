@@ -66,7 +66,8 @@ pub(super) fn run(args: &DetachArgs) -> Result<u8, Failure> {
                 return Ok(signals::exit_code(ending));
             }
         };
-        detached::commit(handover, &batch, false).await
+        detached::announce(&detached::commit(handover, &batch).await?, &batch);
+        Ok(exit::SUCCESS)
     })
 }
 

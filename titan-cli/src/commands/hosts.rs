@@ -98,7 +98,7 @@ pub(super) fn run(args: &HostsArgs) -> Result<u8, Failure> {
 
 /// Looks at the hosts of a cluster that is already resolved, and prints the result.
 pub(super) fn look_and_print(cluster: &Cluster, json: bool, survey: Option<&Survey>) -> Result<u8, Failure> {
-    let looks = ask_each_host(cluster, "hosts", |host, launching| async move { look(&host, &launching).await })?;
+    let looks = probe_each_host(cluster)?;
     let usable = looks.iter().filter(|(_, seen)| seen.is_ok()).count();
     match json {
         true => {
@@ -119,6 +119,22 @@ pub(super) fn look_and_print(cluster: &Cluster, json: bool, survey: Option<&Surv
         0 => exit::NO_WORKERS,
         _ => exit::TASKS_FAILED,
     })
+}
+
+/// Probes all hosts. Of those that a pool requests alike, the first is allocated and stands for the others.
+fn probe_each_host(cluster: &Cluster) -> Result<Vec<Answer<Seen>>, Failure> {
+    let mut probed: Vec<Host> = Vec::new();
+    let mut index_of = |host: &Host| {
+        let is_alike = |last: &Host| host.pool().is_some() && (last.pool(), &last.reach) == (host.pool(), &host.reach);
+        if !probed.last().is_some_and(is_alike) {
+            probed.push(host.clone());
+        }
+        probed.len() - 1
+    };
+    let indices: Vec<usize> = cluster.hosts.iter().map(&mut index_of).collect();
+    let probed = Cluster { hosts: probed, ..cluster.clone() };
+    let answers = ask_each_host(&probed, "hosts", |host, launching| async move { look(&host, &launching).await })?;
+    Ok(cluster.hosts.iter().zip(indices).map(|(host, index)| (host.name.clone(), answers[index].1.clone())).collect())
 }
 
 /// Tells who would run a batch that is left to the hosts.

@@ -134,7 +134,10 @@ fn parse_local(text: &str) -> Result<u32, String> {
 
 /// Reads the value of `--slurm`. The error is a clause that follows the value after a colon.
 fn parse_slurm(text: &str) -> Result<String, String> {
-    Asked::parse(text).map(|_| text.to_owned())
+    Asked::parse(text).map(|_| text.to_owned()).map_err(|problem| match problem.strip_prefix(text) {
+        Some(" requires a value") => format!("{problem}; quote all options together, as in --slurm '-p batch -c 8'"),
+        _ => problem,
+    })
 }
 
 /// Everything beside the arguments that decides where a command runs.

@@ -31,7 +31,7 @@ const ALONE: [&str; 15] = [
     "--time",
 ];
 
-/// Short options of srun, joined with their value: `-c8`.
+/// Short options of srun, and none of titan's.
 const ALONE_AND_SHORT: [&str; 6] = ["-A", "-G", "-c", "-p", "-t", "-w"];
 
 /// Joins `--slurm` with the options of srun if these are its next word. Other words after it have nothing to do with it.
@@ -42,7 +42,7 @@ pub(crate) fn joined(words: impl Iterator<Item = OsString>) -> impl Iterator<Ite
         let is_asked = |next: &OsString| {
             let next = next.to_string_lossy();
             let name = next.split('=').next().unwrap_or_default();
-            let is_short = next.len() > 2 && ALONE_AND_SHORT.iter().any(|short| next.starts_with(short));
+            let is_short = ALONE_AND_SHORT.iter().any(|short| next.starts_with(short));
             next.starts_with('-') && (next.trim().contains(char::is_whitespace) || ALONE.contains(&name) || is_short)
         };
         match word == "--slurm" {

@@ -63,6 +63,9 @@ const SHELL: &str = "echo titan-allocated $SLURM_JOB_ID $SLURM_CPUS_ON_NODE $SLU
 /// Ends the job if `srun` was killed, which would leave it allocated but empty. Unlike `scancel`, this prints no error
 /// if `srun` is still there.
 const END_JOB: &str = "scontrol update JobId=$SLURM_JOB_ID TimeLimit=1 >/dev/null 2>&1";
+/// Common options that would take Titan's command for their missing value.
+const WITH_VALUE: [&str; 10] =
+    ["-A", "-C", "-p", "-q", "--account", "--constraint", "--mem", "--mem-per-cpu", "--partition", "--qos"];
 /// The spellings of "no time limit", besides zero.
 const UNLIMITED: [&str; 3] = ["-1", "INFINITE", "UNLIMITED"];
 
@@ -185,6 +188,11 @@ impl Asked {
                     // `hosts` divides the total among the nodes.
                     let option = if name.starts_with("--gpus-") { "--gpus-per-node" } else { "--gpus" };
                     asked.node.words.push(format!("{option}={text}"));
+                }
+                name if WITH_VALUE.contains(&name) => {
+                    let value = value()?;
+                    asked.node.words.push(word);
+                    asked.node.words.extend(joined.is_none().then_some(value));
                 }
                 "--gres" => {
                     let text = value()?;

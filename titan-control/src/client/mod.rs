@@ -114,6 +114,18 @@ impl Client {
         }
     }
 
+    /// Polls the status of a detached batch over one login per host, until it meets the condition.
+    pub async fn wait_for_status(&self, detached: &Detached, condition: impl Fn(&Live) -> bool) -> Result<Live, Error> {
+        let replicas = self.replicas(detached)?;
+        loop {
+            match replicas.status().await {
+                Ok(live) if condition(&live) => return Ok(live),
+                Err(problem @ Unavailable::Gone) => return Err(unavailable(detached, &problem)),
+                Ok(_) | Err(Unavailable::Unreachable(_)) => sleep(REMOTE_POLL_INTERVAL).await,
+            }
+        }
+    }
+
     /// Sends a request to the manager, and follows the batch if it moves meanwhile. `files` are inputs that the request needs.
     pub async fn request(&self, request: &Request, files: &BTreeSet<PathBuf>) -> Result<Delivery, Error> {
         loop {

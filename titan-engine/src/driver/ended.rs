@@ -36,6 +36,8 @@ pub struct Ended {
     pub is_open: bool,
     /// True if a host has reported that it keeps files.
     pub has_kept_files: bool,
+    /// IDs of the Slurm jobs and pods whose cancellation was not confirmed.
+    pub unreleased: Vec<String>,
     /// Outputs that were saved under other names.
     pub conflicts: Vec<Conflict>,
     /// Output files that were committed, if the batch succeeded.
@@ -57,6 +59,7 @@ impl Default for Ended {
             feed_error: None,
             is_open: false,
             has_kept_files: false,
+            unreleased: Vec::new(),
             conflicts: Vec::new(),
             files: Ok(Vec::new()),
         }

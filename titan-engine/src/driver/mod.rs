@@ -231,7 +231,11 @@ impl<'a> Driver<'a> {
         self.close_timeline();
         match exit {
             Exit::HandedOver(adopted) => self.leave(tasks, started, &adopted, endings).await,
-            exit => self.finish(tasks, matches!(exit, Exit::Aborted), endings).await,
+            exit => {
+                let ended = self.finish(tasks, matches!(exit, Exit::Aborted), endings).await;
+                let unreleased = started.iter().filter_map(|it| it.launcher.allocator()?.held()).collect();
+                Ended { unreleased, ..ended }
+            }
         }
     }
 

@@ -250,7 +250,10 @@ impl Tally {
                 self.host(*host).state = HostState::Queued;
                 self.host(*host).trouble = Some((reason.clone(), None));
             }
-            Notification::Unneeded { host } => self.host(*host).state = HostState::Unused,
+            Notification::Unneeded { host } => {
+                self.host(*host).state = HostState::Unused;
+                self.host(*host).trouble = None;
+            }
             Notification::Back { host } => self.host(*host).state = HostState::Healthy,
             Notification::Manager(report) => self.report(report),
             Notification::Missed(end) => {

@@ -58,6 +58,7 @@ fn images_and_files_from_slurm_nodes_and_a_workstation_equal_local_ones() {
         ["beta\tworker", "hpc-1\tworker job", "hpc-2\tworker job"].into()
     );
     assert!(titan(&scene, &["hosts"]).expect(0).text().contains("hpc-2"));
+    assert_eq!(slurm.administer("squeue --noheader --states=all --format=%j").matches("titan-hosts-").count(), 1);
     slurm.wait_for_no_jobs();
     titan(&scene, &["clean"]).expect(0);
     wait_for_no_agent(&slurm);
@@ -98,7 +99,7 @@ fn a_dropped_connection_costs_neither_jobs_nor_tasks() {
     running.wait_for_times(2, ": reconnected");
     assert_eq!(queue(), before);
     slurm.administer("touch /tmp/go");
-    running.wait().expect(0);
+    running.wait().expect(0).never_says("cannot confirm");
     assert_eq!(starts(&slurm), 3);
     slurm.wait_for_no_jobs();
 }
@@ -213,5 +214,37 @@ fn a_mistake_in_the_options_gets_slurms_reason() {
     let Some(scene) = scene(1, "slurm = '-p none -N 3'") else { return };
     let slurm = LoginNode::start(scene.rig.host("alpha"), 1);
     start(&scene, &[], 9).wait().expect(3).says("Invalid partition name specified");
+    let detached = start(&scene, &["--detach"], 9).wait().expect(3).says("hpc: ").says("Invalid partition name").text();
+    assert!(slurm.0.sshd_log().matches("Accepted ").count() <= 3, "polling must not log in each time");
+    assert!(titan(&scene, &["status", detached.trim()]).text().contains("Invalid partition name"));
+    titan(&scene, &["attach"]).expect(3).says("Invalid partition name").never_says("healthy");
+    assert!(slurm.jobs().is_empty());
+}
+
+#[test]
+fn detaching_reports_a_refused_pool_while_another_host_works() {
+    let Some(scene) = scene(2, "slurm = '-p none -N 3'\n[[host]]\nssh = 'beta'\nslots = 1") else { return };
+    let _slurm = LoginNode::start(scene.rig.host("alpha"), 1);
+    start(&scene, &["--detach"], 9).wait().expect(0).says_times(1, "Invalid partition name").says("is detached");
+    cancel(&scene);
+}
+
+#[test]
+fn jobs_that_cannot_be_cancelled_offline_are_named_and_a_later_cancel_removes_them() {
+    let Some(scene) = scene(1, "slurm = '-c 2 -N 2'") else { return };
+    let slurm = LoginNode::start(scene.rig.host("alpha"), 1);
+    let mut running = start(&scene, &[], 3);
+    running.wait_for_times(2, " started on ");
+    running.wait_for("pending in the Slurm queue");
+    slurm.0.stop_sshd();
+    slurm.0.end_sessions();
+    running.signal(Signal::INT);
+    running.wait().expect(130).says("cannot confirm that these jobs or pods were cancelled: ");
+    let status = titan(&scene, &["status", "--json"]).json();
+    let cancel = || titan(&scene, &["cancel", status[0]["batch"].as_str().unwrap()]).expect(0);
+    cancel().says("cannot reach hpc;").says("run again");
+    assert_eq!(slurm.jobs().len(), 2);
+    slurm.0.start_sshd();
+    cancel().never_says("cannot reach");
     assert!(slurm.jobs().is_empty());
 }

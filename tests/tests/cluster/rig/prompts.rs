@@ -9,6 +9,7 @@ use titan_tests::cli::terminal::Terminal;
 use titan_tests::program;
 use titan_tests::rig::{HostSpec, PASSWORD, wait_until};
 use titan_tests::scene::{CLEAN_SPAN, ClusterText, Scene, UNTIL_FINISH, picture};
+use titan_tests::slurm::LoginNode;
 
 /// A program in the foreground of a terminal on the laptop.
 struct Session {
@@ -79,6 +80,20 @@ fn each_host_of_a_detached_batch_prompts_once_and_in_turn() {
     session.log_in();
     assert_eq!(session.expect(0, "titan attach").matches("password: ").count(), 2);
     assert_eq!([connections(&scene, "n1"), connections(&scene, "n2")], [2, 2]);
+}
+
+#[test]
+fn a_login_node_prompts_once_for_all_of_its_jobs() {
+    let Some(scene) = (!LoginNode::is_skipped()).then(|| scene_of([password_host("alpha")])).flatten() else { return };
+    let slurm = LoginNode::start(scene.rig.host("alpha"), 2);
+    scene.write("cluster.toml", "[[host]]\nssh = 'alpha'\nslurm = '-c 1 -N 3'");
+    for (options, last) in [("--each-host", "task"), ("--detach", "titan attach")] {
+        let values = if options == "--detach" { &[":::", "one"][..] } else { &[] };
+        let mut session = Session::titan(&scene, &[&["map", options, "echo", "task"], values].concat());
+        session.log_in();
+        assert_eq!(session.expect(0, last).matches("password: ").count(), 1);
+        slurm.wait_for_no_jobs();
+    }
 }
 
 #[test]

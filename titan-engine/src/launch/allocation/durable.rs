@@ -277,6 +277,10 @@ impl<S: Scheduler> Allocator for Durable<S> {
         })
     }
 
+    fn held(&self) -> Option<String> {
+        self.current().filter(|job| job.cancel.is_some()).map(|job| job.id)
+    }
+
     fn hand_over(&self) {
         self.forget_current();
     }

@@ -54,6 +54,11 @@ pub trait Allocator: Send + Sync {
         Box::pin(async { None })
     }
 
+    /// Returns the ID of the job or pod that Titan holds, if it has to be cancelled.
+    fn held(&self) -> Option<String> {
+        None
+    }
+
     /// Leaves the allocation to the next manager.
     fn hand_over(&self) {}
 

@@ -158,7 +158,7 @@ pub(super) fn failure(program: &str, stderr: &str) -> LaunchError {
     let lines: Vec<&str> = reasons(stderr).collect();
     let reason = lines[lines.len().saturating_sub(MAX_LINES)..].join("; ");
     if reason.contains(&format!("{program}: not found")) {
-        let hint = "run Titan on a login node, or give the host an 'ssh' key that names one; check its PATH".to_owned();
+        let hint = "Slurm must be on the PATH of this machine, or of the login node that 'ssh' names beside 'slurm' in a cluster file".to_owned();
         return LaunchError::new(format!("cannot run {program}: not found"), Some(hint), LaunchErrorKind::Permanent);
     }
     let reason = if reason.is_empty() { format!("{program} exited") } else { reason };
