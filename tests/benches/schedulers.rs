@@ -64,7 +64,8 @@ fn first_task(kubernetes: &Kubernetes) -> f64 {
         let started_at = uptime(&fs::read_to_string("/proc/uptime").expect("this is Linux"));
         uptime(&run()) - started_at
     };
-    let titan = || output(&mut kubernetes.titan(&desk, &["map", "--kubernetes", image, "cat", ":::", "/proc/uptime"]));
+    let titan =
+        || output(&mut kubernetes.titan(&desk, &["map", "--kubernetes", image, "cat", "/proc/{}", ":::", "uptime"]));
     let bare = || {
         let mut kubectl = kubernetes.command(&desk, "kubectl");
         output(kubectl.args(["run", "bare", "--restart=Never", "--image", image, "--", "cat", "/proc/uptime"]));
