@@ -15,6 +15,8 @@ use crate::launch::{LaunchError, LaunchErrorKind};
 const GPU: &str = "nvidia.com/gpu";
 /// A scheduled pod is reported as pending only if it takes longer than this to start.
 const USUAL_START: Duration = Duration::from_secs(10);
+/// Time in which a pod starts if its node has the image. Timestamps are in whole seconds.
+const FAST_START: Duration = Duration::from_secs(3);
 /// Reasons for a waiting container that do not go away by waiting.
 const STUCK: [&str; 7] = [
     "CreateContainerConfigError",
@@ -152,6 +154,11 @@ pub(super) fn state(pod: &Value) -> JobState {
     JobState::Pending(unscheduled.or(slow_start).map(|why| format!("the pod is pending ({why})")))
 }
 
+/// Returns true for a pod that has a node, and was created a moment ago.
+pub(super) fn is_starting(pod: &Value) -> bool {
+    pod["spec"]["nodeName"].is_string() && age(&pod["metadata"]["creationTimestamp"]) < FAST_START
+}
+
 /// Returns the time since a timestamp, or zero if there is none.
 fn age(timestamp: &Value) -> Duration {
     let at =
@@ -160,7 +167,7 @@ fn age(timestamp: &Value) -> Duration {
 }
 
 /// Reads what the pod has been granted, which admission may have changed.
-fn terms(pod: &Value) -> AllocationTerms {
+pub(super) fn terms(pod: &Value) -> AllocationTerms {
     let resources = &pod["spec"]["containers"][0]["resources"];
     let quantity = |kinds: [&str; 2], name: &str| kinds.iter().find_map(|kind| resources[kind][name].as_str());
     let limits = resources["limits"].as_object().into_iter().flatten();

@@ -118,16 +118,26 @@ impl Kubernetes {
 
     fn job(&self, pod: &Value) -> Job {
         let (name, namespace) = (text(&pod["metadata"]["name"]), pod["metadata"]["namespace"].as_str());
-        let container = format!("--container={}", text(&pod["spec"]["containers"][0]["name"]));
         let delete = ["delete", "pods", "--wait=false", "--ignore-not-found", REQUEST_TIMEOUT];
         Job {
             id: name.chars().filter(|c| c.is_ascii_alphanumeric() || "-.".contains(*c)).collect(),
             state: manifest::state(pod),
             cancel: Some(self.kubectl(namespace, &delete)),
-            connect: vec![
-                self.kubectl(namespace, &["exec", "-i", &container, name, "--", "sh", "-c", &connector(KEY)]),
-            ],
+            connect: vec![self.exec(pod, &connector(KEY))],
         }
+    }
+
+    /// Returns a script that runs a script of `sh` in the pod.
+    fn exec(&self, pod: &Value, script: &str) -> String {
+        let (name, namespace) = (text(&pod["metadata"]["name"]), pod["metadata"]["namespace"].as_str());
+        let container = format!("--container={}", text(&pod["spec"]["containers"][0]["name"]));
+        self.kubectl(namespace, &["exec", "-i", &container, name, "--", "sh", "-c", script])
+    }
+
+    /// A kubelet reports a container's start up to a second late, which is longer than the start takes.
+    async fn has_started_unreported(&self, pod: &Value, launching: &Launching) -> bool {
+        manifest::is_starting(pod)
+            && Site::Local.run(launching, self.exec(pod, ":"), "").await.is_ok_and(|output| output.is_success)
     }
 }
 
@@ -163,7 +173,13 @@ impl Scheduler for Kubernetes {
 
     async fn jobs(&self, launching: &Launching) -> Result<Vec<Job>, LaunchError> {
         let pods = self.list(launching, (WORKER_LABEL, &self.worker_label(launching))).await?;
-        Ok(pods.iter().map(|pod| self.job(pod)).collect())
+        let mut jobs: Vec<Job> = pods.iter().map(|pod| self.job(pod)).collect();
+        for (job, pod) in jobs.iter_mut().zip(&pods) {
+            if matches!(job.state, JobState::Pending(_)) && self.has_started_unreported(pod, launching).await {
+                job.state = JobState::Running(manifest::terms(pod));
+            }
+        }
+        Ok(jobs)
     }
 }
 
