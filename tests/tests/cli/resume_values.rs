@@ -157,7 +157,7 @@ fn a_pipe_that_had_not_ended_is_told_and_the_other_values_can_follow() {
     let desk = Desk::new();
     let (mut running, mut writer) = start_with_pipe(&desk, "$titan map -v -s 'echo {} >> begun'");
     writer.write_all(b"a\nb\nhal").unwrap();
-    wait_until(PATIENCE, "all lines are taken", || begun(&desk).len() == 2);
+    running.wait_for_times(2, " on localhost: done");
     running.signal(Signal::TERM);
     let outcome = running.wait().expect(143);
     outcome.assert_interrupted("2 of ?");

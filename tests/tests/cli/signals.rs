@@ -1,5 +1,7 @@
 //! Signals that end titan, and their effect on the programs around it.
 
+use std::path::Path;
+
 use std::fs;
 
 use rustix::process::Signal;
@@ -109,4 +111,20 @@ fn the_cleanup_that_a_task_runs_on_sigterm_is_not_interrupted() {
         assert_eq!(desk.text("cleaned"), "0\n".repeat(8), "{script}");
         desk.wait_until_tidy();
     }
+}
+
+#[test]
+fn a_task_that_exited_before_the_signal_counts_as_done_even_if_its_result_has_not_arrived() {
+    let desk = Desk::new();
+    let script = "echo $$ >> begun; until test -e go{}; do sleep 0.02; done";
+    let mut running = start(&desk, &format!("$titan map -j3 -s '{script}' ::: 1 1 2"));
+    wait_until(PATIENCE, "all tasks run", || begun(&desk).len() == 3);
+    running.signal(Signal::STOP);
+    desk.write("go1", "");
+    let exists = |pid: &&String| Path::new("/proc").join(pid).exists();
+    wait_until(PATIENCE, "two tasks have exited", || begun(&desk).keys().filter(exists).count() == 1);
+    running.signal(Signal::TERM);
+    running.signal(Signal::CONT);
+    running.wait().expect(143).assert_interrupted("2 of 3");
+    desk.wait_until_tidy();
 }
