@@ -44,6 +44,16 @@ fn images_and_files_from_a_podman_container_equal_local_ones() {
     assert_same_bytes(&desk.path(""), "--cluster=c.toml", titan);
 }
 
+#[test]
+fn a_custom_command_runs_tasks_in_the_shell_that_it_starts() {
+    let Some(podman) = Podman::start() else { return };
+    podman.run_container("c2");
+    let desk = Desk::new();
+    desk.write("c.toml", "[[host]]\ncommand = ['podman', 'exec', '-i', '--env', 'LANG=C.UTF-8', 'c2', 'sh']");
+    let map = ["map", "--cluster=c.toml", "-s", "echo {} $TITAN_HOST $LANG", ":::", "a"];
+    assert_eq!(Running::start(&mut podman.titan(&desk, &map)).wait().expect(0).text(), "a c2 C.UTF-8\n");
+}
+
 /// Cancels the only batch of the desk.
 #[track_caller]
 fn cancel(podman: &Podman, desk: &Desk) {

@@ -49,10 +49,11 @@ fn the_shown_defaults_are_those_of_the_code() {
     assert_eq!(cluster.scheduler, Scheduler::default());
     assert_eq!(cluster.ssh, SshOptions::default());
     let render1 = Reach::Ssh { destination: "render1".to_owned(), user: None, port: None };
-    let docker = Reach::Command(["docker", "exec", "-i", "c1", "sh"].map(str::to_owned).to_vec());
-    let lxc = Reach::Command(["lxc", "exec", "c2", "--", "sh"].map(str::to_owned).to_vec());
+    let podman = Reach::Command(["podman", "exec", "-i", "c1", "sh"].map(str::to_owned).to_vec());
+    let custom =
+        Reach::Command(["podman", "exec", "-i", "--env", "LANG=C.UTF-8", "c2", "sh"].map(str::to_owned).to_vec());
     let slurm = Reach::Slurm(Asked::parse("-p batch -c 8 -t 1h").unwrap().node);
-    let hosts = [("render1", render1), ("localhost", Reach::Local), ("c1", docker), ("slurm", slurm), ("c2", lxc)];
+    let hosts = [("render1", render1), ("localhost", Reach::Local), ("c1", podman), ("slurm", slurm), ("c2", custom)];
     assert_eq!(cluster.hosts[..hosts.len()], hosts.map(|(name, reach)| Host::new(name, reach)));
     assert_eq!(cluster.hosts[5].pool().and_then(|pool| pool.idle), Some(super::slurm::IDLE));
 }
