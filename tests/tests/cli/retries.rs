@@ -60,3 +60,11 @@ fn others_go_on_meanwhile_and_an_interruption_does_not_wait() {
     desk.write("mended", "");
     desk.run("resume").expect(0);
 }
+
+#[test]
+fn the_summary_counts_failed_attempts_per_host_and_quotes_stderr_without_colours() {
+    let desk = Desk::new();
+    desk.write("fail.sh", r"printf '\033[91mERROR: no data\n\033[0m' >&2; exit 1");
+    let outcome = desk.run("map --retries 1 sh fail.sh ::: a b").expect(1);
+    outcome.says("localhost      0 tasks, 4 failed attempts\n").says("last line of stderr: ERROR: no data\n");
+}

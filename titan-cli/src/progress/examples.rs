@@ -19,7 +19,7 @@ const MAX_TAIL_BYTES: usize = 2_000;
 /// One failed task as an example of its kind.
 #[derive(Debug, Clone)]
 pub(crate) struct Example {
-    /// The last line of its stderr that isn't empty.
+    /// The last line of its stderr that isn't empty, without colours.
     pub(crate) stderr: Option<String>,
     /// Command of the task, which can be pasted into sh.
     pub(crate) command: String,
@@ -48,7 +48,7 @@ impl Examples {
             }
             Ok(())
         })?;
-        let text = String::from_utf8_lossy(&tail).into_owned();
+        let text = console::strip_ansi_codes(&String::from_utf8_lossy(&tail)).into_owned();
         let stderr = text.lines().rev().find(|line| !line.trim().is_empty()).map(str::to_owned);
         let command = String::from_utf8_lossy(&record.asked.command).into_owned();
         examples.insert(reason.clone(), Example { stderr, command });

@@ -52,6 +52,9 @@ impl Summary<'_> {
         for host in self.progress.tally.present() {
             let tasks = if host.done == 1 { "task" } else { "tasks" };
             let mut text = format!("  {:width$}  {:5} {tasks}", printable(&host.name), host.done);
+            if host.failed_attempts > 0 {
+                text.push_str(&format!(", {}", counted(host.failed_attempts, "failed attempt")));
+            }
             if host.faults > 0 {
                 text.push_str(&format!(", {}", counted(host.faults, "host failure")));
             }

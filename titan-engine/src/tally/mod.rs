@@ -41,6 +41,8 @@ pub struct HostTally {
     pub is_hopeless: bool,
     /// True if its slots have less memory than any task needs.
     pub is_too_small: bool,
+    /// Number of attempts that failed there through the task's own fault.
+    pub failed_attempts: u64,
     /// Number of times that something went wrong there that was no task's own fault.
     pub faults: u64,
     /// True if it gets no tasks for a while because of those faults.
@@ -287,6 +289,7 @@ impl Tally {
             }
             Report::AttemptFailed { task, host, attempt, of, .. } => {
                 self.retries += u64::from(attempt < of);
+                self.host(*host).failed_attempts += 1;
                 self.stop_running(*task, Some(*host));
             }
             Report::Unhealthy { host, .. } => self.host(*host).state = HostState::Unhealthy,
