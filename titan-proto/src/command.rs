@@ -26,6 +26,8 @@ pub const GPU_RESOURCE: &str = "gpu";
 pub const WHOLE_GPU: u32 = 1_000;
 /// Path in the task directory at which the previous attempt's checkpoint arrives, as an archive.
 pub const CHECKPOINT_ARCHIVE: &[u8] = b".titan-checkpoint";
+/// Path of the entries that are not files in the task directory: their contents, in order, are the task's stdin.
+pub const STDIN_CHUNK: &[u8] = b".titan-stdin-chunk";
 
 /// Identifies a project directory across batches, so that a host can update its last copy instead of making a new one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -78,6 +78,13 @@ pub enum Content {
         /// Position of the first byte.
         offset: u64,
     },
+    /// In a file on the agent's own machine, from this offset on. Only for [`crate::command::STDIN_CHUNK`].
+    LocalRange {
+        /// The file's absolute path.
+        path: Vec<u8>,
+        /// Position of the first byte.
+        offset: u64,
+    },
 }
 
 /// Returns true if a file or directory of this name is neither synced nor downloaded: tools recreate it, or it is a repository.

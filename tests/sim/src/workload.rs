@@ -7,7 +7,7 @@ use std::{fs, io};
 use titan_config::cluster::slots::Slots;
 use titan_config::cluster::{Cluster, Host, Reach, Scheduler};
 use titan_config::pattern::{Hole, Part as ValuePart, Pattern, Which};
-use titan_config::values::combine::Reading;
+use titan_config::values::combine::{Filter, Reading};
 use titan_config::values::lines::End;
 use titan_engine::batch::service::Check;
 use titan_engine::batch::{Array, Batch, Job, Lists, Printing, Rules, Run, Service, Set, Source, SourceKind, Values};
@@ -107,9 +107,16 @@ fn values(plan: &JobPlan) -> Vec<Vec<u8>> {
 
 fn list(kind: SourceKind) -> Values {
     let sources = vec![Source { kind, is_linked: false }];
-    let reading =
-        Reading { end: End::Line, skips_empty: false, columns: None, has_header: false, at_once: 1, links_all: false };
-    Values::Lists(Lists { sources, reading, shuffle: None, earlier: None })
+    let reading = Reading {
+        end: End::Line,
+        skips_empty: false,
+        columns: None,
+        has_header: false,
+        at_once: 1,
+        links_all: false,
+        filter: Filter::default(),
+    };
+    Values::Lists(Lists { sources, reading, shuffle: None, earlier: None, splitting: None, packing: None })
 }
 
 fn service() -> Service {

@@ -44,10 +44,9 @@ const FILES: [(&str, &str); 15] = [
     ("two words", "x"),
 ];
 
-const CASES: [&str; 69] = [
+const CASES: [&str; 76] = [
     // Arguments of map.
     "map",
-    "map ::: 1",
     "map 'echo {} | wc' ::: 1",
     "map -s 'echo {}' x ::: 1",
     "map echo {2} ::: 1",
@@ -86,8 +85,16 @@ const CASES: [&str; 69] = [
     "map --json --tag echo ::: 1",
     "map --json --dry-run echo ::: 1",
     "map --no-such-option echo ::: 1",
-    "map --pipe cat",
-    "map -X echo ::: 1",
+    "map --pipe cat ::: a",
+    "map --pipe cat {}",
+    "map --pipepart cat",
+    "map --pipepart -a . cat",
+    "map --pipe --block 0 cat",
+    "map --pipe --round-robin cat",
+    "map --block 1M cat",
+    "map -L2 echo ::: a",
+    "map -X echo {1} ::: a",
+    "map --plus echo {uniq} ::: a",
     "map --tmux echo ::: 1",
     "map --semaphore echo ::: 1",
     "map --retry-failed --joblog log",

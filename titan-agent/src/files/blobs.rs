@@ -212,7 +212,7 @@ impl Drop for Incoming {
 }
 
 /// Finds the path of a content that lies in one of these folders.
-pub(super) fn find(folders: &[PathBuf], id: BlobId) -> PathBuf {
+pub(crate) fn find(folders: &[PathBuf], id: BlobId) -> PathBuf {
     let mut paths = folders.iter().map(|folder| path_of(folder, id));
     paths.clone().find(|path| path.exists()).or_else(|| paths.next()).unwrap_or_default()
 }

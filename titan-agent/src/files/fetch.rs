@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use titan_proto::command::STDIN_CHUNK;
 use titan_proto::files::{BlobId, Content, Entry, EntryKind, FileSet, MAX_PIECE_BYTES, is_inside};
 use titan_proto::id::AttemptId;
 use titan_proto::message::Outcome;
@@ -177,7 +178,10 @@ impl Fetcher {
         for (id, set) in sets.iter().filter_map(|id| self.sets.get_key_value(id)) {
             match id {
                 FileSet::Job(_) => staged.shared = Some(Arc::clone(&set.entries)),
-                FileSet::Attempt(_) => staged.own = Arc::clone(&set.entries),
+                FileSet::Attempt(_) => {
+                    let (chunk, files) = set.entries.iter().cloned().partition(|entry| entry.place == STDIN_CHUNK);
+                    (staged.chunk, staged.own) = (chunk, Arc::new(files));
+                }
             }
         }
         self.told.push(Told::Staged { attempt, staged: Ok(staged) });

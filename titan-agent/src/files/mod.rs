@@ -11,7 +11,7 @@
 //! - `kept`: files that were not downloaded.
 
 pub mod archive;
-mod blobs;
+pub(crate) mod blobs;
 pub(crate) mod collect;
 mod fetch;
 pub(crate) mod kept;
@@ -40,6 +40,8 @@ pub(crate) struct Staged {
     pub(crate) shared: Option<Arc<Vec<Entry>>>,
     /// The inputs of this task alone.
     pub(crate) own: Arc<Vec<Entry>>,
+    /// The pieces of this task's stdin, if that is a chunk of a split file.
+    pub(crate) chunk: Vec<Entry>,
     /// Folders of the stores. Each content is in one of them.
     pub(crate) stores: Vec<PathBuf>,
 }

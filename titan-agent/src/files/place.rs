@@ -118,7 +118,7 @@ pub(super) fn put(root: &Path, entry: &Entry, stores: &[PathBuf]) -> Result<Meta
                 return Err(PlaceError::Moved(changed(&entry.place)));
             }
         }
-        Content::Follows | Content::FollowsUnchanged => {
+        Content::Follows | Content::FollowsUnchanged | Content::LocalRange { .. } => {
             return Err(cannot(io::Error::other("the file contents are missing")));
         }
     }

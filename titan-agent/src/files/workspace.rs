@@ -316,7 +316,7 @@ fn is_same(one: &Entry, other: &Entry) -> bool {
 fn blob(content: &Content) -> Option<BlobId> {
     match content {
         Content::Blob(blob) | Content::LocalBlob { blob, .. } => Some(*blob),
-        Content::Here(_) | Content::Follows | Content::FollowsUnchanged => None,
+        Content::Here(_) | Content::LocalRange { .. } | Content::Follows | Content::FollowsUnchanged => None,
     }
 }
 

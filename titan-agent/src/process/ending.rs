@@ -32,7 +32,7 @@ pub(super) enum Ending {
     MachineFull,
     /// The task's output can't be read any more.
     OutputLost,
-    /// The task ended well, but not everything that it declared could be collected.
+    /// The task's stdin was incomplete, or not everything that it declared could be collected.
     Incomplete { problem: String },
 }
 

@@ -7,6 +7,7 @@
 //! - [`mod@line`]: finds the commands in a line of sh; [`interpreter`]: finds what a program needs to begin.
 //! - [`environment`]: the variables of a task or a setup.
 //! - [`start`]: starts an attempt's process, or explains why that failed.
+//! - [`chunk`]: writes a chunk of a split file to a task's stdin.
 //! - [`tree`]: finds all processes of a task and ends them.
 //! - [`output`]: passes on a task's output as records, with a bound on what waits; [`overflow`]: keeps the rest on the disk.
 //! - [`limits`]: an attempt's cores, counted resources and cgroup.
@@ -19,6 +20,7 @@
 //!   still when its lease is over.
 
 mod checkpoint;
+mod chunk;
 mod command;
 mod directory;
 mod ending;

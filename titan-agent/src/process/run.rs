@@ -20,6 +20,7 @@ use titan_proto::message::{Outcome, ToManager};
 use titan_proto::service::Service;
 
 use super::checkpoint::Periodic;
+use super::chunk::ChunkWriter;
 use super::directory::TaskDirectory;
 use super::ending::{Ending, conclude};
 use super::environment::Environment;
@@ -93,6 +94,7 @@ struct Running {
     /// Reason to end that somebody else has given.
     told: Option<Ending>,
     checkpoints: Option<Periodic>,
+    chunk: Option<ChunkWriter>,
     _share: limits::Share,
     /// The thread that looks whether a service is well.
     _checks: Option<Checks>,
@@ -128,13 +130,15 @@ fn prepare(
     // The cgroup is made before the spawn: the agent may be moved for it, and only a process that starts where the agent then is
     // can be moved on to the task's cgroup.
     let cgroup = attempt.here.shares.bound_memory(attempt);
-    let procs = || cgroup.as_ref().and_then(|cgroup| cgroup.procs().ok());
-    let process = match start::start(&Program { cgroup: procs(), ..program }, attempt) {
+    let spawn = |mut program: Program<'_>| {
+        let (chunk, stdin) = ChunkWriter::start(&attempt.staged)?.unzip();
+        program.stdin = stdin.or(program.stdin);
+        program.cgroup = cgroup.as_ref().and_then(|cgroup| cgroup.procs().ok());
+        start::start(&program, attempt).map(|process| (process, chunk))
+    };
+    let (process, chunk) = match spawn(program) {
         // A script that names no interpreter is run by sh, as shells do.
-        Err(Unspawned::NoFormat(_)) => {
-            let program = command::build(attempt, words, &environment, folder.as_deref(), true)?;
-            start::start(&Program { cgroup: procs(), ..program }, attempt)
-        }
+        Err(Unspawned::NoFormat(_)) => spawn(command::build(attempt, words, &environment, folder.as_deref(), true)?),
         spawned => spawned,
     }?;
     let cgroup = cgroup.filter(|_| process.is_in_cgroup);
@@ -155,6 +159,7 @@ fn prepare(
         folder,
         told,
         checkpoints,
+        chunk,
         _share: share,
         _checks: checks,
     })
@@ -209,6 +214,7 @@ impl Running {
         }
         let used = self.process.wait().ok();
         ending = ending.or_else(|| self.ended_for_memory(attempt, used.as_ref()));
+        ending = ending.or_else(|| Some(Ending::Incomplete { problem: self.chunk.as_ref()?.problem()? }));
         let has_ended_well = match &ending {
             None => used.as_ref().is_some_and(|used| used.status.success()),
             Some(ending) => *ending == Ending::Retired,

@@ -13,7 +13,7 @@ use titan_config::pattern::Pattern;
 use titan_config::text::printable;
 use titan_config::toml_file::anchor::Anchor;
 use titan_config::toml_file::{Problem, Problems};
-use titan_engine::batch::{InputSpec, Run, Stdin, Workdir};
+use titan_engine::batch::{InputSpec, Run, Workdir};
 use titan_engine::files::listing::expand;
 use titan_engine::files::{Input, Output, has_anchor};
 use titan_manager::Dependency;
@@ -368,7 +368,7 @@ impl Made {
     fn check_inputs(&self, entries: &[Entry], number: usize, base: &Path, problems: &mut Problems) {
         let entry = &entries[number];
         let spans = entry.places.inputs.iter().cloned().chain(std::iter::repeat(0..0));
-        let stdin = if let Stdin::File(stdin) = &entry.job.stdin { Some(stdin) } else { None };
+        let stdin = entry.job.stdin.file();
         let stdin = stdin.map(|stdin| (Given::Stdin(stdin), entry.places.of("stdin")));
         let inputs = entry.job.inputs.iter().zip(spans).filter_map(|(input, span)| match input {
             InputSpec::OfJob(_) => None,

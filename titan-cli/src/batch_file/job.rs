@@ -20,7 +20,7 @@ use super::axis::{self, Axis, Sets};
 use super::service::port_names;
 use super::settings::Settings;
 use super::template::{self, AxisNames};
-use super::{Entry, Places, run};
+use super::{Entry, Places, run, split};
 
 const JOB: Rules = Rules {
     name: "[[job]]",
@@ -35,6 +35,7 @@ const JOB: Rules = Rules {
         "inputs",
         "outputs",
         "stdin",
+        "split",
         "env",
         "workdir",
         "setup",
@@ -196,7 +197,8 @@ pub(super) fn read<'t>(
     let mut section = Section::open_value(&JOB, value, problems)?;
     let name = name(&mut section, "job has no name");
     let before_axes = section.problems().count();
-    let axes = axes(&mut section, anchor, sets);
+    let mut axes = axes(&mut section, anchor, sets);
+    let split = split::read(&mut section, &mut axes);
     let has_axes = section.problems().count() == before_axes;
     let link = section.boolean("link").unwrap_or(false);
     let shared = Settings::of(&mut section, defaults);
@@ -237,7 +239,10 @@ pub(super) fn read<'t>(
         values: Values::Array(array),
         inputs,
         outputs,
-        stdin: stdin.map_or(Stdin::Nothing, Stdin::File),
+        stdin: match (stdin, split) {
+            (Some(file), Some((count, rules))) => Stdin::Part { file, count, rules },
+            (stdin, _) => stdin.map_or(Stdin::Nothing, Stdin::File),
+        },
         env,
         workdir,
         setup,

@@ -3,7 +3,7 @@
 //!
 //! # Layout
 //! - this file: the content of a batch file.
-//! - [`axis`]: arrays and their values.
+//! - [`axis`]: arrays and their values; [`split`]: an axis over the chunks of a file.
 //! - [`template`]: `{axis}` in texts.
 //! - [`service`]: one `[[service]]`; [`job`]: one `[[job]]`; [`run`]: what it runs; [`settings`]: the keys that it has in common with `[defaults]`;
 //!   [`project`]: those for `sync`, `venv`, `gpus` and checkpoints.
@@ -17,7 +17,8 @@ mod requests;
 mod run;
 mod service;
 mod settings;
-pub(crate) mod template;
+mod split;
+mod template;
 mod waits;
 
 use std::collections::{BTreeMap, VecDeque};

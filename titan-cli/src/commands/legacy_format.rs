@@ -11,7 +11,7 @@ use sha2::{Digest, Sha256};
 use titan::{Error, ErrorKind};
 use titan_config::pattern::language::Language;
 use titan_config::text::printable;
-use titan_config::values::combine::Reading;
+use titan_config::values::combine::{Filter, Reading};
 use titan_engine::batch::job::KernelRun;
 use titan_engine::batch::lists::Earlier as Rules;
 use titan_engine::batch::{Batch, FileMark, Kind, Lists, Origin, Source, SourceKind, Values};
@@ -144,10 +144,10 @@ impl Recorded {
         let mut batch = map::with_options(args, self.begun(&args.common, Kind::Command)?);
         let options = &args.values;
         let (command, after_command) =
-            sources::split(&args.words, options.arg_sep.as_deref().unwrap_or(OsStr::new(":::")));
+            sources::split(&args.words, options.arg_sep.as_deref().unwrap_or(OsStr::new(":::")), None);
         let lists = self.lists(args, map::all_sources(args, after_command)?, directory)?;
         let whole = options.replace.as_deref().map_or(&b"{}"[..], OsStrExt::as_bytes);
-        let language = Language { whole, names: &self.names, values: None, headers: &[] };
+        let language = Language { whole, names: &self.names, values: None, headers: &[], renamed: &[], plus: None };
         let env = self.variables.iter().map(|(name, value)| map::checks::set(name, value)).collect();
         batch.jobs = vec![job::job(args, &batch, &command, &language, env, Values::Lists(lists))?];
         if args.process.each_host {
@@ -169,6 +169,7 @@ impl Recorded {
                 has_header: options.header.is_some(),
                 at_once: options.max_args.map_or(1, |count| count.max(1) as usize),
                 links_all: options.link,
+                filter: Filter::default(),
             },
         };
         let is_single = sources.len() == 1 && !options.shuf;
@@ -187,7 +188,14 @@ impl Recorded {
         }
         let text = |separator: &OsStr| if separator == "\\t" { b"\t".to_vec() } else { separator.as_bytes().to_vec() };
         let earlier = (!is_present).then(|| Rules { separator: options.colsep.as_deref().map(text) });
-        Ok(Lists { sources, reading, shuffle: options.shuf.then_some(self.seed), earlier })
+        Ok(Lists {
+            sources,
+            reading,
+            shuffle: options.shuf.then_some(self.seed),
+            earlier,
+            splitting: None,
+            packing: None,
+        })
     }
 }
 

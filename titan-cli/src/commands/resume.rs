@@ -192,8 +192,7 @@ fn go_on_with_pipe(batch: &Batch, directory: &BatchDir, past: &Past, more: Optio
     let path = directory.path();
     let is_closed = past.is_closed(job) && !Intake::is_part(path);
     let Some(name) = lists.pipe().filter(|_| !is_closed && Intake::is_kept(path)) else { return Ok(()) };
-    let intake =
-        Intake::go_on(name, lists.reading.end.last_byte(), path, more).map_err(|error| unread(name, &error))?;
+    let intake = Intake::go_on(name, lists.framing(), path, more).map_err(|error| unread(name, &error))?;
     directory.take_in(intake).map_err(|error| unread(name, &error))?;
     Ok(())
 }

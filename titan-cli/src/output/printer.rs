@@ -1,9 +1,14 @@
 //! Prints the output of tasks. It goes to stdout and stderr when a task is reported, whole and never mixed with another's. If asked for, it is
 //! printed as JSON, and written to a folder or a log.
 
+use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
 
 use kernels::Piece;
+use titan_config::paths::named;
 use titan_engine::batch::{Batch, Printing};
 use titan_engine::sinks::Reporter;
 use titan_engine::sinks::record::TaskRecord;
@@ -50,11 +55,27 @@ impl Printer {
         Ok(Self { printing, batch, results, joblog, streams, examples, lines: LineBuffer::default(), canvas })
     }
 
-    fn tag(&self, values: &[Vec<u8>]) -> Option<Tagged> {
-        self.printing.tags.then(|| Tagged::new(values))
+    fn tag(&self, task: TaskId, values: &[Vec<u8>]) -> Option<Tagged> {
+        self.printing.tags.then(|| match &self.printing.tag_pattern {
+            Some(pattern) => Tagged::new(&[pattern.text(values, u64::from(task.index) + 1)]),
+            None => Tagged::new(values),
+        })
     }
 
     fn print(&mut self, record: &TaskRecord, spool: &Spool) -> io::Result<()> {
+        if let Some(directory) = &self.printing.stdout_directory {
+            let path = directory.join(format!("titan-{}-{}.out", self.batch, u64::from(record.end.task.index) + 1));
+            if record.end.state != Lifecycle::Cancelled {
+                save_stdout(record, spool, &path).map_err(|error| named(&path, &error))?;
+                let line = [path.as_os_str().as_bytes(), b"\n"].concat();
+                let line = self
+                    .tag(record.end.task, &record.asked.values)
+                    .map_or_else(|| line.clone(), |mut tag| tag.apply(&line));
+                self.streams.write(Channel::Stdout, &line)?;
+            }
+            self.print_channel(record, spool, Channel::Stderr)?;
+            return self.streams.end_line();
+        }
         // Most tasks write nothing to stderr, so that their output is read only once.
         if self.print_channel(record, spool, Channel::Stdout)? {
             self.print_channel(record, spool, Channel::Stderr)?;
@@ -64,7 +85,7 @@ impl Printer {
 
     /// Prints what a task wrote to one of its streams. Returns true if it wrote to the other one too.
     fn print_channel(&mut self, record: &TaskRecord, spool: &Spool, channel: Channel) -> io::Result<bool> {
-        let mut tag = self.tag(&record.asked.values);
+        let mut tag = self.tag(record.end.task, &record.asked.values);
         let result = match record.open(spool)? {
             None => return Ok(false),
             Some(StoredResult::Long(file)) if tag.is_none() && self.streams.is_pipe(channel) => {
@@ -88,7 +109,7 @@ impl Printer {
 impl Reporter for Printer {
     fn ended(&mut self, record: &TaskRecord, spool: &Spool) -> io::Result<()> {
         if self.printing.is_live {
-            let tag = self.tag(&record.asked.values);
+            let tag = self.tag(record.end.task, &record.asked.values);
             let Self { lines, streams, .. } = self;
             lines.conclude(&record.end, tag, spool, &mut |channel, bytes| streams.write(channel, bytes))?;
         }
@@ -127,7 +148,7 @@ impl Reporter for Printer {
     }
 
     fn begun(&mut self, attempt: AttemptId, task: TaskId, values: &[Vec<u8>]) {
-        self.lines.begin(attempt, task, self.tag(values));
+        self.lines.begin(attempt, task, self.tag(task, values));
     }
 
     fn discarded(&mut self, attempt: AttemptId, spool: &Spool) -> io::Result<()> {
@@ -139,6 +160,13 @@ impl Reporter for Printer {
         let Self { lines, streams, .. } = self;
         lines.look(spool, &mut |channel, bytes| streams.write(channel, bytes))
     }
+}
+
+/// Writes a task's stdout to a new private file. An existing file is from an earlier attempt of the same task.
+fn save_stdout(record: &TaskRecord, spool: &Spool, path: &Path) -> io::Result<()> {
+    let _ = fs::remove_file(path);
+    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
+    record.each_piece(spool, |channel, bytes| if channel == Channel::Stdout { file.write_all(bytes) } else { Ok(()) })
 }
 
 /// Counts the bytes that a task wrote to stdout and stderr.

@@ -31,7 +31,8 @@ fn words_with_replacement_strings() {
         let names = [b"w".to_vec(), b"h".to_vec()];
         let names = if has_names { &names[..] } else { &[] };
         for whole in [&b"{}"[..], b"_", b""] {
-            let language = Language { whole, names, values: Some(values.len()), headers: &[] };
+            let language =
+                Language { whole, names, values: Some(values.len()), headers: &[], renamed: &[], plus: None };
             let Ok(pattern) = language.parse(&word) else { continue };
             for word in pattern.words(&values, 7) {
                 word.shown();

@@ -1,5 +1,6 @@
 //! The `{}` language: replacement strings in a word, which stand for a task's values. Other braces stay as they are.
 
+use super::edit::Edit;
 use super::{Hole, Part, Pattern, Which};
 use crate::values::header::{self, Header};
 
@@ -15,7 +16,27 @@ pub struct Language<'a> {
     /// The headers that the names are from. If there are any, a word in braces that is no name is refused; otherwise it
     /// stays as text.
     pub headers: &'a [Header],
+    /// Texts that the user has chosen for placeholders, each with the usual spelling, such as `{.}`.
+    pub renamed: &'a [(Vec<u8>, &'static str)],
+    /// Set if the placeholders of `--plus` are enabled.
+    pub plus: Option<Plus>,
 }
+
+/// What the placeholders of `--plus` need to know.
+#[derive(Debug, Clone, Copy)]
+pub struct Plus {
+    /// Number of tasks, if it is known before they run.
+    pub total: Option<u64>,
+}
+
+/// Placeholders of GNU parallel's `--plus` that Titan lacks, and what to use instead.
+const UNSUPPORTED: [(&[&str], &str); 5] = [
+    (&["0#"], "use -s and $(printf %06d {#})"),
+    (&["0%", "slot"], "use {%}"),
+    (&["host", "sshlogin"], "use -s and $TITAN_HOST"),
+    (&["agrp", "hgrp"], "select hosts by their labels with --where"),
+    (&["choose_k", "uniq"], "generate the combinations with another program, and pipe them to Titan"),
+];
 
 /// A replacement string for a value that no task has.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -36,7 +57,17 @@ impl Language<'_> {
         let (mut pattern, mut places) = (Pattern::default(), Vec::new());
         let (mut text, mut at) = (0, 0);
         while at < word.len() {
-            let Some((hole, length)) = self.hole_at(&word[at..]) else {
+            if let Some(Plus { total }) = self.plus.filter(|_| word[at..].starts_with(b"{##}")) {
+                let problem = "{##} needs the number of tasks, which is not known before they run".to_owned();
+                let hint = Some("pass the values after ':::', without -X, -m or --xargs".to_owned());
+                pattern.push_text(&word[text..at]);
+                pattern.push_text(total.ok_or(NoSuchValue { at, problem, hint })?.to_string().as_bytes());
+                at += "{##}".len();
+                text = at;
+                continue;
+            }
+            let found = self.hole_at(&word[at..]).map(Ok).or_else(|| self.plus_hole_at(word, at));
+            let Some((hole, length)) = found.transpose()? else {
                 self.check_text(word, at)?;
                 at += 1;
                 continue;
@@ -53,11 +84,11 @@ impl Language<'_> {
     }
 
     fn check(&self, hole: &Hole, written: &[u8], at: usize) -> Result<(), NoSuchValue> {
-        let (Hole::Values { which, .. }, Some(values)) = (hole, self.values) else { return Ok(()) };
+        let (Some(which), Some(values)) = (hole.which(), self.values) else { return Ok(()) };
         let is_there = match which {
-            Which::All => true,
-            Which::At(place) => *place < values,
-            Which::FromEnd(place) => (1..=values).contains(place),
+            Which::At(place) => place < values,
+            Which::FromEnd(place) => (1..=values).contains(&place),
+            _ => true,
         };
         if is_there {
             return Ok(());
@@ -84,13 +115,37 @@ impl Language<'_> {
         if !self.whole.is_empty() && self.whole != b"{}" && text.starts_with(self.whole) {
             return Some((values(Which::All, Part::Whole), self.whole.len()));
         }
-        let inner = braced(text)?;
+        let chosen = self.renamed.iter().find(|(chosen, _)| text.starts_with(chosen));
+        if chosen.is_none() && self.renamed.iter().any(|(_, usual)| text.starts_with(usual.as_bytes())) {
+            return None;
+        }
+        let inner = braced(chosen.map_or(text, |(_, usual)| usual.as_bytes()))?;
         let hole = match inner {
             b"#" => Hole::Number,
             b"%" => Hole::Slot,
             _ => self.values_hole(inner)?,
         };
-        Some((hole, inner.len() + 2))
+        Some((hole, chosen.map_or(inner.len() + 2, |(chosen, _)| chosen.len())))
+    }
+
+    /// Finds a placeholder of `--plus` at a position in a word, and its length.
+    fn plus_hole_at(&self, word: &[u8], at: usize) -> Option<Result<(Hole, usize), NoSuchValue>> {
+        // `${#name}` belongs to the shell.
+        let inner = braced(&word[at..]).filter(|_| self.plus.is_some() && !word[..at].ends_with(b"$"))?;
+        let inner = std::str::from_utf8(inner).ok()?;
+        if let Some((_, hint)) = UNSUPPORTED.iter().find(|(names, _)| names.contains(&inner)) {
+            let problem = format!("placeholder {{{inner}}} is not supported");
+            return Some(Err(NoSuchValue { at, problem, hint: Some((*hint).to_owned()) }));
+        }
+        let (front, operation) = inner.split_at(inner.find(['+', '.', '/', ':', '#', '%', '^', ','])?);
+        let which = match self.names.iter().position(|name| name == front.as_bytes()) {
+            _ if front.is_empty() => Which::All,
+            Some(place) => Which::At(place),
+            None => Which::numbered(front)?,
+        };
+        Some(Edit::parse(operation)?.map(|edit| (Hole::Edited { which, edit }, inner.len() + 2)).map_err(|error| {
+            NoSuchValue { at, problem: format!("invalid regular expression in placeholder: {error}"), hint: None }
+        }))
     }
 
     fn values_hole(&self, inner: &[u8]) -> Option<Hole> {
@@ -153,7 +208,7 @@ mod tests {
     use super::*;
 
     fn language(values: usize) -> Language<'static> {
-        Language { whole: b"{}", names: &[], values: Some(values), headers: &[] }
+        Language { whole: b"{}", names: &[], values: Some(values), headers: &[], renamed: &[], plus: None }
     }
 
     fn expand(word: &str, values: &[&str]) -> Vec<String> {
@@ -185,6 +240,36 @@ mod tests {
     }
 
     #[test]
+    fn several_values_can_be_separate_words_or_repeat_their_word() {
+        let words = |which| {
+            let mut pattern = language(1).parse(b"<{.}>{#}").unwrap();
+            pattern.replace_all_with(which);
+            let words = pattern.words(&[b"a b.x".to_vec(), b"c".to_vec()], 7);
+            words.iter().map(|word| String::from_utf8(word.shown()).unwrap()).collect::<Vec<_>>()
+        };
+        assert_eq!(words(Which::Separate), ["<a b", "c>7"]);
+        assert_eq!(words(Which::Repeated), ["<a b>7", "<c>7"]);
+    }
+
+    #[test]
+    fn plus_adds_placeholders_and_refuses_those_that_it_lacks() {
+        let plus = |total| Language { plus: Some(Plus { total }), ..language(2) };
+        let pattern = plus(Some(9)).parse(b"{2..} {1+.} {#}/{##} ${#x} {1..3} {/.}").unwrap();
+        assert_eq!(pattern.text(&[b"a.b".to_vec(), b"c.d.e".to_vec()], 1), b"c b 1/9 ${#x} {1..3} a c.d");
+        for word in ["{##}", "{uniq}", "{3..}", "{#(}"] {
+            assert!(plus(None).parse(word.as_bytes()).is_err(), "{word}");
+        }
+        assert_eq!(expand("{..} {##}", &["a.b.c"]), ["{..} {##}"]);
+    }
+
+    #[test]
+    fn a_renamed_placeholder_replaces_its_usual_spelling() {
+        let renamed = [(b",,".to_vec(), "{.}")];
+        let pattern = Language { renamed: &renamed, ..language(1) }.parse(b",,x {.} {}").unwrap();
+        assert_eq!(pattern.text(&[b"a.b".to_vec()], 1), b"ax {.} a.b");
+    }
+
+    #[test]
     fn other_braces_stay() {
         for word in ["{print $1}", "{", "}", "{x}", "{{", "a{b", "{-}", "${x}", "{1x}"] {
             assert_eq!(expand(word, &["v"]), [word]);
@@ -201,7 +286,8 @@ mod tests {
     #[test]
     fn names_come_from_headers() {
         let names = [b"w".to_vec(), b"h".to_vec()];
-        let language = Language { whole: b"{}", names: &names, values: Some(2), headers: &[] };
+        let language =
+            Language { whole: b"{}", names: &names, values: Some(2), headers: &[], renamed: &[], plus: None };
         let word = language
             .parse(b"{h}x{w.}")
             .unwrap()
@@ -213,7 +299,7 @@ mod tests {
     fn a_word_that_is_no_name_is_refused_where_there_are_headers() {
         let headers = [Header::of("t.csv", "x,Name")];
         let names = headers[0].names();
-        let language = Language { whole: b"{}", names, values: Some(2), headers: &headers };
+        let language = Language { whole: b"{}", names, values: Some(2), headers: &headers, renamed: &[], plus: None };
         for word in ["{name}", "a/{nmae/.}", "{out}"] {
             assert!(language.parse(word.as_bytes()).is_err(), "{word}");
         }
@@ -237,7 +323,7 @@ mod tests {
 
     #[test]
     fn another_string_takes_the_place_of_the_braces() {
-        let language = Language { whole: b"_", names: &[], values: Some(1), headers: &[] };
+        let language = Language { whole: b"_", names: &[], values: Some(1), headers: &[], renamed: &[], plus: None };
         let word = language.parse(b"_{}").unwrap().word(&[b"v".to_vec()], 1, |_, values| values.join(&b' '));
         assert_eq!(word.text, b"v{}");
     }

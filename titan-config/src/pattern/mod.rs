@@ -3,8 +3,10 @@
 //! # Layout
 //! - this file: a word that is parsed already.
 //! - [`language`]: the replacement strings of `titan map`: `{}`, `{.}`, `{2/}`, `{#}` …
+//! - [`edit`]: the additional ones of `--plus`.
 //! - [`shell`]: quotes a value for its place in a line of `sh`.
 
+pub mod edit;
 #[cfg(test)]
 mod fuzz;
 pub mod language;
@@ -17,6 +19,7 @@ use titan_proto::command::{Blank, Word};
 use titan_proto::files::{escape_glob, has_glob};
 
 use crate::as_text;
+use edit::Edit;
 use shell::ShellPlace;
 
 /// Part of a value that a replacement string takes.
@@ -45,6 +48,12 @@ pub enum Which {
     At(usize),
     /// One value by its place from the end: the last is 1.
     FromEnd(usize),
+    /// All of them, always in one argument.
+    Joined,
+    /// All of them, each in its own argument. The text around the placeholder joins the first and the last.
+    Separate,
+    /// All of them: the whole argument is repeated for each.
+    Repeated,
 }
 
 /// Meaning of a replacement string.
@@ -60,6 +69,8 @@ pub enum Hole {
         /// Length to which each is filled up with zeros in front.
         width: usize,
     },
+    /// Values of the task, each changed by an edit.
+    Edited { which: Which, edit: Edit },
     /// The number of the task, from 1.
     Number,
     /// The slot, which is known only where the task runs.
@@ -78,10 +89,28 @@ pub enum Hole {
 }
 
 impl Hole {
+    fn which(&self) -> Option<Which> {
+        match self {
+            Self::Values { which, .. } | Self::Edited { which, .. } => Some(*which),
+            _ => None,
+        }
+    }
+
+    /// Returns the text for each value that it stands for.
+    fn texts(&self, values: &[Vec<u8>]) -> Vec<Vec<u8>> {
+        match self {
+            Self::Values { which, part, width } => {
+                which.of(values).iter().map(|value| padded(take(value, *part), *width)).collect()
+            }
+            Self::Edited { which, edit } => which.of(values).iter().map(|value| edit.apply(value)).collect(),
+            _ => Vec::new(),
+        }
+    }
+
     /// Returns what is inserted where the task runs, if only the agent there knows it.
     fn blank(&self) -> Option<Blank> {
         match self {
-            Self::Values { .. } | Self::Number => None,
+            Self::Values { .. } | Self::Edited { .. } | Self::Number => None,
             Self::Slot => Some(Blank::Slot),
             Self::Address => Some(Blank::Address),
             Self::Port(name) => Some(Blank::Port(name.clone())),
@@ -159,6 +188,31 @@ impl Pattern {
         self.pieces.iter().any(|piece| matches!(piece, Piece::Hole(_)))
     }
 
+    fn choices(&self) -> impl Iterator<Item = Which> {
+        self.pieces.iter().filter_map(|piece| if let Piece::Hole(hole) = piece { hole.which() } else { None })
+    }
+
+    /// Returns the number of placeholders that stand for values.
+    pub fn value_count(&self) -> usize {
+        self.choices().count()
+    }
+
+    /// True if a placeholder picks a value by its position or name.
+    pub fn has_position(&self) -> bool {
+        self.choices().any(|which| matches!(which, Which::At(_) | Which::FromEnd(_)))
+    }
+
+    /// Changes how the placeholders for all values are expanded.
+    pub fn replace_all_with(&mut self, expansion: Which) {
+        for piece in &mut self.pieces {
+            if let Piece::Hole(Hole::Values { which, .. } | Hole::Edited { which, .. }) = piece
+                && *which == Which::All
+            {
+                *which = expansion;
+            }
+        }
+    }
+
     /// True if it names the slot, which is known only where the task runs.
     pub fn names_slot(&self) -> bool {
         self.pieces.contains(&Piece::Hole(Hole::Slot))
@@ -179,10 +233,33 @@ impl Pattern {
 
     /// Fills in the values and returns the words: one, or one for each value if all of it is a `{}`.
     pub fn words(&self, values: &[Vec<u8>], number: u64) -> Vec<Word> {
-        if let [Piece::Hole(Hole::Values { which: Which::All, part, .. })] = &self.pieces[..] {
-            return values.iter().map(|value| Word::from(&take(value, *part)[..])).collect();
+        match (&self.pieces[..], self.choices().next()) {
+            ([_], Some(Which::All)) | (_, Some(Which::Repeated)) => {
+                values.iter().map(|value| self.whole(std::slice::from_ref(value), number)).collect()
+            }
+            (_, Some(Which::Separate)) => self.separate_words(values, number),
+            _ => vec![self.whole(values, number)],
         }
-        vec![self.whole(values, number)]
+    }
+
+    /// Starts a new word between each two values.
+    fn separate_words(&self, values: &[Vec<u8>], number: u64) -> Vec<Word> {
+        let (mut words, mut current) = (Vec::new(), Self::default());
+        for piece in &self.pieces {
+            match piece {
+                Piece::Hole(hole) if hole.which().is_some() => {
+                    for (place, text) in hole.texts(values).iter().enumerate() {
+                        if place > 0 {
+                            words.push(std::mem::take(&mut current).whole(&[], number));
+                        }
+                        current.push_text(text);
+                    }
+                }
+                piece => current.pieces.push(piece.clone()),
+            }
+        }
+        words.push(current.whole(&[], number));
+        words
     }
 
     /// Fills in the values and returns one word.
@@ -205,10 +282,7 @@ impl Pattern {
             };
             match hole {
                 Hole::Number => word.text.extend(quote(place, &[number.to_string().into_bytes()])),
-                Hole::Values { which, part, width } => {
-                    let taken = which.of(values).iter().map(|value| padded(take(value, *part), *width));
-                    word.text.extend(quote(place, &taken.collect::<Vec<_>>()));
-                }
+                Hole::Values { .. } | Hole::Edited { .. } => word.text.extend(quote(place, &hole.texts(values))),
                 _ => {
                     // Quotes have equal halves. What the agent knows is put between them there.
                     let quotes = quote(place, &[Vec::new()]);
@@ -244,7 +318,7 @@ impl Which {
         let one = |place: usize| values.get(place..=place);
         // A task whose line has fewer columns has an empty value there.
         let chosen = match self {
-            Self::All => Some(values),
+            Self::All | Self::Joined | Self::Separate | Self::Repeated => Some(values),
             Self::At(place) => one(place),
             Self::FromEnd(place) => values.len().checked_sub(place).and_then(one),
         };
@@ -293,6 +367,17 @@ impl ShellLine {
     /// Returns the services that it names.
     pub fn services(&self) -> impl Iterator<Item = &str> {
         self.line.services()
+    }
+
+    pub fn pattern(&self) -> &Pattern {
+        &self.line
+    }
+
+    /// True if each placeholder for values is an unquoted word of its own.
+    pub fn has_only_whole_words(&self) -> bool {
+        let holes =
+            self.line.pieces.iter().filter_map(|piece| if let Piece::Hole(hole) = piece { Some(hole) } else { None });
+        holes.zip(&self.places).all(|(hole, place)| hole.which().is_none() || *place == ShellPlace::Word)
     }
 
     /// Returns the line for these values.

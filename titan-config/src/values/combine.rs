@@ -38,6 +38,32 @@ pub struct Reading {
     pub at_once: usize,
     /// True if all sources are taken in step.
     pub links_all: bool,
+    #[serde(default)]
+    pub filter: Filter,
+}
+
+/// Changes to the rows of each source.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Filter {
+    /// Whether whitespace is removed from the start of each value.
+    pub trims_start: bool,
+    /// Whether whitespace is removed from the end of each value.
+    pub trims_end: bool,
+    /// A value that ends its source.
+    pub end_marker: Option<String>,
+}
+
+impl Filter {
+    fn apply(self, rows: Rows) -> Rows {
+        let Self { trims_start, trims_end, end_marker } = self;
+        let is_end = move |row: &Values| end_marker.as_ref().is_some_and(|marker| *row == [marker.as_bytes()]);
+        let trim = move |value: Vec<u8>| {
+            let value = if trims_start { value.trim_ascii_start() } else { &value };
+            if trims_end { value.trim_ascii_end() } else { value }.to_vec()
+        };
+        let rows = rows.take_while(move |row| !row.as_ref().is_ok_and(&is_end)).fuse();
+        Box::new(rows.map(move |row| row.map(|values| values.into_iter().map(trim).collect())))
+    }
 }
 
 /// One source, opened.
@@ -87,6 +113,18 @@ pub fn combine(sources: Vec<(Opened, bool)>, reading: &Reading, warn: &Warn) -> 
 
 impl Source {
     fn open(opened: Opened, reading: &Reading, warn: &Warn) -> Result<Self, String> {
+        let mut source = Self::open_unfiltered(opened, reading, warn)?;
+        if reading.filter != Filter::default() {
+            source.rows = reading.filter.clone().apply(source.rows);
+            if source.total.is_some() {
+                let rows: Vec<_> = source.rows.collect();
+                (source.total, source.rows) = (Some(rows.len() as u64), Box::new(rows.into_iter()));
+            }
+        }
+        Ok(source)
+    }
+
+    fn open_unfiltered(opened: Opened, reading: &Reading, warn: &Warn) -> Result<Self, String> {
         match opened {
             Opened::Known(values) => Self::known(values, reading),
             Opened::Lines { name, reader, is_file } => {
@@ -307,7 +345,15 @@ mod tests {
 
     fn reading() -> Reading {
         let end = End::Newline;
-        Reading { end, skips_empty: false, columns: None, has_header: false, at_once: 1, links_all: false }
+        Reading {
+            end,
+            skips_empty: false,
+            columns: None,
+            has_header: false,
+            at_once: 1,
+            links_all: false,
+            filter: Filter::default(),
+        }
     }
 
     fn table() -> Reading {
@@ -350,6 +396,14 @@ mod tests {
         assert_eq!(all(vec![(lines("a\n\nb\n"), false)], &skipping), ["a", "b"]);
         let nul = Reading { end: End::Text(vec![0]), ..reading() };
         assert_eq!(all(vec![(lines("a\n\0b"), false)], &nul), ["a\n", "b"]);
+    }
+
+    #[test]
+    fn each_source_is_trimmed_and_ends_at_the_marker() {
+        let filter = Filter { trims_start: false, trims_end: true, end_marker: Some("stop".to_owned()) };
+        let filtered = Reading { filter, ..reading() };
+        assert_eq!(all(vec![(lines(" a \nstop\nb"), false), (known(&["1", "stop"]), false)], &filtered), [" a 1"]);
+        assert_eq!(combine(vec![(known(&["1", "stop", "2"]), false)], &filtered).unwrap().total, Some(1));
     }
 
     #[test]

@@ -35,9 +35,14 @@ impl End {
 
     /// Reads a delimiter as it was typed: characters, and escapes with a backslash as in C and printf. None: the text is neither.
     pub fn typed(text: &str) -> Option<Self> {
+        Self::unescaped(text).filter(|end| !end.is_empty()).map(Self::Text)
+    }
+
+    /// Replaces the escapes in a delimiter. Returns `None` if one is invalid.
+    pub fn unescaped(text: &str) -> Option<Vec<u8>> {
         let bytes = text.as_bytes();
         if bytes.len() == 1 {
-            return Some(Self::Text(bytes.to_vec()));
+            return Some(bytes.to_vec());
         }
         let mut end = Vec::new();
         let mut rest = bytes;
@@ -45,7 +50,7 @@ impl End {
             rest = after;
             end.push(if *first == b'\\' { escaped(&mut rest)? } else { *first });
         }
-        (!end.is_empty()).then_some(Self::Text(end))
+        Some(end)
     }
 }
 

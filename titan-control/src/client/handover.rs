@@ -347,7 +347,7 @@ fn reopen_pipe(specification: &Specification, directory: &BatchDir) -> io::Resul
         if let Values::Lists(lists) = &job.values
             && let Some(name) = lists.pipe().filter(|_| Intake::is_kept(directory.path()))
         {
-            directory.take_in(Intake::go_on(name, lists.reading.end.last_byte(), directory.path(), None)?)?;
+            directory.take_in(Intake::go_on(name, lists.framing(), directory.path(), None)?)?;
         }
     }
     Ok(())

@@ -13,9 +13,11 @@ use super::array::Array;
 use super::lists::Lists;
 use super::service::Service;
 use crate::files::Input;
+use crate::files::chunk::FileVersion;
 use titan_config::as_text;
 use titan_config::pattern::{Pattern, ShellLine};
 use titan_config::text::printable;
+use titan_config::values::split::Splitting;
 
 /// A job of a batch.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -259,6 +261,31 @@ pub enum Stdin {
     File(Pattern),
     /// The file that is kept in the batch's directory.
     Kept,
+    /// The chunk of the saved pipe that the task's values name.
+    PipeChunk,
+    /// The chunk of a file that the task's values name.
+    FileChunk {
+        #[serde(with = "as_text")]
+        path: PathBuf,
+        version: FileVersion,
+    },
+    /// One of `count` parts of a file. The task's last value is its number, from 1.
+    Part { file: Pattern, count: u64, rules: Splitting },
+}
+
+impl Stdin {
+    /// Returns the path that the user has named, if it may have placeholders.
+    pub fn file(&self) -> Option<&Pattern> {
+        match self {
+            Self::File(file) | Self::Part { file, .. } => Some(file),
+            _ => None,
+        }
+    }
+
+    /// True if the task's values are the position of a chunk.
+    pub fn is_chunk(&self) -> bool {
+        matches!(self, Self::PipeChunk | Self::FileChunk { .. })
+    }
 }
 
 /// Folder in which the tasks of a command run. Tasks that declare files always have a fresh one for each attempt.

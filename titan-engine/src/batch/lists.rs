@@ -6,12 +6,19 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use crate::intake::Intake;
+use crate::files::contents::cannot;
+use crate::intake::{Framing, Intake};
 use titan_config::text::printable;
 use titan_config::values::Warn;
 use titan_config::values::columns::Columns;
 use titan_config::values::combine::{Opened, Reading, Rows, Tasks, Values, combine};
+use titan_config::values::packing::Packing;
+use titan_config::values::records::Skip;
+use titan_config::values::split::{Chunk, Splitting};
 use titan_config::{Error, as_text, saved};
+
+/// Maximum number of combinations that are packed ahead, in order to count the tasks.
+const MAX_COUNTED_VALUES: u64 = 1_000_000;
 
 /// Sources of values, and the rules for making tasks of them.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -25,6 +32,12 @@ pub struct Lists {
     /// Set for a batch that titan 0.1.0 began, whose values stay the same when it is resumed.
     #[serde(default)]
     pub earlier: Option<Earlier>,
+    /// If set, the only source is split into chunks, and a task's values are the position of its chunk.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub splitting: Option<Splitting>,
+    /// If set, each task gets as many values as fit on its command line.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub packing: Option<Packing>,
 }
 
 /// Rules of titan 0.1.0: a byte-order mark is a part of the first value, and values are cut last.
@@ -85,6 +98,10 @@ impl Lists {
     /// # Errors
     /// A source can't be read, or the sources don't go together.
     pub fn open(&self, folder: &Path, intake: Option<&Intake>, warn: &Warn) -> Result<Tasks, Error> {
+        if self.splitting.is_some() {
+            let values = self.chunks(folder, intake, None)?;
+            return Ok(Tasks { total: None, width: Some(0), headers: Vec::new(), problem: None, values });
+        }
         let open = |source: &Source| Ok((self.open_one(&source.kind, folder, intake)?, source.is_linked));
         let opened = self.sources.iter().map(open).collect::<Result<_, Error>>()?;
         let mut tasks = combine(opened, &self.reading, warn).map_err(Error::asked)?;
@@ -97,7 +114,48 @@ impl Lists {
             let values = shuffled(tasks.values, seed)?;
             (tasks.total, tasks.values) = (Some(values.len() as u64), Box::new(values.into_iter().map(Ok)));
         }
-        Ok(tasks)
+        Ok(self.packed(tasks))
+    }
+
+    /// Applies the packing, if there is one.
+    pub fn packed(&self, tasks: Tasks) -> Tasks {
+        let Some(packing) = &self.packing else { return tasks };
+        let values = packing.pack(tasks.values);
+        // Values that are known are in memory already, so their tasks can be counted.
+        if self.is_read_slowly() || tasks.total.is_none_or(|total| total > MAX_COUNTED_VALUES) {
+            return Tasks { total: None, values, ..tasks };
+        }
+        let all: Vec<_> = values.collect();
+        Tasks { total: Some(all.len() as u64), values: Box::new(all.into_iter()), ..tasks }
+    }
+
+    /// Returns how the pipe among the sources is saved.
+    pub fn framing(&self) -> Framing {
+        match &self.splitting {
+            Some(splitting) => Framing::Chunks { final_byte: splitting.final_byte() },
+            None => Framing::Lines { end: self.reading.end.last_byte() },
+        }
+    }
+
+    /// Returns the chunks of a split source that come after the given one.
+    pub(crate) fn chunks(&self, folder: &Path, intake: Option<&Intake>, after: Option<Chunk>) -> Result<Rows, Error> {
+        let source = self.sources.first().map(|source| &source.kind);
+        let (splitting, name, input): (_, _, Box<dyn Skip + Send>) = match (&self.splitting, source, intake) {
+            (Some(splitting), Some(SourceKind::Pipe { name }), Some(intake)) => {
+                (splitting, name.clone(), Box::new(intake.reader()))
+            }
+            (Some(splitting), Some(SourceKind::File(path)), _) => {
+                let file = File::open(folder.join(path)).map_err(|error| Error::asked(cannot(path, &error)))?;
+                (splitting, printable(&path.to_string_lossy()), Box::new(file))
+            }
+            _ => return Err(Error::asked("the saved input of the batch is missing")),
+        };
+        let intake = intake.cloned();
+        Ok(Box::new(splitting.chunks(input, after).map(move |chunk| {
+            let chunk = chunk.map_err(|error| format!("cannot split {name}: {error}"))?;
+            intake.iter().for_each(|intake| intake.retain(&chunk));
+            Ok(chunk.to_values())
+        })))
     }
 
     fn open_one(&self, kind: &SourceKind, folder: &Path, intake: Option<&Intake>) -> Result<Opened, Error> {

@@ -26,6 +26,7 @@ use titan_proto::files::BlobId;
 use titan_config::as_text;
 use titan_config::cluster::Cluster;
 use titan_config::cluster::Scheduler;
+use titan_config::pattern::Pattern;
 
 pub use array::{Array, Set, Span};
 pub use choice::{Choice, Origin};
@@ -165,6 +166,9 @@ pub struct Printing {
     pub keeps_order: bool,
     /// True if each line begins with the task's values and a TAB.
     pub tags: bool,
+    /// The prefix to use instead of the values.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tag_pattern: Option<Pattern>,
     /// True if nothing that tasks write is printed.
     pub is_mute: bool,
     /// True if each task is printed as a JSON object.
@@ -176,6 +180,9 @@ pub struct Printing {
     /// Folder for the output of each task, and a table of all of them.
     #[serde(with = "as_text")]
     pub results: Option<PathBuf>,
+    /// Directory in which the stdout of each task is saved. The file's path is printed instead.
+    #[serde(with = "as_text", skip_serializing_if = "Option::is_none")]
+    pub stdout_directory: Option<PathBuf>,
     /// Log of the tasks, with GNU parallel's columns.
     #[serde(with = "as_text")]
     pub joblog: Option<PathBuf>,

@@ -11,13 +11,14 @@ use sha2::{Digest, Sha256};
 use titan_manager::WorkerId;
 use titan_proto::command::{CHECKPOINT_ARCHIVE, CommandTask};
 use titan_proto::files::{BlobId, FileSet};
-use titan_proto::id::{AttemptId, JobId, TaskId};
+use titan_proto::id::{AttemptId, Epoch, JobId, TaskId};
 use titan_proto::message::{Part, ToAgent};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::spawn_blocking;
 
 use crate::faults::lock;
 use crate::files::check::OutputCheck;
+use crate::files::chunk::{Divisions, Purpose, TaskChunk};
 use crate::files::contents::{Contents, Listing};
 use crate::files::{Committed, Input, Output, TaskFiles, listing};
 use crate::snapshot::Snapshot;
@@ -47,6 +48,7 @@ struct Shared {
     snapshot: Result<Snapshot, String>,
     checkpoints: Checkpoints,
     contents: Contents,
+    divisions: Divisions,
     committed: Committed,
     /// Limits how many threads read files at once.
     readers: Semaphore,
@@ -101,6 +103,7 @@ impl Staging {
         let shared = Shared {
             root,
             contents: Contents::new(identifies),
+            divisions: Divisions::default(),
             directory,
             snapshot,
             checkpoints,
@@ -126,7 +129,8 @@ impl Staging {
             let message = ToAgent::Start { attempt, task, tried, part: Part::Command(command) };
             Box::new(FullStart { message, sets, check })
         };
-        if files.inputs.is_empty() && files.of_jobs.is_empty() && !has_shared_inputs && checkpoint.is_none() {
+        let has_own_inputs = !files.inputs.is_empty() || !files.of_jobs.is_empty() || files.chunk.is_some();
+        if !has_own_inputs && !has_shared_inputs && checkpoint.is_none() {
             return Some(staged(identity, Ok(full(command, Vec::new()))));
         }
         self.pending.insert(attempt, worker);
@@ -136,7 +140,13 @@ impl Staging {
             let inputs = files.inputs.into_iter().chain(others).collect();
             let mut given = Sha256::new();
             let start = shared
-                .sets((attempt, tried), has_shared_inputs.then_some(task.job), is_local, inputs, checkpoint)
+                .sets(
+                    (attempt, tried),
+                    has_shared_inputs.then_some(task.job),
+                    is_local,
+                    (inputs, files.chunk),
+                    checkpoint,
+                )
                 .await
                 .map(|sets| {
                     sets.iter().for_each(|(_, listing)| given.update(listing.identity.0));
@@ -185,7 +195,7 @@ impl Shared {
         (attempt, tried): (AttemptId, u32),
         sharing: Option<JobId>,
         is_local: bool,
-        inputs: Vec<Input>,
+        (inputs, chunk): (Vec<Input>, Option<TaskChunk>),
         checkpoint: Option<PathBuf>,
     ) -> Result<Vec<(FileSet, Arc<Listing>)>, String> {
         let mut sets = Vec::from_iter(sharing.map(|job| self.shared_inputs(job, is_local)).transpose()?);
@@ -194,12 +204,18 @@ impl Shared {
         } else {
             Arc::clone(&self).read(inputs, is_local, tried).await?
         };
+        if let Some(chunk) = chunk {
+            let is_first_attempt = tried == 1 && attempt.epoch == Epoch(1);
+            let purpose = Purpose { is_local, identifies: self.contents.identifies(), is_first_attempt };
+            let chunk = Arc::clone(&self).read_chunk(chunk, purpose).await?;
+            own.identify_with(&chunk);
+            own.append(chunk);
+        }
         if let Some(archive) = checkpoint {
             // It is not part of the task's identity.
             let (text, place) = (archive.into_os_string().into_vec(), Some(CHECKPOINT_ARCHIVE.to_vec()));
             let archive = self.read(vec![Input { text, is_glob: false, anchor: 0, place }], is_local, 1).await?;
-            own.entries.extend(archive.entries);
-            own.sources.extend(archive.sources);
+            own.append(archive);
         }
         sets.extend((!own.entries.is_empty()).then(|| (FileSet::Attempt(attempt), Arc::new(own))));
         Ok(sets)
@@ -210,6 +226,13 @@ impl Shared {
         let job = snapshot.first_sharer(job).unwrap_or(job);
         let list = || Arc::new(snapshot.listing(job, &self.root, &self.directory, is_local));
         Ok((FileSet::Job(job), Arc::clone(lock(&self.shared_inputs).entry((job, is_local)).or_insert_with(list))))
+    }
+
+    async fn read_chunk(self: Arc<Self>, chunk: TaskChunk, purpose: Purpose) -> Result<Listing, String> {
+        let shared = Arc::clone(&self);
+        let _permit = shared.readers.acquire().await;
+        let read = spawn_blocking(move || chunk.describe(&self.root, &self.divisions, purpose));
+        read.await.unwrap_or_else(|error| Err(format!("cannot read the task's chunk: {error}")))
     }
 
     async fn read(self: Arc<Self>, inputs: Vec<Input>, is_local: bool, tried: u32) -> Result<Listing, String> {

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{self, Read};
+use std::io::{self, Read, Seek, SeekFrom};
+use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
@@ -50,6 +51,10 @@ impl Contents {
         Self { identifies, ..Self::default() }
     }
 
+    pub(crate) fn identifies(&self) -> bool {
+        self.identifies
+    }
+
     /// Describes files for an agent. `is_here`: the agent is on this machine, and reads files where they are. An error
     /// is a sentence.
     pub(crate) fn describe(&self, locals: Vec<Local>, is_here: bool) -> Result<Listing, String> {
@@ -84,6 +89,20 @@ impl Contents {
         let blob = hash_unchanged(path, stamp)?;
         lock(&self.known).insert(stamp, blob);
         Ok(blob)
+    }
+}
+
+impl Listing {
+    /// Adds the entries of another listing, without changing the identity.
+    pub(crate) fn append(&mut self, other: Self) {
+        self.entries.extend(other.entries);
+        self.sources.extend(other.sources);
+    }
+
+    /// Makes the identity depend on another listing too.
+    pub(crate) fn identify_with(&mut self, other: &Self) {
+        self.identity =
+            BlobId(Sha256::new().chain_update(self.identity.0).chain_update(other.identity.0).finalize().into());
     }
 }
 
@@ -126,9 +145,21 @@ pub(crate) fn hash_of(path: &Path) -> io::Result<BlobId> {
     digest(File::open(path)?).map(|(blob, _)| blob)
 }
 
+/// Returns the hash of a range of a file. This moves the file's position.
+pub(crate) fn hash_range(mut file: &File, range: Range<u64>) -> io::Result<BlobId> {
+    let wanted = range.end - range.start;
+    file.seek(SeekFrom::Start(range.start))?;
+    let (blob, bytes) = digest_of(file.take(wanted), wanted)?;
+    if bytes == wanted { Ok(blob) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
+}
+
 /// Returns the hash of a file's content, and its length in bytes.
-fn digest(mut file: File) -> io::Result<(BlobId, u64)> {
-    let buffer_bytes = file.metadata()?.len().clamp(1 << 10, READ_BYTES as u64);
+fn digest(file: File) -> io::Result<(BlobId, u64)> {
+    digest_of(&file, file.metadata()?.len())
+}
+
+fn digest_of(mut file: impl Read, expected_bytes: u64) -> io::Result<(BlobId, u64)> {
+    let buffer_bytes = expected_bytes.clamp(1 << 10, READ_BYTES as u64);
     let (mut hash, mut bytes, mut buffer) = (Sha256::new(), 0, vec![0; buffer_bytes as usize]);
     loop {
         match file.read(&mut buffer) {

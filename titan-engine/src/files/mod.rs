@@ -4,11 +4,13 @@
 //! - this file: the inputs and outputs that a task declares.
 //! - [`listing`]: expands declared inputs into files, directories and links.
 //! - [`project`]: lists a project directory for `--sync`.
+//! - [`chunk`]: the part of a split file that is a task's stdin.
 //! - `committed`: the outputs that are in place, and which task wrote each.
 //! - `contents`: hashes files and reads chunks of them.
 //! - `check`: checks that a host sends only the declared outputs.
 
 pub(crate) mod check;
+pub mod chunk;
 mod committed;
 pub(crate) mod contents;
 pub mod listing;
@@ -37,6 +39,8 @@ pub struct TaskFiles {
     pub of_jobs: Vec<JobId>,
     /// Files that the task is given.
     pub inputs: Vec<Input>,
+    /// The task's stdin, if that is part of a split file.
+    pub chunk: Option<chunk::TaskChunk>,
     /// Files that the task leaves.
     pub outputs: Vec<Output>,
     /// True if only the outputs that the task has created or changed are downloaded, and no local edit is overwritten.

@@ -6,10 +6,12 @@ use sha2::{Digest, Sha256};
 use titan_manager::JobSpec;
 use titan_proto::codec;
 use titan_proto::files::BlobId;
+use titan_proto::id::JobId;
 use titan_proto::message::Work;
 
-use crate::batch::Batch;
+use crate::batch::{Batch, Stdin};
 use crate::driver::connection;
+use crate::files::contents::cannot;
 use crate::tasks::spec::ReadyJob;
 use titan_config::Error;
 use titan_config::cluster::{Host, Reach};
@@ -30,6 +32,15 @@ pub(super) fn check_jobs(batch: &Batch, jobs: &[ReadyJob]) -> Result<(), Error> 
         spec.name
     );
     Err(Error::asked(problem).with_remedy("put large data in a file, and upload the file with --base or 'inputs'"))
+}
+
+/// Rejects a job whose chunks are byte ranges of a file that has changed.
+pub(super) fn check_split_file(batch: &Batch, job: JobId) -> Result<(), Error> {
+    let Stdin::FileChunk { path, version } = &batch.jobs[job.0 as usize].stdin else { return Ok(()) };
+    let metadata = std::fs::metadata(batch.root.join(path)).map_err(|error| cannot(path, &error));
+    metadata.and_then(|metadata| version.check(path, &metadata)).map_err(|problem| {
+        Error::asked(problem).with_remedy("restore the file and its modification time, or start a new batch")
+    })
 }
 
 /// Environments are installed before the first task, when no pod exists yet.

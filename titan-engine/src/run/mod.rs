@@ -19,6 +19,7 @@ use titan_config::Error;
 use titan_config::cluster::Scheduler;
 use titan_config::values::Warn;
 use titan_config::values::combine::Rows;
+use titan_config::values::split::Chunk;
 use titan_manager::journal::{Entry, JobName, Past};
 use titan_manager::{Config, End, Event, HostId, Manager, Record};
 use titan_proto::id::{Epoch, JobId, TaskId};
@@ -388,8 +389,17 @@ impl<'a> Ready<'a> {
     /// Opens the lists of a job, unless the log has all values. Also returns the number of tasks, if it is known.
     fn remaining(&self, lists: &Lists, job: JobId) -> Result<(Remaining, Option<u64>), Error> {
         let is_closed = self.past.is_closed(job) && !Intake::is_part(self.directory.path());
+        jobs::check_split_file(self.batch, job)?;
         if is_closed && lists.is_read_slowly() {
             return Ok((Remaining::Closed, None));
+        }
+        if lists.splitting.is_some() {
+            let (last, intake) = (self.past.last_values(job).and_then(Chunk::from_values), self.directory.intake());
+            let unfinished = self.past.unfinished_values(job).filter_map(Chunk::from_values);
+            if let Some(intake) = intake {
+                intake.restore_chunks(last.as_ref(), unfinished);
+            }
+            return Ok((Remaining::Rest(lists.chunks(&self.batch.folder, intake, last)?), None));
         }
         let tasks = lists.open(&self.batch.folder, self.directory.intake(), &self.options.warn)?;
         match tasks.problem {

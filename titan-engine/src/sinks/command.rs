@@ -18,6 +18,7 @@ use super::conflicts::Conflicts;
 use super::record::TaskRecord;
 use super::{JobSink, Reporter};
 use crate::files::{Committed, Output};
+use crate::intake::Intake;
 use crate::reuse::Reuse;
 use crate::sinks::commit::{self, Committer};
 use crate::state::dir::{BatchDir, UNDELIVERED};
@@ -71,6 +72,7 @@ pub(crate) struct CommandSink {
     removable: VecDeque<Removable>,
     kept: KeptOutput,
     reuse: Reuse,
+    intake: Option<Intake>,
 }
 
 /// A task that has ended and isn't reported yet.
@@ -126,6 +128,7 @@ impl CommandSink {
             removable: VecDeque::new(),
             kept,
             reuse: outlet.reuse.clone(),
+            intake: outlet.directory.intake().cloned(),
         })
     }
 
@@ -212,6 +215,11 @@ impl JobSink for CommandSink {
 
     fn ended(&mut self, end: TaskEnd, at_ms: u64, reporter: &mut dyn Reporter) -> io::Result<()> {
         let index = end.task.index;
+        if let (Some(chunk), Some(intake)) = (self.tasks.finish_chunk(index), &self.intake)
+            && end.state != Lifecycle::Cancelled
+        {
+            intake.release(&chunk, end.state == Lifecycle::Failed);
+        }
         let held = Held { end, at: Duration::from_millis(at_ms) };
         if !self.keeps_order {
             return self.report(held, reporter);

@@ -363,6 +363,9 @@ impl BatchDir {
             if state == BatchState::Completed {
                 let _ = fs::remove_dir_all(self.path.join(super::checkpoints::DIRECTORY));
             }
+            if state != BatchState::Failed && !matches!(verdict.end, End::Halted(_)) {
+                let _ = fs::remove_file(self.path.join(crate::intake::STDIN));
+            }
             let _ = fs::remove_file(self.path.join(UNSURE));
             // A batch that was halted may be resumed, and needs its input again.
             if !matches!(verdict.end, End::Halted(_)) {

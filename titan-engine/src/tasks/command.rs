@@ -1,8 +1,8 @@
 //! The tasks of a command: arguments, environment and files, with each task's values substituted.
 
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use titan_proto::command::{Checkpoint, CommandTask, Secret, Word};
 use titan_proto::files::BlobId;
@@ -13,8 +13,11 @@ use super::table::Table;
 use super::{Asked, JobTasks, identity_of};
 use crate::batch::job::words_of;
 use crate::batch::{Array, InputSpec, Job, Run, Stdin, Workdir};
+use crate::files::chunk::{Position, TaskChunk};
 use crate::files::{Input, Output, TaskFiles};
+use crate::intake;
 use titan_config::pattern::shell;
+use titan_config::values::split::{Chunk, shown_range};
 
 /// Empty stdin. It exists on every host, and tasks read it by default.
 const NOTHING: &[u8] = b"/dev/null";
@@ -53,6 +56,13 @@ impl CommandTasks {
         u64::from(position) + 1
     }
 
+    /// Notes that a task is no longer among those that were read ahead.
+    fn stop_waiting(&self, index: u32) {
+        if let TaskValues::Table(table) = &self.values {
+            table.stop_waiting(index);
+        }
+    }
+
     /// Returns the values that are filled in, if the task is still under way.
     fn filled(&self, index: u32) -> Option<Vec<Vec<u8>>> {
         match &self.values {
@@ -79,7 +89,7 @@ impl CommandTasks {
     /// Returns the path of a task's stdin, as seen from where the task runs. None: it is empty.
     fn stdin(&self, values: &[Vec<u8>], number: u64) -> Option<Vec<u8>> {
         let file = match &self.job.stdin {
-            Stdin::Nothing => return None,
+            Stdin::Nothing | Stdin::PipeChunk | Stdin::FileChunk { .. } | Stdin::Part { .. } => return None,
             Stdin::File(file) => Some(file.text(values, number)).filter(|file| file != NOTHING)?,
             Stdin::Kept => self.kept_stdin.as_os_str().as_bytes().to_vec(),
         };
@@ -94,7 +104,18 @@ impl CommandTasks {
         if self.in_scratch && self.job.stdin == Stdin::Kept {
             files.inputs.push(Input::from_anywhere(self.kept_stdin.as_os_str().as_bytes())?);
         }
+        if let (Stdin::PipeChunk, Some(chunk)) = (&self.job.stdin, &mut files.chunk) {
+            chunk.path.clone_from(&self.kept_stdin);
+        }
         Ok(files)
+    }
+
+    /// Returns values as people and programs see them: a chunk is shown as its byte range.
+    fn shown(&self, values: Vec<Vec<u8>>) -> Vec<Vec<u8>> {
+        match self.job.stdin.is_chunk().then(|| Chunk::from_values(&values)).flatten() {
+            Some(chunk) => vec![format!("bytes {}", shown_range(&chunk.body)).into_bytes()],
+            None => values,
+        }
     }
 
     /// Returns the variables that differ from task to task, or all of them.
@@ -112,6 +133,7 @@ impl JobTasks for CommandTasks {
     }
 
     fn part(&self, index: u32) -> Part {
+        self.stop_waiting(index);
         let (filled, number) = (self.filled(index), self.number(index));
         let values = filled.as_deref().unwrap_or_default();
         Part::Command(Box::new(CommandTask {
@@ -161,7 +183,7 @@ impl JobTasks for CommandTasks {
     fn values(&self, index: u32) -> Vec<Vec<u8>> {
         match &self.values {
             TaskValues::OnHost(host) => vec![host.clone().into_bytes()],
-            _ => self.filled(index).unwrap_or_default(),
+            _ => self.shown(self.filled(index).unwrap_or_default()),
         }
     }
 
@@ -169,12 +191,18 @@ impl JobTasks for CommandTasks {
         self.filled(index).map(|values| self.command_line(&values, index))
     }
 
+    fn finish_chunk(&self, index: u32) -> Option<Chunk> {
+        let chunk = self.job.stdin.is_chunk().then(|| Chunk::from_values(&self.filled(index)?))?;
+        self.stop_waiting(index);
+        chunk
+    }
+
     fn conclude(&self, index: u32) -> Asked {
         let TaskValues::Table(table) = &self.values else {
             return Asked { values: self.values(index), command: self.command(index).unwrap_or_default() };
         };
         let values = table.take(index);
-        Asked { command: self.command_line(&values, index), values }
+        Asked { command: self.command_line(&values, index), values: self.shown(values) }
     }
 }
 
@@ -186,9 +214,27 @@ pub fn words(job: &Job, values: &[Vec<u8>], number: u64) -> Vec<Word> {
 /// Returns the command of a task, so that it can be pasted into sh.
 pub fn command_line(job: &Job, values: &[Vec<u8>], number: u64) -> Vec<u8> {
     let words: Vec<Vec<u8>> = words(job, values, number).iter().map(Word::shown).collect();
-    match &job.run {
+    let line = || match &job.run {
         Run::Shell(_) => shell::script_for_paste(words.last().map(Vec::as_slice).unwrap_or_default()),
         _ => shell::for_paste(&words),
+    };
+    match (&job.stdin, job.stdin.is_chunk().then(|| Chunk::from_values(values)).flatten()) {
+        (Stdin::FileChunk { path, .. }, Some(chunk)) => {
+            [&chunk_command(path, &chunk)[..], b" | ", &shell::for_paste(&words)].concat()
+        }
+        (_, Some(chunk)) => [line(), format!(" # stdin: bytes {}", shown_range(&chunk.body)).into_bytes()].concat(),
+        (_, None) => line(),
+    }
+}
+
+/// Returns a shell command that prints a chunk of a file.
+fn chunk_command(path: &Path, Chunk { header_bytes, body }: &Chunk) -> Vec<u8> {
+    let file = shell::for_paste(&[path.as_os_str().as_bytes().to_vec()]);
+    let (from, limit) = (format!("tail -c +{} <", body.start + 1), format!(" | head -c {}", body.end - body.start));
+    let body = [from.as_bytes(), &file, limit.as_bytes()].concat();
+    match header_bytes {
+        0 => body,
+        _ => [format!("{{ head -c {header_bytes} <").as_bytes(), &file, b"; ", &body, b"; }"].concat(),
     }
 }
 
@@ -216,6 +262,10 @@ pub fn files(job: &Job, values: &[Vec<u8>], number: u64, in_scratch: bool) -> Re
             files.inputs.push(Input::from_anywhere(&stdin)?);
         }
     }
+    files.chunk = chunk(&job.stdin, values, number);
+    if files.chunk.is_none() && job.stdin.is_chunk() {
+        return Err("the position of the task's chunk is unknown".to_owned());
+    }
     for output in &job.outputs {
         files.outputs.push(Output::new(&output.path(values, number), output.has_glob())?);
     }
@@ -223,4 +273,19 @@ pub fn files(job: &Job, values: &[Vec<u8>], number: u64, in_scratch: bool) -> Re
         files.outputs.push(Output::everything());
     }
     Ok(files)
+}
+
+/// Returns the part of a split file that is a task's stdin. The path of a saved pipe is relative to the batch directory.
+fn chunk(stdin: &Stdin, values: &[Vec<u8>], number: u64) -> Option<TaskChunk> {
+    let (path, position) = match stdin {
+        Stdin::Nothing | Stdin::File(_) | Stdin::Kept => return None,
+        Stdin::PipeChunk => (intake::STDIN.into(), Position::InPipe(Chunk::from_values(values)?)),
+        Stdin::FileChunk { path, version } => (path.clone(), Position::InFile(Chunk::from_values(values)?, *version)),
+        Stdin::Part { file, count, rules } => {
+            let index = std::str::from_utf8(values.last()?).ok()?.parse::<usize>().ok()?.checked_sub(1)?;
+            let path = OsString::from_vec(file.text(values, number)).into();
+            (path, Position::Part { index, count: *count, rules: rules.clone() })
+        }
+    };
+    Some(TaskChunk { path, position })
 }

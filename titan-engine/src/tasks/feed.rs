@@ -123,7 +123,7 @@ async fn feed(
         journal.write([Entry::Taken { task, values: values.clone() }], None);
         tokio::select! {
             biased;
-            () = table.room() => table.add(Some(values)),
+            () = table.room() => table.add_waiting(values),
             () = fed.closed() => return Ok(false),
         }
         if fed.send(Fed::More { job, tasks: 1 }).await.is_err() {

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use titan_manager::journal::Past;
 use titan_proto::id::{JobId, TaskId};
 
-use crate::batch::{Batch, Job, Values};
+use crate::batch::{Batch, Job, Stdin, Values};
 use crate::files::{Committed, listing};
 use crate::tasks::command;
 
@@ -68,6 +68,11 @@ impl<'a> Needed<'a> {
         }
         let of_task = command::files(job, values, u64::from(index) + 1, job.has_files()).unwrap_or_default();
         let of_jobs = self.made.of(&of_task.of_jobs);
+        if let Some(chunk) = of_task.chunk.filter(|_| job.stdin != Stdin::PipeChunk) {
+            let path = self.root.join(chunk.path);
+            let set = if path.exists() { &mut self.inputs.files } else { &mut self.inputs.missing };
+            set.insert(path);
+        }
         for input in of_task.inputs.iter().chain(&of_jobs) {
             let paths = listing::named_paths(self.root, std::slice::from_ref(input)).unwrap_or_default();
             for path in paths {

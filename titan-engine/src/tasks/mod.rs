@@ -20,6 +20,7 @@ pub(crate) mod table;
 
 use serde::Serialize;
 use sha2::{Digest, Sha256};
+use titan_config::values::split::Chunk;
 use titan_proto::codec;
 use titan_proto::files::BlobId;
 use titan_proto::id::JobId;
@@ -67,6 +68,11 @@ pub trait JobTasks: Send + Sync {
 
     /// Lifts or restores the limit on how far values are read ahead of the running tasks.
     fn set_unbounded(&self, _is_unbounded: bool) {}
+
+    /// Notes that a task has finished. Returns its chunk, if its values are one.
+    fn finish_chunk(&self, _index: u32) -> Option<Chunk> {
+        None
+    }
 
     /// Returns the values and the command of a task whose end is being reported. Called once for each task.
     fn conclude(&self, index: u32) -> Asked {

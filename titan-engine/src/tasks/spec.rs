@@ -20,7 +20,7 @@ use super::table::Table;
 use super::{JobTasks, Numbered, identity_of};
 use crate::batch::job::{KernelRun, Target};
 use crate::batch::service::fixed_ports;
-use crate::batch::{Batch, InputSpec, Job, Run, Stdin, Values, Workdir};
+use crate::batch::{Batch, InputSpec, Job, Lists, Run, Stdin, Values, Workdir};
 use crate::files::Input;
 use titan_config::Error;
 use titan_config::cluster::Scheduler;
@@ -32,6 +32,9 @@ pub(super) const KERNEL_RETRIES: u32 = 2;
 const MAX_OPEN_TASKS: usize = 10_000;
 /// Larger limit for output that is printed in order, where tasks that have ended wait for those before them.
 const MAX_OPEN_TASKS_IN_ORDER: usize = 100_000;
+/// Limits on the chunks of a pipe that wait for a worker. They take disk space.
+const MAX_WAITING_CHUNKS: usize = 32;
+const MAX_WAITING_BYTES: u64 = 32 << 20;
 
 /// A job that is ready to run.
 pub struct ReadyJob {
@@ -127,7 +130,8 @@ fn command_job(batch: &Batch, job: &Job, scheduler: &Scheduler, directory: &Path
         Values::OnHost(host) => (TaskValues::OnHost(host.clone()), Some(1)),
         Values::Lists(_) | Values::Given => {
             let max_open = if batch.printing.keeps_order { MAX_OPEN_TASKS_IN_ORDER } else { MAX_OPEN_TASKS };
-            (TaskValues::Table(Table::new(max_open)), None)
+            let max_waiting = (job.stdin == Stdin::PipeChunk).then(|| max_waiting_chunks(&job.values));
+            (TaskValues::Table(Table::new(max_open).with_max_waiting(max_waiting)), None)
         }
     };
     let command = CommandJob {
@@ -187,9 +191,15 @@ fn command_job(batch: &Batch, job: &Job, scheduler: &Scheduler, directory: &Path
         served_by: needed(batch, job).next().map(|_| identity_of(&needed(batch, job).collect::<Vec<_>>())),
         follows: followed(batch, job),
         root: batch.cluster.is_local().then(|| batch.root.clone()),
-        kept_stdin: directory.join("stdin"),
+        kept_stdin: directory.join(crate::intake::STDIN),
     };
     ReadyJob { spec, tasks: ReadyTasks::Command(Arc::new(tasks)) }
+}
+
+/// Returns how many chunks of a pipe are prepared while no worker wants them.
+fn max_waiting_chunks(values: &Values) -> usize {
+    let Values::Lists(Lists { splitting: Some(splitting), .. }) = values else { return MAX_WAITING_CHUNKS };
+    ((MAX_WAITING_BYTES / splitting.min_bytes.max(1)) as usize).clamp(1, MAX_WAITING_CHUNKS)
 }
 
 /// Returns the job's setup, after the lines that activate its Python environment and enter its copy of the shared inputs.

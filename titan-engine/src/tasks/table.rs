@@ -1,7 +1,7 @@
 //! Values of tasks, held from when they are read until their task's end is reported. The table is bounded: a producer
 //! waits until there is room.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 
 use tokio::sync::Notify;
@@ -16,6 +16,8 @@ pub struct Table {
     has_room: Notify,
     /// Most tasks whose end isn't reported yet.
     max_open: usize,
+    /// Maximum number of new tasks that have not been sent to a worker, if that is limited too.
+    max_waiting: Option<usize>,
 }
 
 #[derive(Debug, Default)]
@@ -26,16 +28,25 @@ struct Inner {
     /// Number of tasks that were ever added.
     added: u32,
     is_unbounded: bool,
+    /// The tasks that count towards `max_waiting`.
+    waiting: BTreeSet<u32>,
 }
 
 impl Table {
     pub fn new(max_open: usize) -> Self {
-        Self { inner: Mutex::default(), has_room: Notify::new(), max_open }
+        Self { inner: Mutex::default(), has_room: Notify::new(), max_open, max_waiting: None }
+    }
+
+    /// Also limits the tasks that wait for a worker. The open tasks are then bounded by the slots.
+    #[must_use]
+    pub fn with_max_waiting(self, max_waiting: Option<usize>) -> Self {
+        Self { max_waiting, ..self }
     }
 
     /// Waits until there is room for another task.
     pub async fn room(&self) {
-        let is_full = |inner: &Inner| inner.open >= self.max_open && !inner.is_unbounded;
+        let has_backlog = |inner: &Inner| self.max_waiting.is_some_and(|max| inner.waiting.len() >= max);
+        let is_full = |inner: &Inner| (inner.open >= self.max_open || has_backlog(inner)) && !inner.is_unbounded;
         while is_full(&lock(&self.inner)) {
             self.has_room.notified().await;
         }
@@ -55,6 +66,23 @@ impl Table {
         if let Some(values) = values {
             inner.values.insert(index, values);
             inner.open += 1;
+        }
+    }
+
+    /// Adds a task that was just read, and waits for a worker.
+    pub fn add_waiting(&self, values: Values) {
+        if self.max_waiting.is_some() {
+            let mut inner = lock(&self.inner);
+            let index = inner.added;
+            inner.waiting.insert(index);
+        }
+        self.add(Some(values));
+    }
+
+    /// Notes that a task was sent to a worker, or has finished without one.
+    pub fn stop_waiting(&self, index: u32) {
+        if self.max_waiting.is_some() && lock(&self.inner).waiting.remove(&index) {
+            self.has_room.notify_one();
         }
     }
 
@@ -100,6 +128,16 @@ mod tests {
         assert_eq!(table.take(1), [b"b"]);
         assert!(!is_ready(room.as_mut()));
         assert_eq!(table.take(0), [b"a"]);
+        assert!(is_ready(room));
+    }
+
+    #[test]
+    fn a_task_that_was_sent_to_a_worker_makes_room_for_another_to_wait() {
+        let table = Table::new(9).with_max_waiting(Some(1));
+        table.add_waiting(Vec::new());
+        let mut room = pin!(table.room());
+        assert!(!is_ready(room.as_mut()));
+        table.stop_waiting(0);
         assert!(is_ready(room));
     }
 

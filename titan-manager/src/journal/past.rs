@@ -58,6 +58,8 @@ pub struct Past {
     pub(crate) noted: BTreeSet<AttemptId>,
     /// Values of tasks whose end isn't told yet.
     values: BTreeMap<TaskId, Vec<Vec<u8>>>,
+    /// The values that were taken last, for each job.
+    last_values: BTreeMap<JobId, Vec<Vec<u8>>>,
     /// Marks of all values that the tasks of each job were made of.
     marks: BTreeMap<JobId, Vec<ValuesMark>>,
     placed: BTreeMap<TaskId, Vec<PlacedFile>>,
@@ -191,6 +193,7 @@ impl Past {
                 // A task's values are noted in order, once.
                 marks.truncate(task.index as usize);
                 marks.push(ValuesMark::of(&values));
+                self.last_values.entry(task.job).or_default().clone_from(&values);
                 self.values.insert(task, values);
             }
             Entry::Downloaded { from, until } => self.downloaded = (from, until),
@@ -333,6 +336,16 @@ impl Past {
     /// Returns the marks of all values that tasks of a job were made of, in order.
     pub fn marks(&self, job: JobId) -> &[ValuesMark] {
         self.marks.get(&job).map_or(&[], Vec::as_slice)
+    }
+
+    /// Returns the values that were taken last for a job.
+    pub fn last_values(&self, job: JobId) -> Option<&[Vec<u8>]> {
+        self.last_values.get(&job).map(Vec::as_slice)
+    }
+
+    /// Returns the values of the tasks that have not completed.
+    pub fn unfinished_values(&self, job: JobId) -> impl Iterator<Item = &[Vec<u8>]> {
+        self.values.iter().filter(move |(task, _)| task.job == job).map(|(_, values)| &values[..])
     }
 
     /// Takes the values of a task whose end isn't told yet.

@@ -17,7 +17,8 @@ use titan_engine::batch::{Checkpoint, InputSpec, Job, Run, Values, Workdir};
 use titan_engine::files::Input;
 
 /// The replacement strings of a program's commands, whose values aren't known yet.
-const LANGUAGE: Language<'static> = Language { whole: b"{}", names: &[], values: None, headers: &[] };
+const LANGUAGE: Language<'static> =
+    Language { whole: b"{}", names: &[], values: None, headers: &[], renamed: &[], plus: None };
 
 /// A builder for a command that runs once per input value.
 ///

@@ -24,6 +24,7 @@ mod quorum;
 mod roots;
 mod run;
 mod services;
+mod split;
 mod ssh_configs;
 mod tasks;
 

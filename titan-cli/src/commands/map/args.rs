@@ -9,6 +9,7 @@ use titan_config::units::{parse_duration, parse_memory, parse_size, parse_timeou
 use titan_manager::{Halt, LoadLimit};
 
 use super::gnu::GnuOptions;
+use super::split::SplitOptions;
 use crate::exit;
 use crate::options::CommonOptions;
 use crate::rules::{
@@ -21,7 +22,8 @@ use crate::rules::{
     override_usage = "titan map [OPTION…] [--] COMMAND [ARG…] [SOURCE…]\n       titan map [OPTION…] -s SCRIPT \
          [SOURCE…]\n\nA SOURCE is `::: VALUE…` or `:::: FILE…` (- for stdin). Without one, values are read from \
          stdin.\nWith several sources, Titan runs every combination of their values. To pair the values of \
-         two\nsources one-to-one instead, start the second source with :::+ or ::::+.",
+         two\nsources one-to-one instead, start the second source with :::+ or ::::+.\nWithout a command, each \
+         value is run as a shell command.",
     after_help = MAP_EXAMPLES,
     after_long_help = format!("{MAP_EXAMPLES}\n\n{MAP_DETAILS}\n\n{}", exit::CODES_HELP)
 )]
@@ -33,6 +35,8 @@ pub(crate) struct MapArgs {
     pub(crate) common: CommonOptions,
     #[command(flatten)]
     pub(crate) values: ValueOptions,
+    #[command(flatten)]
+    pub(crate) split: SplitOptions,
     #[command(flatten)]
     pub(crate) files: FileOptions,
     #[command(flatten)]
@@ -62,10 +66,16 @@ Examples:
 Use 'titan status' to see progress and 'titan logs BATCH' to see failures.
 Use 'titan resume' to continue an interrupted batch.";
 
+/// Default and maximum length of a packed command line. Linux limits one argument, such as a script, to 128 KiB.
+pub(super) const MAX_COMMAND_BYTES: u32 = 128_000;
+
 /// Follows the examples in `--help` only.
 const MAP_DETAILS: &str = "\
 More examples:
   titan map -i {} -o {.}.count -s 'sort {} | uniq -c > {.}.count' ::: *.txt
+  zcat big.gz | titan map --pipe -k --block 10M ./filter
+  titan map --pipepart -a big.csv --csv -k python3 clean.py
+  titan map -a commands.txt
   titan map --base run --csv --header : ./run {model} {seed} :::: table.csv ::: seed 1 2";
 
 /// Where values come from and how they become arguments.
@@ -87,7 +97,8 @@ pub(crate) struct ValueOptions {
     /// Skip empty values
     #[arg(short = 'r', long)]
     pub(crate) no_run_if_empty: bool,
-    /// Number of values per task; with 0, Titan runs one task per value but does not append the value to the command
+    /// Number of values per task, or of records with --pipe; with 0, Titan runs one task per value but does not append
+    /// the value to the command
     #[arg(
         short = 'n',
         short_alias = 'N',
@@ -97,6 +108,21 @@ pub(crate) struct ValueOptions {
         allow_negative_numbers = true
     )]
     pub(crate) max_args: Option<u32>,
+    /// Pass as many values to each task as fit on its command line
+    #[arg(long, conflicts_with = "each_host")]
+    pub(crate) xargs: bool,
+    /// Like --xargs, but divide the last values among the slots
+    #[arg(short = 'm', long, conflicts_with_all = ["each_host", "xargs"])]
+    pub(crate) multiple: bool,
+    /// Like -m, but repeat the whole argument that contains {} for each value
+    #[arg(short = 'X', long, conflicts_with_all = ["each_host", "xargs", "multiple"])]
+    pub(crate) context_replace: bool,
+    /// Maximum length of a command line with -X, -m or --xargs [default: 128000]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=i64::from(MAX_COMMAND_BYTES)))]
+    pub(crate) max_chars: Option<u32>,
+    /// Enable more placeholders, such as {+.} for the extension, {..} without two extensions and {%SUFFIX}
+    #[arg(long)]
+    pub(crate) plus: bool,
     /// Placeholder to use instead of {}
     #[arg(short = 'I', long, value_name = "STR")]
     pub(crate) replace: Option<OsString>,
@@ -106,18 +132,36 @@ pub(crate) struct ValueOptions {
     /// Source separator to use instead of :::
     #[arg(long, value_name = "STR")]
     pub(crate) arg_sep: Option<OsString>,
+    /// File separator to use instead of ::::
+    #[arg(long, value_name = "STR")]
+    pub(crate) arg_file_sep: Option<OsString>,
+    /// Ignore this value and all that follow it in the same source
+    #[arg(short = 'E', long, value_name = "STR")]
+    pub(crate) eof: Option<String>,
+    /// Remove whitespace from the left, the right or both ends of each value
+    #[arg(long, value_name = "SIDES", value_parser = ["l", "r", "lr", "rl", "n"])]
+    pub(crate) trim: Option<String>,
     /// Split each value into columns {1}, {2}, … at this separator, such as ',', '\t' or '\s+'
     #[arg(short = 'C', long, value_name = "REGEX")]
     pub(crate) colsep: Option<OsString>,
-    /// Parse values as CSV rows; quoted fields may contain commas and newlines. Add --colsep ';' for semicolons
+    /// Parse values as CSV rows; quoted fields may contain commas and newlines. Add --colsep ';' for semicolons.
+    /// With --pipe, rows are never split and the first row is the header
     #[arg(long)]
     pub(crate) csv: bool,
-    /// Use the first row of each source as column names, available as {name} placeholders
-    #[arg(long, value_name = ":", value_parser = [":"])]
+    /// Use the first row of each source as column names, available as {name} placeholders. With --pipe, repeat a header
+    /// in each chunk: one line (:), a number of lines, or the match of a regular expression
+    #[arg(long, value_name = ":")]
     pub(crate) header: Option<String>,
     /// Run the tasks in random order
     #[arg(long)]
     pub(crate) shuf: bool,
+}
+
+impl ValueOptions {
+    /// True if each task gets as many values as fit.
+    pub(super) fn is_packed(&self) -> bool {
+        self.xargs || self.multiple || self.context_replace
+    }
 }
 
 /// Files that tasks get and leave.
@@ -230,6 +274,9 @@ pub(crate) struct PrintingOptions {
     /// Prefix each output line with the task's values and a tab
     #[arg(long)]
     pub(crate) tag: bool,
+    /// Like --tag, but with this prefix, which may contain placeholders
+    #[arg(long, alias = "tag-string", value_name = "STR", conflicts_with_all = ["json", "each_host"])]
+    pub(crate) tagstring: Option<OsString>,
     /// Print each line of output immediately, instead of when the task finishes. The output of every attempt is printed
     #[arg(long, aliases = ["lb", "linebuffer"], conflicts_with_all = ["keep_order", "no_output", "json"])]
     pub(crate) line_buffer: bool,
@@ -239,6 +286,12 @@ pub(crate) struct PrintingOptions {
     /// Save each task's output and a summary table in a new directory
     #[arg(long, value_name = "DIR")]
     pub(crate) results: Option<PathBuf>,
+    /// Save each task's stdout in a file in $TMPDIR, and print the file's path instead
+    #[arg(long = "files", conflicts_with_all = ["line_buffer", "no_output", "json", "each_host"])]
+    pub(crate) to_files: bool,
+    /// Directory for --files instead of $TMPDIR
+    #[arg(long, value_name = "DIR", requires = "to_files")]
+    pub(crate) tmpdir: Option<PathBuf>,
     /// Write a job log in GNU parallel's format
     #[arg(long, value_name = "FILE")]
     pub(crate) joblog: Option<PathBuf>,

@@ -24,6 +24,13 @@ pub(super) fn check(args: &MapArgs) -> Result<(), Failure> {
             Failure::hinted(exit::USAGE, format!("--results: {problem}"), "specify a new or empty directory")
         })?;
     }
+    if args.values.max_chars.is_some() && !args.values.is_packed() {
+        return Err(Failure::hinted(exit::USAGE, "--max-chars requires -X, -m or --xargs", "add --xargs"));
+    }
+    if let Some(directory) = args.printing.tmpdir.as_ref().filter(|directory| !directory.is_dir()) {
+        let problem = format!("--tmpdir {}: no such directory", printable(&directory.to_string_lossy()));
+        return Err(Failure::hinted(exit::USAGE, problem, "create the directory first"));
+    }
     if args.printing.dry_run && args.common.noise.json {
         let hint = "remove --json; a dry run prints one line per task";
         return Err(Failure::hinted(exit::USAGE, "--json cannot be used with --dry-run", hint));

@@ -5,8 +5,9 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
+use rustix::fs::FileType;
 use titan_config::pattern::language::{Language, NoSuchValue};
-use titan_config::pattern::{Pattern, ShellLine};
+use titan_config::pattern::{Hole, Part, Pattern, ShellLine, Which};
 use titan_config::text::printable;
 use titan_engine::batch::job::Variable;
 use titan_engine::batch::{Batch, Checkpoint, InputSpec, Job, ProjectSync, Run, Stdin, Values, Workdir};
@@ -28,9 +29,11 @@ pub(crate) fn job(
     values: Values,
 ) -> Result<Job, Failure> {
     let (options, process) = (&args.values, &args.process);
+    let appends_values = options.max_args != Some(0) && !args.split.is_active();
     let run = match &options.script {
-        Some(script) => Run::Shell(script_line(script.as_bytes(), language, options)?),
-        None => Run::Command(command_words(command, language, options)?),
+        Some(script) => Run::Shell(script_line(script.as_bytes(), language, appends_values)?),
+        None if command.is_empty() => Run::Command(value_as_script()),
+        None => Run::Command(command_words(command, language, appends_values)?),
     };
     let mut job = Job {
         name: "map".to_owned(),
@@ -55,24 +58,50 @@ pub(crate) fn job(
     Ok(job)
 }
 
+/// Returns a command that runs a task's values as a line of sh.
+fn value_as_script() -> Vec<Pattern> {
+    let mut script = Pattern::default();
+    script.push_hole(Hole::Values { which: Which::Joined, part: Part::Whole, width: 0 });
+    vec![Pattern::from(&b"/bin/sh"[..]), Pattern::from(&b"-c"[..]), script]
+}
+
+/// Refuses placeholders for values in a job whose tasks get chunks.
+pub(super) fn check_chunk_placeholders(job: &Job) -> Result<(), Failure> {
+    let command = match &job.run {
+        Run::Command(words) => words.iter().collect(),
+        Run::Shell(line) => vec![line.pattern()],
+        Run::Kernel(_) | Run::Kernels { .. } => Vec::new(),
+    };
+    let inputs =
+        job.inputs.iter().filter_map(|input| if let InputSpec::Path(path) = input { Some(path) } else { None });
+    let mut patterns =
+        command.into_iter().chain(inputs).chain(&job.outputs).chain(job.checkpoint.iter().map(|it| &it.path));
+    if job.stdin.is_chunk() && patterns.any(|pattern| pattern.value_count() > 0) {
+        let problem = "with --pipe or --pipepart, tasks read their chunk from stdin and have no value for {}";
+        let hint = "use {#} for the chunk number, or /dev/stdin as a file name; to pass {} literally, add -I @@";
+        return Err(Failure::hinted(exit::USAGE, problem, hint));
+    }
+    Ok(())
+}
+
 /// Parses a program and its arguments. Without a replacement string the values come last.
-fn command_words(words: &[OsString], language: &Language<'_>, options: &ValueOptions) -> Result<Vec<Pattern>, Failure> {
+fn command_words(words: &[OsString], language: &Language<'_>, appends_values: bool) -> Result<Vec<Pattern>, Failure> {
     let mut patterns = words.iter().map(|word| parse(word, language)).collect::<Result<Vec<_>, _>>()?;
-    if !patterns.iter().any(Pattern::has_holes) && options.max_args != Some(0) {
+    if !patterns.iter().any(Pattern::has_holes) && appends_values {
         patterns.push(language.parse(language.whole).expect("all values are always there"));
     }
     Ok(patterns)
 }
 
 /// Parses a line of sh. Without a replacement string the values come last.
-fn script_line(script: &[u8], language: &Language<'_>, options: &ValueOptions) -> Result<ShellLine, Failure> {
+fn script_line(script: &[u8], language: &Language<'_>, appends_values: bool) -> Result<ShellLine, Failure> {
     let parse = |script: &[u8]| {
         let parsed = language.parse_with_places(script);
         parsed.map_err(|error| no_such_value(&String::from_utf8_lossy(script), &error))
     };
     let appended = [script.trim_ascii_end(), b" ", language.whole].concat();
     let (mut script, (mut line, mut places)) = (script, parse(script)?);
-    if !line.has_holes() && options.max_args != Some(0) {
+    if !line.has_holes() && appends_values {
         (line, places) = parse(&appended)?;
         script = &appended;
     }
@@ -112,6 +141,16 @@ fn with_files(options: &FileOptions, folder: &Path, language: &Language<'_>) -> 
         base: base.collect::<Result<_, _>>()?,
         ..Job::default()
     })
+}
+
+/// Parses the prefix of `--tagstring`.
+pub(super) fn tag(text: &OsStr, language: &Language<'_>) -> Result<Pattern, Failure> {
+    let with_tabs = text.to_str().map_or_else(|| text.to_owned(), |text| text.replace("\\t", "\t").into());
+    let pattern = parse(&with_tabs, language)?;
+    if pattern.names_slot() {
+        return Err(Failure::hinted(exit::USAGE, "--tagstring cannot contain the slot number", "use {#} instead"));
+    }
+    Ok(pattern)
 }
 
 /// Parses the path of a file that may differ from task to task.
@@ -163,6 +202,7 @@ pub(super) fn check_texts(options: &ValueOptions) -> Result<(), Failure> {
     let texts = [
         ("-I", &options.replace),
         ("--arg-sep", &options.arg_sep),
+        ("--arg-file-sep", &options.arg_file_sep),
         ("--colsep", &options.colsep),
         ("-s", &options.script),
     ];
@@ -176,16 +216,23 @@ pub(super) fn check_texts(options: &ValueOptions) -> Result<(), Failure> {
 }
 
 /// Checks that there is something to run, and that a single word isn't a line of sh.
-pub(super) fn check_command(command: &[OsString], options: &ValueOptions, batch: &Batch) -> Result<(), Failure> {
-    match (command, &options.script) {
+pub(super) fn check_command(
+    command: &[OsString],
+    has_sources: bool,
+    args: &MapArgs,
+    batch: &Batch,
+) -> Result<(), Failure> {
+    let has_lines = has_sources || !args.values.arg_files.is_empty() || is_stdin_redirected();
+    let runs_values = has_lines && !args.split.is_active() && !args.values.is_packed() && !args.process.each_host;
+    match (command, &args.values.script) {
         ([], Some(_)) => Ok(()),
+        ([], None) if runs_values => Ok(()),
         ([first, ..], Some(_)) => {
             let problem = format!("unexpected argument '{}': -s cannot be combined with a command", first.display());
             Err(Failure::hinted(exit::USAGE, problem, "move the argument into the script, or put it after ':::'"))
         }
         ([], None) => {
-            let hint = "use titan map COMMAND ::: VALUE…; to run each value as a shell command, use: titan map sh -c \
-                 {} ::: 'LINE'…";
+            let hint = "use titan map COMMAND ::: VALUE…, or titan map -a FILE to run each line of a file as a command";
             Err(Failure::hinted(exit::USAGE, "no command specified", hint))
         }
         ([first, ..], None) if first.is_empty() => {
@@ -194,6 +241,12 @@ pub(super) fn check_command(command: &[OsString], options: &ValueOptions, batch:
         ([only], None) => check_only_word(only, batch),
         _ => Ok(()),
     }
+}
+
+/// True if stdin is a file or a pipe, and not a device such as a terminal or /dev/null.
+fn is_stdin_redirected() -> bool {
+    rustix::fs::fstat(std::io::stdin())
+        .is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode) != FileType::CharacterDevice)
 }
 
 fn check_only_word(word: &OsStr, batch: &Batch) -> Result<(), Failure> {

@@ -8,13 +8,14 @@ use std::path::{Path, PathBuf};
 
 use titan_config::text::printable;
 use titan_config::values::columns::{Columns, NoSeparator};
-use titan_config::values::combine::Reading;
+use titan_config::values::combine::{Filter, Reading};
 use titan_config::values::lines::End;
 use titan_engine::batch::lists::unread;
 use titan_engine::batch::{Lists, Source, SourceKind};
 use titan_engine::intake::Intake;
 
 use super::args::{MapArgs, ValueOptions};
+use super::split::Shared;
 use crate::exit::{self, Failure};
 
 /// Makes the lists of a new batch. A pipe can be read only once. If it is the only source, it is read while the batch runs, and returned here;
@@ -23,11 +24,19 @@ pub(super) fn of(args: &MapArgs, sources: Vec<Source>) -> Result<(Lists, Option<
     let options = &args.values;
     let reading = reading(options)?;
     check(&sources, args)?;
-    let mut lists = Lists { sources, reading, shuffle: options.shuf.then(seed), earlier: None };
+    let splitting = args.split.rules(Shared {
+        records_per_task: options.max_args,
+        header: options.header.as_deref(),
+        is_csv: options.csv,
+        separator: options.colsep.as_ref(),
+        end: reading.end.clone(),
+    })?;
+    let shuffle = options.shuf.then(seed);
+    let mut lists = Lists { sources, reading, shuffle, earlier: None, splitting, packing: None };
     while let Some(name) = read_once(&lists.sources) {
         let (shown, mut pipe) = open_pipe(&name)?;
         if lists.sources.len() == 1 && lists.shuffle.is_none() {
-            let intake = Intake::begin(&shown, lists.reading.end.last_byte(), pipe);
+            let intake = Intake::begin(&shown, lists.framing(), pipe);
             lists.sources[0].kind = SourceKind::Pipe { name: shown };
             return Ok((lists, Some(intake)));
         }
@@ -97,8 +106,13 @@ pub(crate) fn reading(options: &ValueOptions) -> Result<Reading, Failure> {
         skips_empty: options.no_run_if_empty,
         columns,
         has_header: options.header.is_some(),
-        at_once: options.max_args.map_or(1, |count| count.max(1) as usize),
+        at_once: options.max_args.filter(|_| !options.is_packed()).map_or(1, |count| count.max(1) as usize),
         links_all: options.link,
+        filter: Filter {
+            trims_start: options.trim.as_ref().is_some_and(|sides| sides.contains('l')),
+            trims_end: options.trim.as_ref().is_some_and(|sides| sides.contains('r')),
+            end_marker: options.eof.clone(),
+        },
     })
 }
 

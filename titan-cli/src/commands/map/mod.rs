@@ -3,7 +3,8 @@
 //! # Layout
 //! - [`args`]: the options; this file: from them to a batch.
 //! - [`sources`], [`lists`]: where the values come from, and how they are read.
-//! - [`job`]: what is run for each of them.
+//! - [`split`]: chunks of a stream instead of values.
+//! - [`job`]: what is run for each of them; [`packing`]: for many at once.
 //! - [`staged`]: looks for files that were forgotten. [`collisions`]: for outputs that several tasks would write.
 //! - [`logged`]: skips tasks that a job log has already.
 //! - [`gnu`]: options of GNU parallel that are refused, or change nothing.
@@ -17,14 +18,16 @@ mod gnu;
 pub(crate) mod job;
 pub(crate) mod lists;
 mod logged;
+mod packing;
 pub(crate) mod sources;
+mod split;
 mod staged;
 
 use std::io::{self, IsTerminal};
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 
-use titan_config::pattern::language::Language;
+use titan_config::pattern::language::{Language, Plus};
 use titan_config::values::combine::Tasks;
 use titan_config::values::header::Header;
 use titan_engine::batch::{Batch, Job, Kind, Printing, Rules, Source, SourceKind, Stdin, Values};
@@ -47,10 +50,15 @@ pub(crate) fn run(args: &MapArgs) -> Result<u8, Failure> {
     let options = &args.values;
     job::check_texts(options)?;
     let separator = options.arg_sep.clone().unwrap_or_else(|| ":::".into());
-    let (command, after_command) = sources::split(&args.words, &separator);
-    job::check_command(&command, options, &batch)?;
+    let (command, after_command) = sources::split(&args.words, &separator, options.arg_file_sep.as_deref());
+    job::check_command(&command, !after_command.is_empty(), args, &batch)?;
+    gnu::warn_of_shell_syntax(&command, args);
     let sources = all_sources(args, after_command)?;
-    let (lists, intake) = lists::of(args, sources)?;
+    let chunk = args.split.stdin(&sources)?;
+    let (mut lists, intake) = lists::of(args, sources)?;
+    if let Some(intake) = intake.as_ref().filter(|_| args.printing.dry_run) {
+        intake.set_dry_run();
+    }
     // The lists are opened again when the batch runs, and warnings about them are shown then.
     let mut tasks = lists.open(&batch.folder, intake.as_ref(), &warnings(args.printing.dry_run))?;
     let names: Vec<_> = tasks.headers.iter().flat_map(Header::names).cloned().collect();
@@ -59,9 +67,17 @@ pub(crate) fn run(args: &MapArgs) -> Result<u8, Failure> {
         names: &names,
         values: tasks.width,
         headers: &tasks.headers,
+        renamed: &args.gnu.renamed,
+        plus: options.plus.then(|| Plus { total: tasks.total.filter(|_| !options.is_packed()) }),
     };
+    batch.printing.tag_pattern = args.printing.tagstring.as_ref().map(|text| job::tag(text, &language)).transpose()?;
     let env = checks::variables(&args.process.env)?;
-    let job = job::job(args, &batch, &command, &language, env, Values::Lists(lists))?;
+    let mut job = job::job(args, &batch, &command, &language, env, Values::Given)?;
+    lists.packing = packing::apply(options, &batch, &mut job.run)?;
+    tasks = lists.packed(tasks);
+    job.values = Values::Lists(lists);
+    job.stdin = chunk.unwrap_or(job.stdin);
+    job::check_chunk_placeholders(&job)?;
     if let Some(problem) = tasks.problem.take() {
         return Err(Failure::plain(exit::USAGE, problem));
     }
@@ -105,11 +121,15 @@ pub(crate) fn with_options(args: &MapArgs, batch: Batch) -> Batch {
         printing: Printing {
             keeps_order: printing.keep_order,
             // JSON needs no tags, since each object names its host.
-            tags: printing.tag || (process.each_host && !batch.printing.json),
+            tags: printing.tag || printing.tagstring.is_some() || (process.each_host && !batch.printing.json),
             is_mute: printing.no_output,
             json_tasks: batch.printing.json,
             is_live: printing.line_buffer,
             results: printing.results.clone(),
+            stdout_directory: printing.to_files.then(|| {
+                let directory = printing.tmpdir.clone().unwrap_or_else(std::env::temp_dir);
+                std::path::absolute(&directory).unwrap_or(directory)
+            }),
             joblog: printing.joblog.clone(),
             ..batch.printing
         },

@@ -7,12 +7,18 @@ use std::path::PathBuf;
 
 use titan_engine::batch::{Source, SourceKind};
 
-/// Splits the words into a command and its sources. `separator` takes the place of `:::`.
-pub(crate) fn split(words: &[OsString], separator: &OsStr) -> (Vec<OsString>, Vec<Source>) {
+/// Splits the words into a command and its sources. `separator` takes the place of `:::`, and `file_separator` that of `::::`.
+pub(crate) fn split(
+    words: &[OsString],
+    separator: &OsStr,
+    file_separator: Option<&OsStr>,
+) -> (Vec<OsString>, Vec<Source>) {
     let (mut command, mut sources) = (Vec::new(), Vec::<Source>::new());
     let mut current = None;
     for word in words {
-        if let Some(next @ Separator { is_files, is_linked }) = Separator::of(word, separator) {
+        if let Some(next @ Separator { is_files, is_linked }) =
+            Separator::of(word, separator, file_separator.unwrap_or(OsStr::new("::::")))
+        {
             current = Some(next);
             if !is_files {
                 sources.push(Source { kind: SourceKind::Values(Vec::new()), is_linked });
@@ -37,14 +43,14 @@ struct Separator {
 }
 
 impl Separator {
-    fn of(word: &OsStr, separator: &OsStr) -> Option<Self> {
+    fn of(word: &OsStr, separator: &OsStr, files: &OsStr) -> Option<Self> {
         let (bytes, values) = (word.as_bytes(), separator.as_bytes());
         let linked = |marks: &[u8]| bytes.strip_prefix(marks) == Some(b"+");
         match bytes {
             _ if bytes == values => Some(Self { is_files: false, is_linked: false }),
             _ if linked(values) => Some(Self { is_files: false, is_linked: true }),
-            b"::::" => Some(Self { is_files: true, is_linked: false }),
-            b"::::+" => Some(Self { is_files: true, is_linked: true }),
+            _ if word == files => Some(Self { is_files: true, is_linked: false }),
+            _ if linked(files.as_bytes()) => Some(Self { is_files: true, is_linked: true }),
             _ => None,
         }
     }
@@ -65,7 +71,7 @@ mod tests {
 
     #[test]
     fn the_command_ends_at_the_first_source_and_every_word_after_it_is_a_value() {
-        let (command, sources) = split(&words("echo -- -x ::: -a --json :::+ 1 2 :::: f g"), OsStr::new(":::"));
+        let (command, sources) = split(&words("echo -- -x ::: -a --json :::+ 1 2 :::: f g"), OsStr::new(":::"), None);
         assert_eq!(command, words("echo -- -x"));
         let file = |name: &str| Source { kind: SourceKind::File(name.into()), is_linked: false };
         assert_eq!(sources, [values(&["-a", "--json"], false), values(&["1", "2"], true), file("f"), file("g")]);
@@ -73,7 +79,7 @@ mod tests {
 
     #[test]
     fn another_separator_replaces_the_usual_one() {
-        let (command, sources) = split(&words("echo ::: ,, a ,,+ b"), OsStr::new(",,"));
+        let (command, sources) = split(&words("echo ::: ,, a ,,+ b"), OsStr::new(",,"), None);
         assert_eq!(command, words("echo :::"));
         assert_eq!(sources, [values(&["a"], false), values(&["b"], true)]);
     }

@@ -3,9 +3,15 @@
 //!
 //! A pipe's end isn't always the end of its list: Ctrl-C also ends the program that writes into it. So the file gets
 //! another name once all of the list is known to be there.
+//!
+//! A pipe that is split into chunks is saved in the same way, but as a sparse file: `retention` frees what has been
+//! processed.
+
+mod retention;
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom, Write};
+use std::os::fd::AsFd;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
@@ -16,15 +22,23 @@ use crate::ending;
 use crate::faults::{checkpoint, lock};
 use titan_config::paths::named;
 use titan_config::text::{counted, cut, printable};
+use titan_config::values::records::Skip;
+use titan_config::values::split::Chunk;
+
+use retention::Retention;
+pub(crate) use retention::has_discarded;
 
 /// File in a batch's directory with what was read of a pipe so far.
 const PART: &str = "input.part";
 /// Name of the same file when nothing is missing.
 const WHOLE: &str = "input";
+/// File in a batch's directory from which tasks get their stdin. For a split pipe it has the data, and the two files
+/// above are empty markers: agents open it by its path, so it cannot be renamed.
+pub const STDIN: &str = "stdin";
 /// Most bytes that are read ahead of those that tasks were made of: a million paths. Beyond that the writer has to wait.
 const MAX_AHEAD_BYTES: u64 = 64 << 20;
 /// Bytes read at once.
-const READ_BYTES: usize = 64 << 10;
+const READ_BYTES: usize = 256 << 10;
 /// Time after a pipe's end in which a signal may still tell that the end came of it.
 const DOUBT_SPAN: Duration = Duration::from_millis(250);
 /// Characters of a line that are shown.
@@ -38,10 +52,33 @@ pub struct Intake(Arc<Shared>);
 struct Shared {
     /// Name of the pipe, for people.
     name: String,
-    /// Byte that ends a line.
-    line_end: u8,
+    framing: Framing,
     inner: Mutex<Inner>,
     changed: Condvar,
+    /// Whether the user has been told where to continue the pipe. It is locked while the file is appended to.
+    is_sealed: Mutex<bool>,
+    retention: Mutex<Retention>,
+}
+
+/// What a pipe consists of.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Framing {
+    /// Values that end with this byte.
+    Lines { end: u8 },
+    /// Data to split. If it ends with `final_byte`, its last record is certainly complete.
+    Chunks { final_byte: Option<u8> },
+}
+
+impl Framing {
+    fn is_complete_after(self, last: u8) -> bool {
+        self == Self::Lines { end: last } || self == Self::Chunks { final_byte: Some(last) }
+    }
+
+    /// Opens the file with the data. `marker` is [`PART`] or [`WHOLE`].
+    fn open(self, directory: &Path, marker: &str) -> io::Result<File> {
+        let file = open(&directory.join(marker))?;
+        if matches!(self, Self::Chunks { .. }) { open(&directory.join(STDIN)) } else { Ok(file) }
+    }
 }
 
 #[derive(Debug, Default)]
@@ -50,6 +87,8 @@ struct Inner {
     source: Option<File>,
     /// Bytes that were read of the pipe before that.
     early: Vec<u8>,
+    /// True if the input will never be kept.
+    is_dry_run: bool,
     /// File that keeps the input from then on.
     kept: Option<Copied>,
     /// Number of bytes that the pipe has given.
@@ -90,16 +129,15 @@ pub struct Reader {
 
 impl Intake {
     /// Begins to read a pipe of that name. It is read directly until there is a directory for what it gives.
-    pub fn begin(name: &str, line_end: u8, source: File) -> Self {
-        Self::new(name, line_end, Inner { source: Some(source), ..Inner::default() })
+    pub fn begin(name: &str, framing: Framing, source: File) -> Self {
+        Self::new(name, framing, Inner { source: Some(source), ..Inner::default() })
     }
 
     /// Continues with what an earlier titan has kept in a batch's directory, and then with what `more` gives.
-    pub fn go_on(name: &str, line_end: u8, directory: &Path, more: Option<File>) -> io::Result<Self> {
+    pub fn go_on(name: &str, framing: Framing, directory: &Path, more: Option<File>) -> io::Result<Self> {
         let is_whole = directory.join(WHOLE).exists();
-        let path = directory.join(if is_whole { WHOLE } else { PART });
-        let file = open(&path)?;
-        if !is_whole {
+        let file = framing.open(directory, if is_whole { WHOLE } else { PART })?;
+        if let (Framing::Lines { end: line_end }, false) = (framing, is_whole) {
             // The program that wrote the last line may have been ended in the middle of it.
             file.set_len(last_line(&file, line_end)?.end)?;
         }
@@ -110,7 +148,7 @@ impl Intake {
             Some(_) => None,
         };
         let kept = Copied { directory: directory.to_owned(), file: Arc::new(file) };
-        let intake = Self::new(name, line_end, Inner { kept: Some(kept.clone()), given, end, ..Inner::default() });
+        let intake = Self::new(name, framing, Inner { kept: Some(kept.clone()), given, end, ..Inner::default() });
         more.map_or(Ok(()), |more| intake.start(kept, more))?;
         Ok(intake)
     }
@@ -130,8 +168,42 @@ impl Intake {
         [PART, WHOLE].into_iter().for_each(|name| drop(fs::remove_file(directory.join(name))));
     }
 
-    fn new(name: &str, line_end: u8, inner: Inner) -> Self {
-        Self(Arc::new(Shared { name: name.to_owned(), line_end, inner: Mutex::new(inner), changed: Condvar::new() }))
+    fn new(name: &str, framing: Framing, inner: Inner) -> Self {
+        Self(Arc::new(Shared {
+            name: name.to_owned(),
+            framing,
+            inner: Mutex::new(inner),
+            changed: Condvar::new(),
+            is_sealed: Mutex::new(false),
+            retention: Mutex::default(),
+        }))
+    }
+
+    /// Stops holding the input in memory, because no batch will be created for it.
+    pub fn set_dry_run(&self) {
+        self.lock().is_dry_run = true;
+    }
+
+    /// Keeps a new chunk's data until it is released.
+    pub(crate) fn retain(&self, chunk: &Chunk) {
+        if !self.lock().is_dry_run {
+            lock(&self.0.retention).add(chunk);
+        }
+    }
+
+    /// Keeps the data of the chunks that a log shows as not completed. `last` is the last chunk in that log.
+    pub(crate) fn restore_chunks(&self, last: Option<&Chunk>, unfinished: impl Iterator<Item = Chunk>) {
+        *lock(&self.0.retention) = Retention::restore(last, unfinished);
+    }
+
+    /// Frees the disk space of a chunk whose task has completed or failed.
+    pub(crate) fn release(&self, chunk: &Chunk, has_failed: bool) {
+        let free = lock(&self.0.retention).finish(&chunk.body, has_failed);
+        let kept = self.lock().kept.clone();
+        if let Some(kept) = kept.filter(|_| !free.is_empty()) {
+            // On a file system without holes, the space is freed when the batch finishes.
+            let _ = titan_platform::fs::punch_hole(&kept.file, free.start, free.end - free.start);
+        }
     }
 
     pub fn reader(&self) -> Reader {
@@ -142,7 +214,7 @@ impl Intake {
     pub(crate) fn keep_in(&self, directory: &Path) -> io::Result<()> {
         let mut inner = self.lock();
         let Some(source) = inner.source.take() else { return Ok(()) };
-        let file = open(&directory.join(PART))?;
+        let file = self.0.framing.open(directory, PART)?;
         (&file).write_all(&std::mem::take(&mut inner.early))?;
         let kept = Copied { directory: directory.to_owned(), file: Arc::new(file) };
         inner.kept = Some(kept.clone());
@@ -167,16 +239,20 @@ impl Intake {
     fn take(&self, kept: &Copied, mut source: File) {
         let mut buffer = vec![0; READ_BYTES];
         let mut last = None;
+        titan_platform::fs::enlarge_pipe(source.as_fd(), READ_BYTES);
         let end = loop {
             checkpoint();
             let mut inner = self.lock();
-            while inner.given - inner.used >= MAX_AHEAD_BYTES {
+            while inner.given.saturating_sub(inner.used) >= MAX_AHEAD_BYTES {
                 inner = self.wait(inner);
             }
             drop(inner);
             let taken = match source.read(&mut buffer) {
                 Ok(0) => break End::Reached,
-                Ok(length) => (&*kept.file).write_all(&buffer[..length]).map(|()| length),
+                Ok(length) => match lock(&self.0.is_sealed) {
+                    is_sealed if *is_sealed => return,
+                    _unsealed => (&*kept.file).write_all(&buffer[..length]).map(|()| length),
+                },
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
                 Err(error) => Err(error),
             };
@@ -191,7 +267,7 @@ impl Intake {
         };
         let is_file = source.metadata().is_ok_and(|data| data.is_file());
         // A last line without its end may be half of one. Nothing is made of it before that is known.
-        if is_file || last.is_none_or(|last| last == self.0.line_end) {
+        if is_file || last.is_none_or(|last| self.0.framing.is_complete_after(last)) {
             self.end(end.clone());
         }
         if !is_file {
@@ -223,7 +299,22 @@ impl Intake {
         if !directory.join(PART).exists() {
             return None;
         }
-        let Shared { name, line_end, .. } = &*self.0;
+        let Shared { name, framing, is_sealed, retention, .. } = &*self.0;
+        *lock(is_sealed) = true;
+        let Framing::Lines { end: line_end } = framing else {
+            let (saved_bytes, unprocessed) = (file.metadata().ok()?.len(), lock(retention).unprocessed());
+            return Some(Missing {
+                problem: format!(
+                    "{name} was not read to the end: Titan read {}; not processed: {unprocessed}",
+                    counted(saved_bytes, "byte")
+                ),
+                remedy: format!(
+                    "to continue, pass the unread input: tail -c +{} INPUT | {resume} -a -; if there is none, run: \
+                     {resume} -a /dev/null",
+                    saved_bytes + 1
+                ),
+            });
+        };
         let LastLine { number, text, .. } = last_line(&file, *line_end).ok()?;
         let text = cut(&printable(&String::from_utf8_lossy(&text)), MAX_SHOWN_CHARS);
         let last = if number > 0 { format!(", ending with '{text}'") } else { String::new() };
@@ -234,6 +325,22 @@ impl Intake {
                 "to run the remaining values: {rest}{resume} -a -; if no values remain, run: {resume} -a /dev/null"
             ),
         })
+    }
+
+    /// Waits until the pipe has given this many bytes, or has reached its end.
+    fn wait_for<'i>(&self, mut inner: MutexGuard<'i, Inner>, bytes: u64) -> io::Result<MutexGuard<'i, Inner>> {
+        while inner.given < bytes {
+            match &inner.end {
+                None => inner = self.wait(inner),
+                Some(End::Reached) => break,
+                Some(End::Gone) => {
+                    let problem = "the input was not read to the end, and the rest is no longer available";
+                    return Err(io::Error::other(problem));
+                }
+                Some(End::Failed(problem)) => return Err(io::Error::other(problem.clone())),
+            }
+        }
+        Ok(inner)
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
@@ -248,9 +355,11 @@ impl Intake {
 impl Read for Reader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let mut inner = self.intake.lock();
-        if let Inner { source: Some(source), early, given, end, .. } = &mut *inner {
+        if let Inner { source: Some(source), early, is_dry_run, given, end, .. } = &mut *inner {
             let length = source.read(buffer)?;
-            early.extend(&buffer[..length]);
+            if !*is_dry_run {
+                early.extend(&buffer[..length]);
+            }
             *given += length as u64;
             if length == 0 {
                 *end = Some(End::Reached);
@@ -259,19 +368,8 @@ impl Read for Reader {
             inner.used = self.at;
             return Ok(length);
         }
-        while inner.given <= self.at {
-            match &inner.end {
-                None => inner = self.intake.wait(inner),
-                Some(End::Reached) => return Ok(0),
-                Some(End::Gone) => {
-                    return Err(io::Error::other(
-                        "the input was not read to the end, and the rest is no longer available",
-                    ));
-                }
-                Some(End::Failed(problem)) => return Err(io::Error::other(problem.clone())),
-            }
-        }
-        let there = usize::try_from(inner.given - self.at).unwrap_or(usize::MAX).min(buffer.len());
+        let inner = self.intake.wait_for(inner, self.at + 1)?;
+        let there = usize::try_from(inner.given.saturating_sub(self.at)).unwrap_or(usize::MAX).min(buffer.len());
         let file = inner.kept.as_ref().map(|kept| Arc::clone(&kept.file)).expect("what has no source is kept");
         drop(inner);
         let length = file.read_at(&mut buffer[..there], self.at)?;
@@ -279,6 +377,22 @@ impl Read for Reader {
         self.intake.lock().used = self.at;
         self.intake.0.changed.notify_all();
         Ok(length)
+    }
+}
+
+impl Skip for Reader {
+    fn skip(&mut self, bytes: u64) -> io::Result<u64> {
+        let mut inner = self.intake.lock();
+        if inner.source.is_some() {
+            drop(inner);
+            return io::copy(&mut self.take(bytes), &mut io::sink());
+        }
+        let wanted = self.at.saturating_add(bytes);
+        inner.used = wanted;
+        self.intake.0.changed.notify_all();
+        let skipped = self.intake.wait_for(inner, wanted)?.given.min(wanted).saturating_sub(self.at);
+        self.at += skipped;
+        Ok(skipped)
     }
 }
 
@@ -318,6 +432,8 @@ mod tests {
 
     use super::*;
 
+    const LINES: Framing = Framing::Lines { end: b'\n' };
+
     fn all_of(intake: &Intake) -> io::Result<String> {
         let mut text = String::new();
         intake.reader().read_to_string(&mut text).map(|_| text)
@@ -333,7 +449,7 @@ mod tests {
     #[test]
     fn what_was_read_before_there_was_a_directory_is_kept_too() {
         let folder = tempfile::tempdir().unwrap();
-        let intake = Intake::begin("stdin", b'\n', text("head\n1\n2\n"));
+        let intake = Intake::begin("stdin", LINES, text("head\n1\n2\n"));
         let mut reader = intake.reader();
         let mut head = [0; 5];
         reader.read_exact(&mut head).unwrap();
@@ -343,14 +459,14 @@ mod tests {
         assert_eq!((&head, &rest[..]), (b"head\n", "1\n2\n"));
         intake.confirm();
         assert_eq!(intake.missing("titan resume x"), None);
-        assert_eq!(all_of(&Intake::go_on("stdin", b'\n', folder.path(), None).unwrap()).unwrap(), "head\n1\n2\n");
+        assert_eq!(all_of(&Intake::go_on("stdin", LINES, folder.path(), None).unwrap()).unwrap(), "head\n1\n2\n");
     }
 
     #[test]
     fn what_was_interrupted_is_told_and_goes_on_with_the_other_lines() {
         let folder = tempfile::tempdir().unwrap();
         let (mut writer, pipe) = UnixStream::pair().unwrap();
-        let intake = Intake::begin("stdin", b'\n', File::from(OwnedFd::from(pipe)));
+        let intake = Intake::begin("stdin", LINES, File::from(OwnedFd::from(pipe)));
         intake.keep_in(folder.path()).unwrap();
         writer.write_all(b"1\n2\nhal").unwrap();
         intake.reader().read_exact(&mut [0; 7]).unwrap();
@@ -358,9 +474,9 @@ mod tests {
         assert_eq!(missing.problem, "stdin was not read to the end: Titan read 2 lines, ending with '2'");
         assert!(missing.remedy.contains("tail -n +3 LIST | titan resume x -a -;"), "{}", missing.remedy);
         // A killed titan leaves its directory like this.
-        let alone = Intake::go_on("stdin", b'\n', folder.path(), None).unwrap();
+        let alone = Intake::go_on("stdin", LINES, folder.path(), None).unwrap();
         assert!(all_of(&alone).unwrap_err().to_string().contains("the rest is no longer available"));
-        let more = Intake::go_on("stdin", b'\n', folder.path(), Some(text("half\n4"))).unwrap();
+        let more = Intake::go_on("stdin", LINES, folder.path(), Some(text("half\n4"))).unwrap();
         assert_eq!(all_of(&more).unwrap(), "1\n2\nhalf\n4");
         more.confirm();
         assert!(!Intake::is_part(folder.path()));
