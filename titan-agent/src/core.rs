@@ -177,6 +177,7 @@ impl Agent {
             ToAgent::Forget { attempt } => self.on_forget(attempt, effects),
             ToAgent::Serving { service, endpoints } => effects.push(Effect::Serving { service, endpoints }),
             ToAgent::Retire { attempt } => self.on_retire(attempt, effects),
+            ToAgent::Slots { slots } => self.on_slots(slots, effects),
         }
     }
 
@@ -238,6 +239,15 @@ impl Agent {
         self.lease = Duration::from_millis(configure.lease_ms);
         self.ends_with_channel = configure.ends_with_channel;
         effects.push(Effect::Configure(Configure { slots: self.slots, ..configure }));
+    }
+
+    fn on_slots(&mut self, slots: u32, effects: &mut Vec<Effect>) {
+        let was_crowded = self.room < self.slots;
+        self.slots = slots.clamp(1, MAX_SLOTS);
+        self.room = self.slots;
+        // A report of less room may have crossed this message.
+        effects.extend(was_crowded.then(|| Effect::Send(ToManager::Room { tasks: self.room, reason: String::new() })));
+        effects.push(Effect::Slots(self.slots));
     }
 
     fn on_room(&mut self, tasks: u32, reason: String, effects: &mut Vec<Effect>) {

@@ -52,6 +52,8 @@ pub enum ToAgent {
     Serving { service: String, endpoints: Vec<Endpoint> },
     /// End a replica of a service gently, because nothing needs it any more. Its outcome is `Completed`, with the files that it leaves.
     Retire { attempt: AttemptId },
+    /// Change the number of slots. Running attempts go on.
+    Slots { slots: u32 },
 }
 
 /// An attempt that an agent has from an earlier manager: it runs, or has ended and its outcome wasn't acknowledged.

@@ -86,6 +86,8 @@ impl Computed {
 pub enum Effect {
     /// Apply this configuration, such as the slots and the heartbeat.
     Configure(Configure),
+    /// Change the number of slots.
+    Slots(u32),
     /// Get a job's work ready.
     Prepare { job: JobId, work: Work },
     /// Send a message to the manager.

@@ -293,7 +293,7 @@ impl Agent {
     fn apply(&mut self, effect: Effect) {
         match effect {
             Effect::Configure(configure) => self.session.set_heartbeat(Duration::from_millis(configure.heartbeat_ms)),
-            Effect::Prepare { .. } | Effect::Serving { .. } => {}
+            Effect::Prepare { .. } | Effect::Serving { .. } | Effect::Slots(_) => {}
             Effect::Send(ToManager::Finished { attempt, .. }) | Effect::SendResult { attempt, .. }
                 if self.unadopted.contains_key(&attempt) => {}
             Effect::Send(message) => self.session.send(encode(&message)),

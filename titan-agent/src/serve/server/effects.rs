@@ -19,6 +19,10 @@ impl Server {
     pub(super) fn carry_out(&mut self, effect: Effect) -> Result<(), String> {
         match effect {
             Effect::Configure(configure) => self.configure(configure)?,
+            Effect::Slots(slots) => {
+                self.executors.iter_mut().for_each(|executors| executors.set_slots(slots));
+                self.look_for_room()?;
+            }
             Effect::Prepare { job, work } => {
                 if self.executors.as_mut().is_some_and(|executors| executors.prepare(job, work)) {
                     self.look_for_room()?;
