@@ -111,6 +111,12 @@ impl JobTasks for CommandTasks {
         }
     }
 
+    fn reopen(&self, index: u32, values: Vec<Vec<u8>>) {
+        if let TaskValues::Table(table) = &self.values {
+            table.put_back(index, values);
+        }
+    }
+
     fn part(&self, index: u32) -> Part {
         let (filled, number) = (self.filled(index), self.number(index));
         let values = filled.as_deref().unwrap_or_default();

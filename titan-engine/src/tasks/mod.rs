@@ -68,6 +68,9 @@ pub trait JobTasks: Send + Sync {
     /// Lifts or restores the limit on how far values are read ahead of the running tasks.
     fn set_unbounded(&self, _is_unbounded: bool) {}
 
+    /// Undoes [`JobTasks::conclude`], because the task is retried.
+    fn reopen(&self, _index: u32, _values: Vec<Vec<u8>>) {}
+
     /// Returns the values and the command of a task whose end is being reported. Called once for each task.
     fn conclude(&self, index: u32) -> Asked {
         Asked { values: self.values(index), command: self.command(index).unwrap_or_default() }

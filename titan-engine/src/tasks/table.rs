@@ -58,6 +58,12 @@ impl Table {
         }
     }
 
+    /// Puts back a task that was taken, because it is retried.
+    pub fn put_back(&self, index: u32, values: Values) {
+        let mut inner = lock(&self.inner);
+        inner.open += usize::from(inner.values.insert(index, values).is_none());
+    }
+
     /// Returns the number of tasks that were added so far.
     pub fn added(&self) -> u32 {
         lock(&self.inner).added
