@@ -68,6 +68,7 @@ impl CommonOptions {
             json: noise.json,
             report: noise.report.clone(),
             metrics: noise.metrics.clone(),
+            on_finish: noise.on_finish.clone(),
             progress: noise.progress,
             is_quiet: noise.quiet,
             verbose: noise.verbose,
@@ -186,6 +187,10 @@ pub(crate) struct NoiseOptions {
     /// Write Prometheus metrics every few seconds, in the textfile collector format
     #[arg(long, value_name = "FILE", global = true)]
     pub(crate) metrics: Option<PathBuf>,
+    /// Shell command to run when the batch finishes, with the JSON summary on its stdin. A batch that is detached to its
+    /// hosts runs the command on one of them
+    #[arg(long, value_name = "COMMAND", global = true)]
+    pub(crate) on_finish: Option<String>,
     /// Suppress all messages except errors
     #[arg(short, long, global = true, conflicts_with = "verbose")]
     pub(crate) quiet: bool,

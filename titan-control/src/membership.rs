@@ -1,4 +1,4 @@
-//! The daemons of one detached batch. The membership is fixed at the handover.
+//! The daemons of one detached batch. The manager replicas are fixed at the handover; workers can be added later.
 
 use serde::{Deserialize, Serialize};
 
@@ -31,6 +31,15 @@ pub struct Node {
     /// The port on which it listens.
     pub port: u16,
     pub certificate: Vec<u8>,
+    /// The authority that issued the certificate, if the daemon was added after the batch's authority was discarded.
+    pub own_authority: Option<Vec<u8>>,
+}
+
+/// A daemon that was added to a running batch, as the log has it.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Addition {
+    pub id: NodeId,
+    pub node: Node,
 }
 
 impl Membership {

@@ -50,7 +50,7 @@ pub(crate) enum Call {
     Diagnostics,
     /// Makes the daemon delete its directory and exit.
     Remove,
-    /// Does the same on all daemons. Replies with the hosts that could not be reached.
+    /// Does the same on all daemons. Replies with the hosts on which it did.
     RemoveAll,
     /// Turns the stream into a connection to the host's agent.
     Agent(AgentStart),
@@ -61,6 +61,8 @@ pub(crate) enum Call {
     KeepAlive,
     /// Replies with the checkpoints of the tasks that have not completed, as in an upload.
     Checkpoints,
+    /// Replies with the [`Membership`] as this daemon knows it, without the key. Only a leader knows of added daemons.
+    Members,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]

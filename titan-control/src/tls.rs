@@ -1,6 +1,7 @@
 //! Mutual TLS between the daemons of one batch.
 //!
 //! The client that detaches the batch is the certificate authority, and discards its key once each daemon has a certificate.
+//! A daemon that is added later gets an authority of its own, which signs nothing else.
 //! Certificates never expire: they are useless once the batch's daemons are gone, a service may run for years, and a wrong
 //! clock must not partition the group.
 
@@ -67,7 +68,10 @@ impl Tls {
         #[expect(deprecated, reason = "the provider with post-quantum key exchange takes minutes to build")]
         let provider: Arc<CryptoProvider> = ring::default_provider().into();
         let mut roots = RootCertStore::empty();
-        roots.add(CertificateDer::from(membership.authority.clone())).map_err(io::Error::other)?;
+        let added = membership.nodes.iter().filter_map(|node| node.own_authority.as_ref());
+        for authority in [&membership.authority].into_iter().chain(added) {
+            roots.add(CertificateDer::from(authority.clone())).map_err(io::Error::other)?;
+        }
         let roots = Arc::new(roots);
         let node =
             membership.node(membership.id).ok_or_else(|| io::Error::other("this host is not part of the batch"))?;

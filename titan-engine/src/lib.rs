@@ -16,6 +16,7 @@ pub mod files;
 pub mod image_format;
 pub mod intake;
 pub mod launch;
+pub mod on_finish;
 pub mod python;
 pub mod request;
 pub mod reuse;

@@ -3,8 +3,12 @@
 //! The driver validates a request, appends it to the log, and replies once it is committed. To add a request, add a
 //! variant here and handle it in `driver/requests.rs`; no transport needs to change.
 
+use std::hash::{BuildHasher, RandomState};
+
 use serde::{Deserialize, Serialize};
 use titan_config::Error;
+use titan_config::cluster::Host;
+use titan_manager::RequestId;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::batch::change::Change;
@@ -25,6 +29,32 @@ pub enum Request {
     /// Second step of a handover: waits for the tasks on all hosts but `adopted_hosts`, then pauses until the handover
     /// is committed or abandoned.
     Pause { adopted_hosts: Vec<String> },
+    /// Changes the running batch, unless a request with this ID already has.
+    Control { id: RequestId, action: Action },
+}
+
+/// A change to a running batch. Tasks and hosts have the names that the user typed, since only the manager knows them all.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Action {
+    CancelTasks(Vec<String>),
+    /// Retries these failed tasks, or all if none is named.
+    Retry(Vec<String>),
+    Pause,
+    Unpause,
+    Drain(Vec<String>),
+    Undrain(Vec<String>),
+    /// Declares hosts dead.
+    Down(Vec<String>),
+    Slots {
+        hosts: Vec<String>,
+        slots: u32,
+    },
+    /// `daemon` is how the manager replicas reach the host, if the batch is detached.
+    AddHost {
+        host: Box<Host>,
+        daemon: Vec<u8>,
+    },
 }
 
 /// The reason why the manager did not carry out a request.
@@ -47,6 +77,13 @@ pub struct Call {
 #[derive(Debug, Clone)]
 pub struct Requester(mpsc::Sender<Call>);
 
+impl From<Action> for Request {
+    /// Gives the action a new ID.
+    fn from(action: Action) -> Self {
+        Self::Control { id: RequestId(RandomState::new().hash_one(std::process::id())), action }
+    }
+}
+
 impl Refusal {
     pub fn new(problem: impl Into<String>) -> Self {
         Self { problem: problem.into(), hint: None }
@@ -61,6 +98,12 @@ impl Refusal {
 impl From<Refusal> for Error {
     fn from(Refusal { problem, hint }: Refusal) -> Self {
         Self { remedy: hint, ..Self::asked(problem) }
+    }
+}
+
+impl From<Error> for Refusal {
+    fn from(Error { problem, remedy, .. }: Error) -> Self {
+        Self { problem, hint: remedy }
     }
 }
 

@@ -157,6 +157,7 @@ impl Made {
             | Entry::Jobs(_)
             | Entry::Changed { .. }
             | Entry::CancelRequested
+            | Entry::HostAdded(_)
             | Entry::ServiceFiles { .. }
             | Entry::Aside { .. } => {}
         }

@@ -1,5 +1,6 @@
 //! Effects: what the manager wants done. They are carried out in order, so a `Record` comes before the `Acknowledge` that follows it.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -8,6 +9,7 @@ use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::message::{ResultSummary, ToAgent};
 use titan_proto::service::Endpoint;
 
+use crate::control::{Control, RequestId};
 use crate::event::{HostId, WorkerId};
 use crate::task::Lifecycle;
 
@@ -23,6 +25,8 @@ pub enum Effect {
     Discard { attempt: AttemptId },
     /// Put the files that a task has left in their places. The task's result was kept. [`crate::Event::Committed`] follows.
     Commit { task: TaskId },
+    /// Tell the job's sink that a task which had ended runs again. [`crate::Event::Reopened`] follows.
+    Reopen { task: TaskId },
     /// Append to the journal.
     Record(Record),
     /// Tell the job's sink that a task has ended.
@@ -84,6 +88,8 @@ pub enum Record {
     Ended { end: TaskEnd, summary: Option<ResultSummary> },
     /// A host had a fault that isn't a task's own.
     HostFault { host: HostId },
+    /// The user has changed the batch.
+    Control { request: RequestId, control: Control },
 }
 
 impl Record {
@@ -93,7 +99,11 @@ impl Record {
             Self::Over { attempt } | Self::AttemptFailed { attempt, .. } => Some(*attempt),
             Self::Kept(kept) => Some(kept.attempt),
             Self::Ended { end, .. } => end.attempt,
-            Self::Grown { .. } | Self::Closed { .. } | Self::Given { .. } | Self::HostFault { .. } => None,
+            Self::Grown { .. }
+            | Self::Closed { .. }
+            | Self::Given { .. }
+            | Self::HostFault { .. }
+            | Self::Control { .. } => None,
         }
     }
 }
@@ -174,6 +184,10 @@ pub enum Report {
     Unready { task: TaskId, attempt: AttemptId },
     /// An attempt was preempted or found its GPU occupied. Its task waits again, and no retry is used up.
     Requeued { task: TaskId, host: HostId, is_preempted: bool },
+    /// The user has changed the batch.
+    Control(Control),
+    /// These tasks were FAILED or CANCELLED, and are PENDING again.
+    Reopened { tasks: BTreeSet<TaskId> },
 }
 
 /// Reason why a batch has ended.

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use titan_proto::id::{JobId, TaskId};
 use titan_proto::message::{Held, ToManager, Work};
 
+use crate::control::{Control, RequestId};
 use crate::effect::{End, Record};
 
 /// Number of a host: its place in the driver's list.
@@ -240,4 +241,8 @@ pub enum Event {
     /// Replaces the set of draining hosts; the empty set ends draining. These hosts get no new attempts, their queued attempts are
     /// recalled, and their replicas move to other hosts once no running task uses them. Replicas of stateful services stay.
     Drain { hosts: BTreeSet<HostId> },
+    /// The user changes the batch. Its tasks and hosts must exist.
+    Control { request: RequestId, control: Control },
+    /// [`crate::Effect::Reopen`] is done.
+    Reopened { task: TaskId },
 }

@@ -6,6 +6,7 @@
 //! - [`journal`]: the durable record of a batch, and the state that is rebuilt from it when the batch is resumed.
 //! - [`session_state`]: titan's side of one session, which checks what a worker sends against what it was given.
 //! - [`config`]: the manager's settings, with their defaults.
+//! - [`control`]: the user's changes to a running batch.
 //! - [`policy`]: choice among the workers that could take a task.
 //! - `manager`: the only entry, [`Manager::handle`], and what each event changes.
 //!   - `placement`: pending tasks → workers; prefill and taking back.
@@ -15,6 +16,7 @@
 //!   - `jobs`: jobs that come, grow and wait for others; `requests`: requests that no host can meet; `stop`: cancel, halt, verdict.
 //!   - `services`: tasks that run as long as others need them; `loans`: workers that an engine such as Slurm lends for a while.
 //!   - `updates`: rolling updates of services; `replacement`: replicas on unreachable hosts; `drain`: hosts that are being vacated.
+//!   - `control`: applies the user's changes; `reopen`: retries FAILED tasks while the batch runs.
 //!   - `stragglers`: second attempts at the tail.
 //!   - `view`: questions that the manager answers; `check`: checks of every cross-reference, for tests.
 //!   - `commit`: files that a task has left; `resume`: tasks and attempts of an earlier manager.
@@ -23,6 +25,7 @@
 #![forbid(unsafe_code)]
 
 pub mod config;
+pub mod control;
 pub mod effect;
 pub mod event;
 pub mod journal;
@@ -38,6 +41,7 @@ mod tasks;
 mod worker;
 
 pub use config::{Config, Halt, HaltWhy, LoadLimit};
+pub use control::{Control, Controls, RequestId};
 pub use effect::{Effect, End, Kept, Record, Report, TaskEnd, Verdict};
 pub use event::{
     Allocation, Capacity, Condition, Dependency, Event, HostId, JobSpec, Request, Rerun, Serves, WorkerId,

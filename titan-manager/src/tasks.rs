@@ -54,6 +54,20 @@ impl Tasks {
         self.known.extend(std::iter::repeat_n(Task::default(), tasks as usize));
     }
 
+    /// Makes a task PENDING again, even if it was forgotten.
+    pub(crate) fn reopen(&mut self, index: u32) {
+        while self.first > index {
+            self.known.push_front(self[self.first - 1].clone());
+            self.first -= 1;
+        }
+        let runs = self.forgotten.partition_point(|(end, _)| *end < self.first);
+        self.forgotten.truncate(runs + 1);
+        if let Some((end, _)) = self.forgotten.last_mut() {
+            *end = self.first;
+        }
+        self[index] = Task { tried: self[index].tried, ..Task::default() };
+    }
+
     /// Returns all tasks, forgotten ones included.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Task> {
         (0..self.len() as u32).filter_map(|index| self.get(index))

@@ -7,6 +7,7 @@ mod bugs;
 mod checkpoints;
 mod cluster;
 mod commands;
+mod control;
 mod detach;
 mod diagnostics;
 mod endings;

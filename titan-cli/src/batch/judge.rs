@@ -72,7 +72,7 @@ impl Judged {
     }
 
     /// Prints how the batch has ended. A failure is returned, for `main` to report.
-    pub(super) fn conclude(
+    pub(super) async fn conclude(
         self,
         running: &Running<'_>,
         ended: &Ended,
@@ -131,6 +131,15 @@ impl Judged {
         misplaced.deleted_lines().iter().for_each(|lines| progress.say(lines));
         misplaced.kept_lines(&to_batch(running, "fetch")).iter().for_each(|lines| progress.say(lines));
         progress.clear();
+        // The leader of a detached batch has run it, and an interrupted batch has not finished.
+        let on_finish =
+            running.batch.printing.on_finish.as_ref().filter(|_| running.detached.is_none() && !is_interrupted);
+        if let Some(command) = on_finish
+            && let Err(problem) = titan_engine::on_finish::run(command, &running.batch.folder, &summary.json()).await
+        {
+            progress.tell(&format!("titan: warning: {problem}"));
+            progress.clear();
+        }
         if running.batch.printing.json && self.code != exit::BROKEN_PIPE {
             crate::tell::print(summary.json() + "\n")?;
         }

@@ -153,7 +153,7 @@ impl<'a> Running<'a> {
         let misplaced = Misplaced::read(directory, &self.batch.cluster, has_kept_files, conflicts).await;
         let judged = Judged::of(&self, (is_new, smaller_tasks), &ended, &progress);
         judged.note(&self, &ended)?;
-        let code = judged.conclude(&self, &ended, &misplaced, &progress);
+        let code = judged.conclude(&self, &ended, &misplaced, &progress).await;
         if let Some(detached) = &self.detached {
             detached::release(&directory.stored(), detached).await;
         }

@@ -1,4 +1,4 @@
-//! `titan cancel`: ends a batch for good, whether or not a titan process is running it.
+//! `titan cancel`: ends a batch for good, whether or not a titan process is running it, or cancels some tasks of a running one.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -11,6 +11,7 @@ use titan_manager::journal::{Aside, Entry};
 use titan_manager::{End, Verdict};
 use titan_proto::id::Epoch;
 
+use super::control::{Target, Wording};
 use super::hosts::on_each_host;
 use super::legacy_format;
 use super::status::over_line;
@@ -18,7 +19,6 @@ use crate::background;
 use crate::batch::detached;
 use crate::exit::{self, Failure};
 use crate::json;
-use crate::options::StateArgs;
 use crate::snapshot::snapshot_of;
 use titan_config::Error;
 use titan_config::cluster::Host;
@@ -26,7 +26,7 @@ use titan_config::text::printable;
 use titan_control::client::{Client, Delivery};
 use titan_engine::driver::handshake::{read_hello, rendezvous_name, shut_down_agent};
 use titan_engine::launch::{LaunchError, Launching, launcher_for};
-use titan_engine::request::Request;
+use titan_engine::request::{Action, Request};
 use titan_engine::state::detached::Detached;
 use titan_engine::state::dir::{BatchDir, Conclusion, Opened};
 use titan_engine::state::ended::{BatchState, EndMark};
@@ -34,26 +34,33 @@ use titan_engine::state::leftovers::Leftovers;
 use titan_engine::state::{Store, Stored, kept, now_ms, view};
 use tokio::time::{sleep, timeout};
 
-/// Cancel a batch and stop its running tasks; a cancelled batch cannot be resumed
+/// Cancel a batch, or some of its tasks; a cancelled batch cannot be resumed
 #[derive(Debug, Args)]
-#[command(after_help = "Examples:\n  titan cancel k3f9")]
+#[command(after_help = CANCEL_EXAMPLES)]
 pub(crate) struct CancelArgs {
-    /// Batch ID, ID prefix or name
-    #[arg(value_name = "BATCH")]
-    batch: String,
     #[command(flatten)]
-    state: StateArgs,
-    /// Print the result as a JSON object
-    #[arg(long, help_heading = "Output")]
-    json: bool,
+    target: Target,
+    /// Tasks to cancel, such as 17 or JOB:17, while the others keep running [default: the whole batch]
+    #[arg(value_name = "TASK")]
+    tasks: Vec<String>,
 }
+
+const CANCEL_EXAMPLES: &str = "\
+Examples:
+  titan cancel k3f9         Cancel the batch and stop its running tasks
+  titan cancel k3f9 17 23   Cancel two of its tasks";
 
 /// Time after which the user is told what titan is waiting for.
 const PATIENCE: Duration = Duration::from_secs(8);
 /// Longest wait for the end of the batch: the titan process that runs it gives its tasks some seconds to stop.
 const MAX_WAIT: Duration = Duration::from_secs(120);
 
-pub(super) fn run(args: &CancelArgs) -> Result<u8, Failure> {
+pub(super) fn run(CancelArgs { target: args, tasks }: &CancelArgs) -> Result<u8, Failure> {
+    if !tasks.is_empty() {
+        let wording =
+            Wording { action: "cancel", attempt: "cancel tasks of", done: "cancelled the tasks that had not finished" };
+        return args.send(Action::CancelTasks(tasks.clone()), &wording);
+    }
     let store = Store::existing(args.state.batch_dir.as_deref())?;
     let batch = store.named(&args.batch)?;
     if EndMark::read(&batch.path).is_some() && Detached::of(&batch.path).is_none() {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use clap::Args;
 use serde_json::json;
 use titan_manager::journal::{Entry, JobName, PlacedContent};
-use titan_manager::{Lifecycle, Record, TaskEnd};
+use titan_manager::{Control, Lifecycle, Record, TaskEnd};
 use titan_proto::id::{JobId, TaskId};
 
 use super::status::time;
@@ -97,6 +97,10 @@ impl Table {
                 let values = std::mem::take(&mut self.rows.entry(task).or_default().values);
                 self.rows.insert(task, Row { values, ..Row::default() });
             }
+            Entry::Manager { record: Record::Control { control: Control::Retry(tasks), .. }, .. } => {
+                tasks.into_iter().for_each(|task| self.rows.entry(task).or_default().end = None);
+            }
+            Entry::HostAdded(host) => drop(host.add_to(&mut self.hosts)),
             Entry::Ended { at_ms, .. } => self.ended_ms = Some(at_ms),
             Entry::Downloaded { .. }
             | Entry::Manager { .. }

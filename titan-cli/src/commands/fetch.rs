@@ -55,7 +55,7 @@ Exit codes: 0 if everything was downloaded, 1 if a host or a file is unavailable
 
 pub(super) fn run(args: &FetchArgs) -> Result<u8, Failure> {
     let stored = Store::existing(args.state.batch_dir.as_deref())?.named(&args.batch)?;
-    let specification = stored.specification(&legacy_format::convert)?;
+    let specification = stored.current_specification(&legacy_format::convert)?;
     let cluster = match args.place.selects_hosts() {
         true => HostSelection::of(&args.place)?.cluster,
         false => hosts_of(&specification.batch),

@@ -2,6 +2,7 @@
 //!
 //! # Layout
 //! - this file: the list of commands.
+//! - [`control`]: sends a change to a running batch, for several commands.
 //! - [`dry_run`]: shows tasks instead of running them, for several commands.
 //! - [`legacy_format`]: opens batches of Titan 0.1.0 by parsing their stored command lines.
 //! - [`short_help`]: the options that `-h` shows.
@@ -15,21 +16,25 @@ mod bench;
 mod cancel;
 mod clean;
 mod completions;
+mod control;
 mod detach;
 mod dry_run;
 mod explore;
 mod export;
 mod fetch;
+mod host;
 mod hosts;
 mod init;
 mod legacy_format;
 mod logs;
 mod man;
 pub(crate) mod map;
+mod pause;
 #[cfg(test)]
 mod reference;
 mod report;
 mod resume;
+mod retry;
 pub(crate) mod run;
 mod short_help;
 mod status;
@@ -68,6 +73,14 @@ pub(crate) enum Command {
     Logs(logs::LogsArgs),
     Fetch(fetch::FetchArgs),
     Cancel(cancel::CancelArgs),
+    Retry(retry::RetryArgs),
+    /// Stop starting new tasks in a running batch; running tasks finish
+    #[command(after_help = pause::PAUSE_EXAMPLES)]
+    Pause(control::Target),
+    /// Continue a paused batch
+    #[command(after_help = "Examples:\n  titan unpause k3f9")]
+    Unpause(control::Target),
+    Host(host::HostArgs),
     Explore(explore::ExploreArgs),
     Export(export::ExportArgs),
     Report(report::ReportArgs),
@@ -151,6 +164,10 @@ impl Cli {
             Some(Command::Logs(args)) => logs::run(&args),
             Some(Command::Fetch(args)) => fetch::run(&args),
             Some(Command::Cancel(args)) => cancel::run(&args),
+            Some(Command::Retry(args)) => retry::run(&args),
+            Some(Command::Pause(target)) => pause::pause(&target),
+            Some(Command::Unpause(target)) => pause::unpause(&target),
+            Some(Command::Host(args)) => host::run(&args),
             Some(Command::Explore(args)) => explore::run(&args),
             Some(Command::Export(args)) => export::run(&args),
             Some(Command::Report(args)) => report::run(&args),

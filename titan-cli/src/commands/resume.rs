@@ -120,6 +120,9 @@ pub(super) fn run(args: &ResumeArgs) -> Result<u8, Failure> {
         None => HostSelection::again(&batch, args.place.jobs, args.noise.quiet)?,
     };
     adapt(&mut batch, place, args);
+    if !args.place.selects_hosts() {
+        batch.add_hosts(&past.added_hosts);
+    }
     report::check(&batch.printing, &batch.folder)?;
     go_on_with_pipe(&batch, &directory, &past, more)?;
     super::run::check(&batch, directory.path())?;
@@ -244,6 +247,7 @@ fn adapt(batch: &mut Batch, place: Option<HostSelection>, args: &ResumeArgs) {
     let here = |file: &Option<PathBuf>| file.as_ref().and_then(|file| std::path::absolute(file).ok());
     printing.report = here(&args.noise.report).or(printing.report.take());
     printing.metrics = here(&args.noise.metrics).or(printing.metrics.take());
+    printing.on_finish = args.noise.on_finish.clone().or(printing.on_finish.take());
     if args.noise.quiet || args.noise.verbose > 0 {
         (printing.is_quiet, printing.verbose) = (args.noise.quiet, args.noise.verbose);
     }

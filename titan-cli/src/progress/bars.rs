@@ -26,6 +26,8 @@ pub(crate) struct Bars {
     all: MultiProgress,
     whole: ProgressBar,
     hosts: Vec<ProgressBar>,
+    /// Number of host lines for which the terminal has room.
+    max_hosts: usize,
     /// Lines of a small picture above the bars, as soon as there is one.
     picture: Option<(Canvas, Vec<ProgressBar>)>,
     room: Option<Room>,
@@ -50,7 +52,17 @@ impl Bars {
         let shown = if hosts > room { room - 1 } else { hosts };
         let more = usize::from(shown < hosts);
         let hosts = (0..shown + more).map(|_| ProgressBar::hidden().with_style(line.clone())).collect();
-        Self { all, whole, hosts, picture: None, room: None, begun: Instant::now(), drawn: false, cleared: false }
+        Self {
+            all,
+            whole,
+            hosts,
+            max_hosts: room,
+            picture: None,
+            room: None,
+            begun: Instant::now(),
+            drawn: false,
+            cleared: false,
+        }
     }
 
     /// True if bars are on the terminal now.
@@ -138,6 +150,10 @@ impl Screen for Bars {
         self.whole.set_position(counts.completed + counts.failed);
         self.whole.set_message(whereabouts.clone());
         let width = hosts.iter().map(|host| columns(&printable(&host.name))).max().unwrap_or(0);
+        // Hosts may be added while the batch runs.
+        while let Some(last) = self.hosts.last().filter(|_| self.hosts.len() < hosts.len().min(self.max_hosts)) {
+            self.hosts.push(self.all.add(ProgressBar::hidden().with_style(last.style())));
+        }
         let cut = hosts.len() > self.hosts.len();
         for (number, bar) in self.hosts.iter().enumerate() {
             let is_last = number + 1 == self.hosts.len();

@@ -65,6 +65,7 @@ pub(super) fn event(note: &Notification, tally: &Tally) -> Option<String> {
         Notification::Missed(end) if end.attempts == 0 => None,
         Notification::Missed(end) => of_task(&end.task, "CANCELLED", None, None, end.reason.as_deref()),
         Notification::Moved { .. }
+        | Notification::HostAdded { .. }
         | Notification::Stopping(_)
         | Notification::Cancelling
         | Notification::ManagersUnreachable { .. }

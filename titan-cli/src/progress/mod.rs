@@ -44,9 +44,10 @@ use crate::background;
 use crate::report::metrics::Metrics;
 pub(crate) use canvas::Room;
 use examples::Examples;
+pub(crate) use reports::describe_control;
 pub(crate) use screen::Stage;
 use screen::{Screen, View};
-use titan_engine::tally::live::describe_gpu_wait;
+use titan_engine::tally::live::{describe_gpu_wait, describe_idle_hosts};
 use titan_engine::tally::names::Names;
 use titan_engine::tally::{HostState, Tally};
 pub(crate) use watched::Watched;
@@ -107,6 +108,8 @@ enum Once {
     Away(HostId),
     /// A host of this pool is given up for this reason. The others usually fail alike.
     PoolDown(String, String),
+    /// A host was added. A download hears of that from the leader and from the log.
+    Added(HostId),
     /// A task has left something running.
     Left,
     /// No manager replica can be reached. That is reported again if one was reached meanwhile.
@@ -239,6 +242,9 @@ impl Progress {
             Notification::CheckpointSaved { task } if self.verbose > 0 => {
                 Some(format!("task {}: checkpoint saved", self.names.label(*task)))
             }
+            Notification::HostAdded { host, .. } if self.told.insert(Once::Added(*host)) => {
+                Some(format!("{}: added", name(host)))
+            }
             Notification::NoMoreTasks { reason } => Some(format!("cannot create more tasks: {}", printable(reason))),
             Notification::Left { host, task, names } if self.told.insert(Once::Left) => Some(format!(
                 "task {} on {} left background processes running, which were killed: {} (make the task wait for them, \
@@ -315,10 +321,15 @@ impl Observer for Progress {
     }
 
     fn tick(&mut self, manager: &Manager) {
+        self.tally.observe(manager.controls());
         let tally = &self.tally;
         self.stage.tick(|| {
             let counts = manager.counts();
-            let waits: Vec<String> = describe_gpu_wait(tally, manager).into_iter().chain(manager.waits()).collect();
+            let waits: Vec<String> = describe_gpu_wait(tally, manager)
+                .into_iter()
+                .chain(manager.waits())
+                .chain(describe_idle_hosts(tally, manager))
+                .collect();
             let waits = waits.iter().take(MAX_SHOWN_WAITS).map(|wait| format!("; {}", printable(wait)));
             let whereabouts = whereabouts(tally, &counts) + &waits.collect::<String>();
             View { whereabouts, counts, hosts: tally.hosts.clone() }

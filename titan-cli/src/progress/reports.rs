@@ -1,10 +1,25 @@
 //! Lines for the reports of the manager.
 
-use titan_manager::Report;
+use titan_manager::{Control, HostId, Report};
 
 use super::{MAX_REASON_CHARS, MAX_TOLD_FAILURES, MOST_COUNTED_TRIES, Once, Progress};
 use titan_config::text::{counted, cut, printable};
 use titan_config::units::human_duration;
+
+/// Describes a change that the user has made.
+pub(crate) fn describe_control(control: &Control, name: impl Fn(HostId) -> String) -> String {
+    let names = |hosts: &[HostId]| printable(&hosts.iter().map(|host| name(*host)).collect::<Vec<_>>().join(", "));
+    match control {
+        Control::Cancel(tasks) => format!("cancelling {}", counted(tasks.len() as u64, "task")),
+        Control::Retry(tasks) => format!("retrying {}", counted(tasks.len() as u64, "failed task")),
+        Control::Pause => "paused; running tasks will finish".to_owned(),
+        Control::Unpause => "continuing after a pause".to_owned(),
+        Control::Drain(hosts) => format!("draining {}", names(hosts)),
+        Control::Down(hosts) => format!("declared dead: {}", names(hosts)),
+        Control::Undrain(hosts) => format!("back in use: {}", names(hosts)),
+        Control::Slots(hosts, slots) => format!("{} on {}", counted((*slots).into(), "slot"), names(hosts)),
+    }
+}
 
 impl Progress {
     pub(super) fn report_line(&mut self, report: &Report) -> Option<String> {
@@ -14,6 +29,7 @@ impl Progress {
     fn host_line(&mut self, report: &Report) -> Option<String> {
         let name = |host: &titan_manager::HostId| printable(self.tally.name(*host));
         match report {
+            Report::Control(control) => Some(describe_control(control, |host| self.tally.name(host).to_owned())),
             Report::Crowded { host, room, slots, reason } if self.told.insert(Once::Crowded(*host)) => {
                 let room = counted((*room).into(), "task");
                 Some(format!("{}: can run only {room} of {slots} tasks at a time: {}", name(host), printable(reason)))

@@ -65,6 +65,7 @@ fn host(worker: &LiveWorker) -> HostTally {
         name: worker.host.clone(),
         state,
         is_quarantined,
+        is_drained: worker.state.starts_with("drain"),
         done: worker.completed,
         running: worker.running.len() as u64,
         trouble: worker.reason.clone().map(|reason| (reason, None)),
@@ -80,7 +81,7 @@ mod tests {
 
     #[test]
     fn hosts_have_the_words_that_the_other_titan_wrote() {
-        for word in ["starting", "healthy", "quarantined", "unhealthy", "restarting", "away", "down"] {
+        for word in ["starting", "healthy", "quarantined", "drained", "unhealthy", "restarting", "away", "down"] {
             let worker = LiveWorker {
                 host: "a".into(),
                 state: word.into(),

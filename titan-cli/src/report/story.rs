@@ -144,6 +144,7 @@ impl Story {
                     self.bad.clear();
                 }
             }
+            Entry::HostAdded(host) => drop(host.add_to(&mut self.hosts)),
             Entry::Downloaded { until, .. } => self.lives.bring(until),
             Entry::Ended { at_ms, .. } if !self.lives.is_download() => self.pass(at_ms),
             // A download records these too.
@@ -211,6 +212,7 @@ impl Story {
                 };
                 self.add_attempt(task, host.0, (start_ms, at_ms), Outcome::Retried);
             }
+            Record::Control { .. } => {}
             Record::HostFault { host } => self.faults.push(Fault { host: host.0, at_ms }),
             Record::Ended { end, summary } => {
                 self.end(end, summary.map(|summary| summary.compute_us), at_ms);

@@ -42,9 +42,9 @@ pub(super) struct Daemons {
     connectivity: Connectivity,
 }
 
-struct Member {
+pub(super) struct Member {
     host: Host,
-    connection: Arc<Mutex<Connection>>,
+    pub(super) connection: Arc<Mutex<Connection>>,
     /// Keeps the daemon from timing out while the handover waits for tasks or for other hosts.
     _keepalive: JoinSet<()>,
     /// Size of the agent, if it had to be uploaded.
@@ -253,7 +253,7 @@ impl Daemons {
 }
 
 impl Member {
-    async fn start(connector: &Connector, host: Host, secret: u64, ports: Option<Ports>) -> Reply<Self> {
+    pub(super) async fn start(connector: &Connector, host: Host, secret: u64, ports: Option<Ports>) -> Reply<Self> {
         let mut connection =
             connector.connect(&host, &daemon_name(secret, &host.name)).await.map_err(|error| match error.hint {
                 Some(hint) => format!("{} ({hint})", error.reason),
@@ -268,14 +268,14 @@ impl Member {
         Ok(Self { host, connection, _keepalive: keepalive, sent_bytes, listening, skew_ms })
     }
 
-    fn node(&self, secret: u64, certificate: &[u8]) -> Node {
+    pub(super) fn node(&self, secret: u64, certificate: &[u8]) -> Node {
         let Listening { addresses, port, .. } = &self.listening;
         let addresses = match self.host.advertise() {
             Some(advertise) => vec![(advertise.host, advertise.port.unwrap_or(*port))],
             None => addresses.iter().map(|address| (address.to_string(), *port)).collect(),
         };
         let (host, daemon) = (self.host.name.clone(), daemon_name(secret, &self.host.name));
-        Node { host, daemon, addresses, port: *port, certificate: certificate.to_vec() }
+        Node { host, daemon, addresses, port: *port, certificate: certificate.to_vec(), own_authority: None }
     }
 
     fn describe_skew(&self) -> Option<String> {

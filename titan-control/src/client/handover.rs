@@ -79,7 +79,8 @@ impl Client {
                 self.prepare_stopped(lock, specification.clone(), (ready, &directory), placement, report).await?;
             return Ok(Handover { _directory: Some(directory), ..handover });
         }
-        let mut handover = self.start_daemons(lock, self.batch.specification(convert)?, placement, report).await?;
+        let mut handover =
+            self.start_daemons(lock, self.batch.current_specification(convert)?, placement, report).await?;
         let prepared = async {
             self.ask_manager(&Request::ReadAllValues).await?;
             let mut past = Past::default();
@@ -277,6 +278,8 @@ impl Handover {
     async fn upload(&mut self, mut sources: Vec<Source>, mut past: Past, report: Report<'_>) -> Result<u64, Error> {
         let mut batch = self.specification.batch.clone();
         batch.apply_updates(&past);
+        // The user may retry failed tasks on the hosts.
+        past.reopen_stopped(true);
         let Inputs { mut files, missing } = inputs::of_unfinished(&batch, &mut past);
         drop(past);
         // A file that has been deleted fails only the tasks whose host lacks it.

@@ -2,10 +2,12 @@
 //!
 //! - This file: status and requests.
 //! - [`handover`], [`daemons`], [`placement`]: `titan detach`.
+//! - [`add_host`]: `titan host add`.
 //! - [`download`], [`snapshot`]: copy the replicated log to the local machine, for good or for one command.
 //! - [`replicas`]: what a client needs of the manager replicas. [`raft_group`] implements it, and [`legacy`] does for
 //!   batches that Titan 0.2.0 started.
 
+mod add_host;
 mod daemons;
 mod download;
 mod handover;

@@ -23,6 +23,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::replicas::{Item, ManagerLog, Origin, Replicas, Unavailable};
 use crate::connection::{BY_BATCH_PREFIX, Connection, Connector, daemon_name};
+use crate::membership::Membership;
 use crate::protocol::{Call, Followed, NO_BATCH, Outcome, ReplicaStatus, Reply};
 use crate::record::Record;
 use crate::transfer::Source;
@@ -173,6 +174,12 @@ impl RaftGroup {
         }
     }
 
+    /// Returns the daemons of the batch, once a leader has recovered it.
+    pub(super) async fn membership(&self) -> Result<Membership, Unavailable> {
+        self.current_status().await?;
+        self.poll().await?.0.call(&Call::Members).await.map_err(Unavailable::Unreachable)
+    }
+
     async fn send_request(&self, request: &Request, mut files: &[Source]) -> Result<Response, Unavailable> {
         let (call, started) = (Call::Request(serde_json::to_vec(request).map_err(unreachable)?), Instant::now());
         let mut had_quorum_at = started;
@@ -249,9 +256,9 @@ impl RaftGroup {
         let mut remaining: Vec<&Host> = self.detached.hosts().collect();
         // One replica tells the others, which saves logins and reaches hosts that this machine cannot.
         if let Ok((mut connection, ..)) = self.poll().await
-            && let Ok(unreached) = connection.call::<Vec<String>>(&Call::RemoveAll).await
+            && let Ok(removed) = connection.call::<Vec<String>>(&Call::RemoveAll).await
         {
-            remaining.retain(|host| unreached.contains(&host.name));
+            remaining.retain(|host| !removed.contains(&host.name));
         }
         let replies = self.call_each::<()>(remaining.into_iter(), &Call::Remove).await;
         replies.into_iter().filter_map(|(host, reply)| reply.is_err().then_some(host)).collect()

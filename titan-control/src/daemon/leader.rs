@@ -9,15 +9,16 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use serde_json::json;
 use titan_config::paths::FILES_OF_OTHERS;
 use titan_config::{Error, ErrorKind};
 use titan_engine::driver::Observer;
 use titan_engine::driver::notification::Notification;
 use titan_engine::faults::lock;
-use titan_engine::request::{Call, Refusal, Request, Requester};
+use titan_engine::request::{Action, Call, Refusal, Request, Requester};
 use titan_engine::run::{Options, Ready};
 use titan_engine::state::journal::Journal;
-use titan_engine::state::live::Live;
+use titan_engine::state::live::{Live, LiveWorker};
 use titan_engine::state::view::History;
 use titan_engine::state::{logs, now_ms};
 use titan_engine::tally::live::live;
@@ -35,7 +36,7 @@ use super::checkpoints::Replicator;
 use super::recovery::{self, Recovered};
 use super::replicated_log::ReplicatedLog;
 use super::transport::ThroughDaemons;
-use super::{Daemon, RETENTION, revive};
+use super::{Daemon, RETENTION, additions, revive};
 use crate::protocol::Outcome;
 use crate::transfer;
 
@@ -92,6 +93,14 @@ pub(super) async fn handle(daemon: &Daemon, request: Request) -> io::Result<Outc
         Request::UpdateServices(_) if uploaded.exists() => {
             transfer::link_tree(&uploaded, &work.join(FILES_OF_OTHERS))?;
         }
+        Request::Control { action: Action::AddHost { daemon: ref added, .. }, .. } => {
+            // Recovery replaces the membership.
+            if lock(&daemon.leading).as_ref().is_none_or(|leading| leading.live.is_none()) {
+                return Ok(Outcome::NoLeader);
+            }
+            let response = additions::add(daemon, added, requester.call(request.clone())).await?;
+            return Ok(response.map_or(Outcome::NoLeader, Outcome::Responded));
+        }
         _ => {}
     }
     Ok(requester.call(request).await.map_or(Outcome::NoLeader, Outcome::Responded))
@@ -107,7 +116,9 @@ async fn lead(
 ) -> io::Result<()> {
     tracing::info!("elected leader; recovering the batch");
     let journal = Journal::new(Arc::new(ReplicatedLog::new(leadership.clone())));
-    if let Some(recovered) = recovery::recover(daemon, raft, &journal, work).await? {
+    let mut on_finish = None;
+    if let Some(mut recovered) = recovery::recover(daemon, raft, &journal, work).await? {
+        on_finish = recovered.batch.printing.on_finish.take().map(|command| (command, recovered.batch.name.clone()));
         let verdict = manage(daemon, leadership, recovered, requests).await?;
         let exit_code = match verdict.end {
             End::NoWorkers => 3,
@@ -127,10 +138,32 @@ async fn lead(
     drop(history);
     if let Some(leading) = &mut *lock(&daemon.leading) {
         status.workers.iter_mut().for_each(|worker| worker.reason = leading.given_up.remove(&worker.host));
-        leading.live = Some(status);
+        leading.live = Some(status.clone());
+    }
+    // Only the leader that has committed the end runs this, so it runs at most once.
+    if let Some((command, name)) = on_finish {
+        let summary = summary(&daemon.membership()?.batch, &name, &status);
+        let home = dirs::home_dir().unwrap_or_else(|| "/".into());
+        if let Err(problem) = titan_engine::on_finish::run(&command, &home, &summary).await {
+            tracing::warn!("{problem}");
+        }
     }
     sleep(RETENTION).await;
     daemon.remove_all().await.map(drop)
+}
+
+/// Returns the keys of the JSON summary that do not depend on a download.
+fn summary(batch: &str, name: &str, status: &Live) -> String {
+    let Live { completed, failed, cancelled, retries, seconds, .. } = *status;
+    let exit_code = status.end.as_ref().map(|end| end.exit_code);
+    let host = |it: &LiveWorker| json!({ "host": it.host, "completed": it.completed, "faults": it.faults });
+    let summary = json!({
+        "titan": 1, "type": "summary", "batch": batch, "name": name, "exit_code": exit_code,
+        "state": if exit_code == Some(0) { "COMPLETED" } else { "FAILED" },
+        "tasks": { "completed": completed, "failed": failed, "cancelled": cancelled },
+        "retries": retries, "seconds": seconds, "hosts": status.workers.iter().map(host).collect::<Vec<_>>(),
+    });
+    summary.to_string()
 }
 
 async fn manage(
@@ -139,7 +172,7 @@ async fn manage(
     Recovered { batch, directory, past, completed_by }: Recovered,
     requests: mpsc::Receiver<Call>,
 ) -> io::Result<Verdict> {
-    let transport = Arc::new(ThroughDaemons::new(daemon, leadership.clone(), &batch.cluster)?);
+    let transport = Arc::new(ThroughDaemons::new(daemon, leadership.clone(), &batch.cluster));
     let Counts { total, completed, failed, .. } = past.counts();
     // No other replica would fare better. Finishing lets the user download the results and resume the batch locally.
     let give_up = |error: Error| match error.kind {
@@ -230,6 +263,7 @@ impl Observer for Publisher<'_> {
     fn tick(&mut self, manager: &Manager) {
         if Instant::now() >= self.next_report {
             self.next_report = Instant::now() + REPORT_INTERVAL;
+            self.tally.observe(manager.controls());
             let replicas: Vec<TaskId> = manager.replicas().iter().map(|replica| replica.task).collect();
             let report = Live {
                 logs: logs::ends(self.work, &replicas),

@@ -8,9 +8,11 @@
 //! - [`leader`]: runs the batch while this replica leads. [`recovery`]: restores the batch from the log.
 //!   [`replicated_log`], [`transport`]: the log and the launchers that the leader gives the driver.
 //! - [`revive`]: restarts the daemons of hosts that have rebooted. [`checkpoints`]: replicates the checkpoints of tasks.
+//! - [`additions`]: daemons that are added while the batch runs.
 //! - [`directory`]: its files. [`platform`]: its network. [`process`]: its processes.
 //! - [`legacy`]: reaches and restarts the daemons of Titan 0.2.0.
 
+mod additions;
 mod checkpoints;
 mod directory;
 mod follow;
@@ -80,6 +82,8 @@ pub struct Daemon {
     notifications: broadcast::Sender<Vec<u8>>,
     /// Serializes uploads.
     uploading: tokio::sync::Mutex<()>,
+    /// Serializes the addition of daemons.
+    adding: tokio::sync::Mutex<()>,
     /// Has a receiver for each download in progress.
     downloads: watch::Sender<()>,
     /// Has a receiver for each connection of a client or of the leader.
@@ -108,6 +112,7 @@ impl Daemon {
             leading: Mutex::default(),
             notifications: broadcast::Sender::new(MAX_NOTIFICATIONS),
             uploading: tokio::sync::Mutex::default(),
+            adding: tokio::sync::Mutex::default(),
             downloads: watch::Sender::new(()),
             callers: watch::Sender::new(()),
             is_removed: watch::Sender::new(false),
@@ -267,11 +272,11 @@ impl Daemon {
         }
     }
 
-    /// Removes the batch from all hosts, and returns those that could not be reached.
+    /// Removes the batch from all hosts, and returns those on which it succeeded.
     async fn remove_all(self: &Arc<Self>) -> io::Result<Vec<String>> {
         let (membership, unreached) = (self.membership()?, self.call_all(&Call::Remove).await?);
         self.remove();
-        Ok(unreached.into_keys().map(|id| membership.host(id)).collect())
+        Ok(membership.ids().filter(|id| !unreached.contains_key(id)).map(|id| membership.host(id)).collect())
     }
 
     /// Runs blocking work on a thread of its own.

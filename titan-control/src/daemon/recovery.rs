@@ -22,8 +22,8 @@ use titan_manager::{HostId, Lifecycle, Record as ManagerRecord};
 use titan_proto::id::{AttemptId, BatchId, TaskId};
 use titan_raft::{Raft, Stored};
 
-use super::Daemon;
 use super::replicated_log::MAX_BODY_BYTES;
+use super::{Daemon, additions};
 use crate::daemon_hosts::login_nodes;
 use crate::membership::Membership;
 use crate::record::{Record, ended_attempt};
@@ -90,7 +90,7 @@ pub(super) async fn recover(
     journal: &Journal,
     work: &Path,
 ) -> io::Result<Option<Recovered>> {
-    let (base, membership) = (daemon.directory.base(), daemon.membership()?);
+    let base = daemon.directory.base();
     let (mut past, mut completed_by) = (Past::default(), BTreeMap::new());
     let mut unfinished = replay(&base, raft, |entry| {
         if let Entry::Manager { record: ManagerRecord::Ended { end, .. }, .. } = &entry
@@ -100,6 +100,8 @@ pub(super) async fn recover(
         }
         past.add(entry, true);
     })?;
+    additions::restore(daemon, &past.added_hosts)?;
+    let membership = daemon.membership()?;
     if past.ended.is_some_and(|ended| ended.is_final) {
         return Ok(None);
     }
@@ -196,5 +198,6 @@ fn relocate(batch: Batch, membership: &Membership, work: &Path) -> Batch {
     }
     let (folder, root) = (copy_of(&batch.folder), copy_of(&batch.root));
     let rules = Rules { wait_for_hosts: Some(WAIT_FOR_HOSTS), reuses: false, ..batch.rules };
-    Batch { folder, root, cluster, jobs, rules, printing: Printing::default(), ..batch }
+    let printing = Printing { on_finish: batch.printing.on_finish, ..Printing::default() };
+    Batch { folder, root, cluster, jobs, rules, printing, ..batch }
 }

@@ -15,7 +15,7 @@ use tokio::time::sleep;
 
 use super::{Daemon, checkpoints, follow, leader, recovery};
 use crate::connection::{self, REPLY_TIMEOUT};
-use crate::membership::NodeId;
+use crate::membership::{Membership, NodeId};
 use crate::protocol::{AgentStart, Call, Outcome, ReplicaStatus, Reply, Upload};
 use crate::transfer::{self, Source};
 use crate::{diagnostics, wire};
@@ -93,6 +93,10 @@ async fn answer_calls(daemon: &Arc<Daemon>, caller: Caller, mut stream: Stream) 
             }
             Call::Ping => reply(to, Ok(())).await?,
             Call::KeepAlive => {}
+            Call::Members => {
+                reply(to, daemon.membership().map(|it| Membership { key: Vec::new(), ..Membership::clone(&it) }))
+                    .await?;
+            }
             Call::Checkpoints => transfer::send(to, &checkpoints::list(&daemon.directory.base())).await?,
         }
     }

@@ -18,9 +18,8 @@ use titan_raft::{Leadership, Stream};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, duplex, empty, split};
 use tokio::task::JoinSet;
 
-use super::{Daemon, Platform};
+use super::Daemon;
 use crate::daemon_hosts::login_nodes;
-use crate::membership::Membership;
 use crate::protocol::{AgentStart, Call};
 use crate::wire;
 
@@ -30,23 +29,22 @@ const COPY_BYTES: usize = 64 << 10;
 
 #[derive(Clone)]
 pub(super) struct ThroughDaemons {
-    platform: Arc<dyn Platform>,
-    membership: Arc<Membership>,
+    daemon: Arc<Daemon>,
     leadership: Leadership,
     login_nodes: Arc<BTreeMap<String, Host>>,
 }
 
 impl ThroughDaemons {
-    pub(super) fn new(daemon: &Daemon, leadership: Leadership, cluster: &Cluster) -> io::Result<Self> {
-        let (platform, login_nodes) = (Arc::clone(&daemon.platform), Arc::new(login_nodes(cluster)));
-        Ok(Self { platform, membership: daemon.membership()?, leadership, login_nodes })
+    pub(super) fn new(daemon: &Arc<Daemon>, leadership: Leadership, cluster: &Cluster) -> Self {
+        Self { daemon: Arc::clone(daemon), leadership, login_nodes: Arc::new(login_nodes(cluster)) }
     }
 
     async fn open(&self, host: &str, start: AgentStart) -> io::Result<Stream> {
-        match self.membership.id_of_host(host).ok_or_else(|| io::Error::other("the host is not part of the batch"))? {
-            id if id == self.membership.id => self.platform.open_agent(start).await,
+        let (membership, platform) = (self.daemon.membership()?, &self.daemon.platform);
+        match membership.id_of_host(host).ok_or_else(|| io::Error::other("the host is not part of the batch"))? {
+            id if id == membership.id => platform.open_agent(start).await,
             id => {
-                let mut stream = self.platform.connect(id).await?;
+                let mut stream = platform.connect(id).await?;
                 wire::send(&mut stream, &Call::Agent(start)).await?;
                 Ok(stream)
             }

@@ -21,6 +21,7 @@ pub(crate) fn memberships<const N: usize>(batch: &str) -> [Membership; N] {
 fn issued_by<const N: usize>(authority: &Authority, batch: &str) -> [Membership; N] {
     let identities: [Identity; N] = std::array::from_fn(|index| authority.issue(index as NodeId + 1).unwrap());
     let nodes = (1..).zip(&identities).map(|(id, identity)| Node {
+        own_authority: None,
         host: format!("host{id}"),
         daemon: format!("daemon{id}"),
         addresses: Vec::new(),

@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
-use titan_manager::journal::Past;
+use titan_config::cluster::Host;
+use titan_manager::journal::{AddedHost, Past};
 use titan_proto::id::JobId;
 
 use super::Batch;
@@ -30,8 +31,18 @@ impl Batch {
         self.jobs.iter().any(|job| job.checkpoint.is_some())
     }
 
-    /// Replaces each service with the last version that the log has of it.
+    /// Adds the hosts that the user added while the batch ran, unless it has hosts of their names.
+    pub fn add_hosts(&mut self, added: &[AddedHost]) {
+        for host in added.iter().rev().filter_map(|added| serde_json::from_slice::<Host>(&added.settings).ok()) {
+            if self.cluster.find_host(&host.name).is_none() {
+                self.cluster.hosts.push(host);
+            }
+        }
+    }
+
+    /// Replaces each service with the last version that the log has of it, and adds the hosts that the log has.
     pub fn apply_updates(&mut self, past: &Past) {
+        self.add_hosts(&past.added_hosts);
         for (job, service) in &past.changed {
             if let (Some(job), Ok(service)) = (self.jobs.get_mut(job.0 as usize), serde_json::from_slice(service)) {
                 *job = service;

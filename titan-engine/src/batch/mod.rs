@@ -185,6 +185,8 @@ pub struct Printing {
     /// File for figures that a monitoring system reads.
     #[serde(with = "as_text")]
     pub metrics: Option<PathBuf>,
+    /// Shell command that gets the JSON summary when the batch finishes.
+    pub on_finish: Option<String>,
     /// Way in which progress is shown.
     pub progress: ProgressMode,
     /// True if only errors are told.

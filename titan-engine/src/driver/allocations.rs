@@ -138,7 +138,8 @@ impl Pool {
         let like = self.like.as_ref();
         // The hosts differ only in their names, but a task may require a certain name.
         let could_help = |member: &PoolHost| {
-            missing > 0 || waiting > 0 && like.is_none_or(|like| manager.could_use(&like.of_name(&member.name)))
+            let is_useful = waiting > 0 && like.is_none_or(|like| manager.could_use(&like.of_name(&member.name)));
+            (missing > 0 || is_useful) && !manager.controls().drained.contains(&member.host)
         };
         let is_spent = |member: &PoolHost| member.worker.is_some_and(|worker| manager.is_spent(worker));
         // The job in which titan runs cannot be replaced, so waiting would only use up its time.

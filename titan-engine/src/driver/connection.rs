@@ -305,6 +305,7 @@ impl Connection {
     fn send(&mut self, mut message: ToAgent) {
         match &mut message {
             ToAgent::Acknowledge { attempt } => self.offers.withdraw(*attempt),
+            ToAgent::Slots { slots } => self.results.allow_slots(*slots),
             ToAgent::Job { work, .. } => add_setup(work, self.setup.as_deref()),
             _ => {}
         }

@@ -95,6 +95,11 @@ impl Driver<'_> {
                 let check = OutputCheck::new(&files);
                 self.pass_on(worker, WorkerCommand::Adopt { attempt, task, check });
             }
+            ToAgent::Slots { slots } => {
+                self.connections.get_mut(&worker).into_iter().for_each(|connected| connected.slots = slots);
+                self.reserve_descriptors();
+                self.pass_on(worker, WorkerCommand::Send(ToAgent::Slots { slots }));
+            }
             message => self.pass_on(worker, WorkerCommand::Send(message)),
         }
     }

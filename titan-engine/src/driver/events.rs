@@ -46,12 +46,13 @@ impl Driver<'_> {
     fn on_host_event(&mut self, now: Timestamp, event: HostEvent) {
         match event {
             HostEvent::Joined { host, worker, capacity, commands, joined, is_local, is_alone, held } => {
-                self.connections
-                    .insert(worker, Connected { host, commands, outbox: Vec::new(), is_local, slots: capacity.slots });
-                // Each incomplete result may hold a spool file open, so titan needs enough file descriptors.
-                let slots = self.connections.values().map(|connected| u64::from(connected.slots)).sum();
-                descriptors::make_room(slots, u64::from(titan_manager::MAX_DEPTH));
-                let asides = self.timeline.join(host, capacity.slots);
+                self.connections.insert(
+                    worker,
+                    Connected { host, commands, outbox: Vec::new(), is_local, slots: capacity.slots, is_away: false },
+                );
+                self.reserve_descriptors();
+                let slots = self.recorder.manager.controls().slots.get(&host).copied().unwrap_or(capacity.slots);
+                let asides = self.timeline.join(host, slots);
                 self.append_asides(asides);
                 let remarks = joined.remarks.clone();
                 self.notify(&Notification::Joined { host, joined });
@@ -103,7 +104,13 @@ impl Driver<'_> {
                     self.handle_at(now, Event::HostLater { host });
                 }
             }
-            HostEvent::Notification(note) => self.notify(&note),
+            HostEvent::Notification(note) => {
+                if let Notification::Away { host, .. } | Notification::Back { host } = note {
+                    let connections = self.connections.values_mut().filter(|connected| connected.host == host);
+                    connections.for_each(|connected| connected.is_away = matches!(note, Notification::Away { .. }));
+                }
+                self.notify(&note);
+            }
             HostEvent::Trouble { host, error } => {
                 self.notify(&Notification::Trouble { host, error });
                 self.handle_at(now, Event::StartFailed { host });
@@ -117,6 +124,12 @@ impl Driver<'_> {
             }
             HostEvent::CannotKeep { error } => self.on_unstored(error),
         }
+    }
+
+    /// Each incomplete result may hold a spool file open, so titan needs enough file descriptors.
+    pub(super) fn reserve_descriptors(&self) {
+        let slots = self.connections.values().map(|connected| u64::from(connected.slots)).sum();
+        descriptors::make_room(slots, u64::from(titan_manager::MAX_DEPTH));
     }
 
     /// Shows a warning, and logs it for those who attach later.

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use titan_manager::journal::{Aside, Entry};
+use titan_manager::journal::{AddedHost, Aside, Entry};
 use titan_manager::{Effect, End, Event, Kept, Record, Report, TaskEnd};
 use titan_proto::id::TaskId;
 use tokio::sync::mpsc;
@@ -66,7 +66,7 @@ impl<'a> Follower<'a> {
             self.recorder.flush();
             tokio::select! {
                 downloaded = download.recv(), if !self.has_leader_finished => match downloaded {
-                    Some(Downloaded::Entries { entries, cursor }) => self.replay(entries, cursor),
+                    Some(Downloaded::Entries { entries, cursor }) => self.replay(entries, cursor).await,
                     Some(Downloaded::Notification(notification)) => self.forward(&notification),
                     Some(Downloaded::Lost) | None => self.recorder.ended.is_lost = true,
                 },
@@ -90,7 +90,7 @@ impl<'a> Follower<'a> {
         (ended.verdict.is_some() && self.has_leader_finished) || ended.write_error.is_some() || ended.is_lost
     }
 
-    fn replay(&mut self, entries: Vec<Entry>, Cursor { from, until }: Cursor) {
+    async fn replay(&mut self, entries: Vec<Entry>, Cursor { from, until }: Cursor) {
         for entry in entries {
             match entry {
                 Entry::Manager { record, at_ms } => {
@@ -100,6 +100,14 @@ impl<'a> Follower<'a> {
                     self.record_at_ms = Some(at_ms);
                     self.handle(Event::Noted(record));
                     self.record_at_ms = None;
+                    if !self.wait_for_reopened().await {
+                        return;
+                    }
+                }
+                Entry::HostAdded(added) => {
+                    // The daemon belongs to this handover, and another one may follow.
+                    let host = self.recorder.add_host(AddedHost { daemon: Vec::new(), ..added });
+                    self.handle(Event::HostStarting { host });
                 }
                 Entry::Ended { verdict, at_ms, .. } => {
                     self.recorder.ended.at_ms = Some(at_ms);
@@ -127,10 +135,23 @@ impl<'a> Follower<'a> {
         }
     }
 
+    /// Waits until the sinks have let go of the results of retried tasks, which the next records may replace. Returns false
+    /// after a write error.
+    async fn wait_for_reopened(&mut self) -> bool {
+        while self.recorder.manager.is_reopening() && self.recorder.ended.write_error.is_none() {
+            self.recorder.flush();
+            let progress = self.recorder.progress().await;
+            self.recorder.on_progress(progress);
+            self.apply_due();
+        }
+        self.recorder.ended.write_error.is_none()
+    }
+
     fn forward(&mut self, notification: &Notification) {
         match notification {
             // These are reported when their records are replayed.
-            Notification::Missed(_) | Notification::Manager(Report::Completed { .. }) => return,
+            Notification::Missed(_)
+            | Notification::Manager(Report::Completed { .. } | Report::Control(_) | Report::Reopened { .. }) => return,
             Notification::Manager(Report::Started { task, attempt, .. } | Report::Adopted { task, attempt, .. }) => {
                 self.recorder.sink.begun(*attempt, *task);
             }

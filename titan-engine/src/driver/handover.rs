@@ -48,7 +48,7 @@ impl Driver<'_> {
 
     pub(super) fn drain(&mut self, adopted_hosts: &[String], reply: Reply) {
         self.abandon_handover();
-        let hosts = (0..).map(HostId).zip(self.host_names.iter());
+        let hosts = (0..).map(HostId).zip(self.recorder.host_names.iter());
         let adopted: BTreeSet<HostId> =
             hosts.clone().filter(|(_, name)| adopted_hosts.contains(name)).map(|(id, _)| id).collect();
         let drained: BTreeSet<HostId> = hosts.map(|(id, _)| id).filter(|id| !adopted.contains(id)).collect();

@@ -32,8 +32,9 @@ use crate::state::spool::Spool;
 use crate::system::Network;
 
 /// Settings and channels that the tasks of all hosts share.
+#[derive(Clone)]
 pub(crate) struct Common {
-    pub launching: Launching,
+    pub launching: Arc<Launching>,
     pub spool: Spool,
     pub journal: Journal,
     pub checkpoints: Checkpoints,
@@ -58,7 +59,7 @@ pub(crate) struct Common {
     pub reports_load: bool,
     /// Whether agents report their GPUs.
     pub reports_gpus: bool,
-    pub next_worker: AtomicU32,
+    pub next_worker: Arc<AtomicU32>,
     /// Resource names of the services' fixed ports. Each host has one of each.
     pub ports: Vec<String>,
 }

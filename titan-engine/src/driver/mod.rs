@@ -4,17 +4,19 @@
 //! - This file: the loop. One `select!` waits for all inputs; handling them is synchronous.
 //! - [`recorder`]: the manager and its log. [`follower`]: replays another manager's log instead of driving agents.
 //! - [`events`]: turns inputs into manager events. [`effects`]: carries out the effects that involve agents.
-//! - [`requests`], [`updates`], [`handover`]: clients' requests.
+//! - [`requests`], [`control`], [`additions`], [`updates`], [`handover`]: clients' requests.
 //! - [`host`], [`session`], [`handshake`], [`backoff`], [`connection`], [`ack_gate`], [`offers`], [`result_writer`],
 //!   [`disconnect`]: the task that serves one host. [`messages`]: what it exchanges with the loop.
 //! - [`allocations`]: Slurm nodes and Kubernetes pods. [`staging`]: a task's input files.
 //! - [`notification`], [`notify`], [`timeline`], [`ended`]: what observers, reports and the caller learn.
 
 pub(crate) mod ack_gate;
+pub(crate) mod additions;
 pub(crate) mod allocations;
 mod backoff;
 pub(crate) mod clock;
 pub(crate) mod connection;
+mod control;
 mod disconnect;
 mod effects;
 mod ended;
@@ -52,6 +54,7 @@ use crate::state::dir::BatchDir;
 use crate::state::logs::Logs;
 use crate::tasks::JobTasks;
 use crate::tasks::feed::Fed;
+use additions::Additions;
 use allocations::Allocations;
 pub use ended::Ended;
 use handover::Handover;
@@ -101,8 +104,8 @@ pub(crate) struct Jobs<'a> {
 }
 
 /// The hosts of a batch, and the signals that their tasks obey.
-pub(crate) struct Hosts {
-    pub names: Arc<[String]>,
+pub(crate) struct Hosts<'a> {
+    pub additions: Additions<'a>,
     pub tasks: Vec<HostTask>,
     pub allocations: Allocations,
     pub pause: watch::Sender<bool>,
@@ -124,6 +127,8 @@ struct Connected {
     /// True if the worker reads input files where they are.
     is_local: bool,
     slots: u32,
+    /// True if the connection is broken, and reconnecting has failed.
+    is_away: bool,
 }
 
 /// The running task of a host.
@@ -153,8 +158,9 @@ pub(crate) struct Driver<'a> {
     staging: Staging,
     services: Services<'a>,
     service_logs: Logs,
-    host_names: Arc<[String]>,
     unstarted_hosts: Vec<HostTask>,
+    started: Vec<Started>,
+    additions: Additions<'a>,
     connections: BTreeMap<WorkerId, Connected>,
     allocations: Allocations,
     pause: watch::Sender<bool>,
@@ -176,7 +182,7 @@ impl<'a> Driver<'a> {
         directory: &'a BatchDir,
         settings: Settings,
         Jobs { sources, staging, services }: Jobs<'a>,
-        Hosts { names, tasks, allocations, pause, stop }: Hosts,
+        Hosts { additions, tasks, allocations, pause, stop }: Hosts<'a>,
         inputs: Inputs,
     ) -> Self {
         Self {
@@ -188,8 +194,9 @@ impl<'a> Driver<'a> {
             staging,
             services,
             service_logs: Logs::of(directory.path()),
-            host_names: names,
             unstarted_hosts: tasks,
+            started: Vec::new(),
+            additions,
             connections: BTreeMap::new(),
             allocations,
             pause,
@@ -205,9 +212,8 @@ impl<'a> Driver<'a> {
 
     /// Runs the jobs until all have ended, then disconnects from the hosts. `is_cancelled`: the log has a request to cancel.
     pub(crate) async fn run(mut self, jobs: Vec<JobSpec>, is_cancelled: bool, endings: &mut Endings) -> Ended {
-        let hosts = std::mem::take(&mut self.unstarted_hosts);
-        for host in &hosts {
-            self.handle(Event::HostStarting { host: host.id });
+        for host in self.unstarted_hosts.iter().map(|host| host.id).collect::<Vec<_>>() {
+            self.handle(Event::HostStarting { host });
         }
         for host in self.allocations.hosts().collect::<Vec<_>>() {
             self.handle(Event::HostLater { host });
@@ -219,15 +225,12 @@ impl<'a> Driver<'a> {
             self.cancel();
         }
         let mut tasks = JoinSet::new();
-        let start = |host: HostTask| Started {
-            host: host.id,
-            launcher: Arc::clone(&host.launcher),
-            common: Arc::downgrade(&host.common),
-            task: tasks.spawn(host.run()),
-        };
-        let started: Vec<Started> = hosts.into_iter().map(start).collect();
+        self.start_hosts(&mut tasks);
         let exit = self.decide(&mut tasks, endings).await;
         self.inputs.requests.close();
+        self.additions.new_host = None;
+        self.unstarted_hosts.clear();
+        let started = std::mem::take(&mut self.started);
         self.close_timeline();
         match exit {
             Exit::HandedOver(adopted) => self.leave(tasks, started, &adopted, endings).await,
@@ -237,6 +240,16 @@ impl<'a> Driver<'a> {
                 Ended { unreleased, ..ended }
             }
         }
+    }
+
+    fn start_hosts(&mut self, tasks: &mut JoinSet<()>) {
+        let start = |host: HostTask| Started {
+            host: host.id,
+            launcher: Arc::clone(&host.launcher),
+            common: Arc::downgrade(&host.common),
+            task: tasks.spawn(host.run()),
+        };
+        self.started.extend(self.unstarted_hosts.drain(..).map(start));
     }
 
     async fn decide(&mut self, tasks: &mut JoinSet<()>, endings: &mut Endings) -> Exit {
@@ -250,6 +263,10 @@ impl<'a> Driver<'a> {
             let wake = self.recorder.manager.next_wake().map(|wake| self.recorder.clock.instant(wake));
             let stop_deadline = workers_dropped_at.or(self.stop_requested_at).map(|at| at + self.settings.stop_timeout);
             self.send_out();
+            // The next manager would not know of an agent on a host whose addition is not committed.
+            if self.uncommitted.is_empty() {
+                self.start_hosts(tasks);
+            }
             tokio::select! {
                 1.. = self.inputs.hosts.recv_many(&mut host_events, MAX_INPUTS_AT_ONCE) => self.on_host_events(&mut host_events),
                 1.. = self.inputs.fed.recv_many(&mut fed, MAX_INPUTS_AT_ONCE), if stop_deadline.is_none() => self.on_fed(&mut fed),

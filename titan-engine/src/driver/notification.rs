@@ -56,4 +56,6 @@ pub enum Notification {
     Blocked { reason: String },
     /// A new checkpoint of a task is in the batch directory.
     CheckpointSaved { task: TaskId },
+    /// The user has added a host.
+    HostAdded { host: HostId, name: String },
 }

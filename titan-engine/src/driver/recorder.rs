@@ -8,8 +8,8 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use titan_manager::journal::{Entry, Gate};
-use titan_manager::{Effect, End, Event, Lifecycle, Manager, Record};
+use titan_manager::journal::{AddedHost, Entry, Gate};
+use titan_manager::{Effect, End, Event, HostId, Lifecycle, Manager, Record};
 use titan_proto::message::ResultSummary;
 use titan_proto::time::Timestamp;
 use tokio::sync::watch;
@@ -35,10 +35,12 @@ pub(crate) struct Recorder<'a> {
     pub(super) sink: SinkThread,
     pub(super) observer: &'a mut dyn Observer,
     pub(super) ended: Ended,
+    /// Names of all hosts that the batch has ever had, by ID.
+    pub(super) host_names: Vec<String>,
     spool: Spool,
     pub(super) gate: Gate,
     /// Log position of the manager's last record.
-    appended: u64,
+    pub(super) appended: u64,
     committed: watch::Receiver<Committed>,
     events: VecDeque<Event>,
     effects: VecDeque<Effect>,
@@ -53,6 +55,7 @@ pub(super) enum Progress {
 impl<'a> Recorder<'a> {
     pub(crate) fn new(
         manager: Manager,
+        host_names: &[String],
         directory: &BatchDir,
         sink: SinkThread,
         observer: &'a mut dyn Observer,
@@ -71,6 +74,7 @@ impl<'a> Recorder<'a> {
             sink,
             observer,
             ended: Ended::default(),
+            host_names: host_names.to_vec(),
             spool: directory.spool(),
             gate,
             appended,
@@ -91,6 +95,15 @@ impl<'a> Recorder<'a> {
     /// Appends an entry that is not the manager's own. Later effects wait for it as they do for records.
     pub(super) fn append(&mut self, entry: Entry) {
         self.appended = self.journal.append([entry], None);
+    }
+
+    /// Logs a new host, and names it to the sinks and the observer.
+    pub(super) fn add_host(&mut self, added: AddedHost) -> HostId {
+        let host = added.add_to(&mut self.host_names);
+        self.observer.note(&Notification::HostAdded { host, name: added.name.clone() });
+        self.sink.announce(Announcement::Hosts(self.host_names.as_slice().into()));
+        self.append(Entry::HostAdded(added));
+        host
     }
 
     /// Passes queued events to the manager until an effect is due. The caller must carry it out before it calls again.
@@ -120,6 +133,7 @@ impl<'a> Recorder<'a> {
             }
             Effect::Discard { attempt } => self.sink.discard(attempt, &self.spool),
             Effect::Commit { task } => self.sink.announce(Announcement::Commit(task)),
+            Effect::Reopen { task } => self.sink.announce(Announcement::Reopen(task)),
             Effect::Record(record) => {
                 let result = self.result_file(&record);
                 let entry = Entry::Manager { record, at_ms: at_ms.unwrap_or_else(now_ms) };
@@ -178,6 +192,7 @@ impl<'a> Recorder<'a> {
                 }
                 self.push(Event::Committed { task, problem });
             }
+            Progress::Sink(SinkEvent::Reopened(task)) => self.push(Event::Reopened { task }),
             Progress::Sink(SinkEvent::Ended(end)) => end.map_or_else(|error| self.fail(error), drop),
         }
     }
@@ -196,7 +211,7 @@ impl<'a> Recorder<'a> {
 
     /// Returns true if no effect waits for the log, and no output files are being moved into place.
     pub(super) fn is_idle(&self) -> bool {
-        self.gate.is_empty() && !self.manager.is_committing()
+        self.gate.is_empty() && !self.manager.is_committing() && !self.manager.is_reopening()
     }
 
     /// Cancels all unfinished tasks without recording it, so that the batch can be resumed. Returns the effects that
@@ -220,7 +235,7 @@ impl<'a> Recorder<'a> {
         loop {
             tokio::select! {
                 event = self.sink.next() => match event {
-                    SinkEvent::Committed { .. } => {}
+                    SinkEvent::Committed { .. } | SinkEvent::Reopened(_) => {}
                     SinkEvent::Ended(Ok(Written { reports, unwritten })) => {
                         self.ended.written = Some(reports);
                         self.ended.unwritten = self.ended.unwritten.take().or(unwritten);

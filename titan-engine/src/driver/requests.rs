@@ -16,6 +16,7 @@ pub(super) struct Uncommitted {
 
 impl Driver<'_> {
     pub(super) fn on_request(&mut self, Call { request, reply }: Call) {
+        let is_control = matches!(request, Request::Control { .. });
         let applied = match request {
             Request::Cancel => {
                 tracing::info!("cancel requested");
@@ -24,12 +25,16 @@ impl Driver<'_> {
                 Ok(())
             }
             Request::UpdateServices(changes) => self.update_services(changes),
+            Request::Control { id, action } => self.control(id, action),
             Request::ReadAllValues => return self.read_all_values(reply),
             Request::Pause { adopted_hosts } => return self.drain(&adopted_hosts, reply),
         };
         match applied {
             Ok(()) => {
-                self.uncommitted.push_back(Uncommitted { position: self.recorder.journal.write([], None), reply });
+                let written = self.recorder.journal.write([], None);
+                // A control may end the batch, which waits for the manager's records but not for later entries.
+                let position = if is_control { self.recorder.appended } else { written };
+                self.uncommitted.push_back(Uncommitted { position, reply });
                 self.acknowledge_committed();
             }
             Err(refusal) => drop(reply.send(Err(refusal))),

@@ -28,10 +28,21 @@ pub(crate) struct ResultWriter {
     storage_error: Option<io::Error>,
 }
 
+/// Returns the maximum number of results that an agent may have in flight: one for each running or queued attempt, and
+/// two that cross with the message that ends them.
+pub(super) fn max_results_in_flight(slots: u32) -> usize {
+    (slots as usize).saturating_mul(1 + titan_manager::MAX_DEPTH as usize) + 2
+}
+
 impl ResultWriter {
     pub(crate) fn new(spool: Writer, journal: Journal, checkpoints: Checkpoints) -> Self {
         let (checks, incoming_checkpoints) = Default::default();
         Self { spool, journal, logged: 0, flushed: 0, checks, checkpoints, incoming_checkpoints, storage_error: None }
+    }
+
+    /// Accepts as many results at once as an agent with that many slots may send.
+    pub(crate) fn allow_slots(&mut self, slots: u32) {
+        self.spool.allow_parts(max_results_in_flight(slots));
     }
 
     /// Registers the check for an attempt's result.

@@ -26,7 +26,7 @@ use super::host::HostTask;
 use super::messages::{HostEvent, Joined};
 use super::notification::Notification;
 use super::offers::Offers;
-use super::result_writer::ResultWriter;
+use super::result_writer::{ResultWriter, max_results_in_flight};
 use crate::launch::gate::jittered;
 use crate::launch::prompt::Deadline;
 use crate::launch::{AllocationTerms, Allocator, LaunchError, LaunchErrorKind, Link};
@@ -311,10 +311,4 @@ impl HostTask {
             loan: terms.map(|terms| terms.allocation()),
         }
     }
-}
-
-/// Returns the maximum number of results that an agent may have in flight: one for each running or queued attempt, and
-/// two that cross with the message that ends them.
-fn max_results_in_flight(slots: u32) -> usize {
-    (slots as usize).saturating_mul(1 + titan_manager::MAX_DEPTH as usize) + 2
 }

@@ -5,33 +5,36 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
 use std::time::Duration;
 
-use titan_manager::HostId;
+use titan_manager::{HostId, RequestId};
 use titan_proto::id::Epoch;
 use titan_proto::message::Work;
 use tokio::sync::{mpsc, watch};
 
 use super::Ready;
+use crate::batch::Batch;
 use crate::batch::service::fixed_ports;
 use crate::driver::Hosts;
 use crate::driver::ack_gate::AckGate;
+use crate::driver::additions::Additions;
 use crate::driver::allocations::Allocations;
 use crate::driver::clock::Clock;
+use crate::driver::connection::fits_in_message;
 use crate::driver::host::{Common, HostTask};
 use crate::driver::messages::HostEvent;
 use crate::launch::Launching;
 use crate::state::checkpoints::Checkpoints;
 use crate::state::journal::Recovery;
-use crate::tasks::spec::{ReadyJob, ReadyTasks};
+use crate::tasks::spec::{ReadyJob, ReadyTasks, workdir};
 use titan_config::Error;
 use titan_config::cluster::Scheduler;
-use titan_config::cluster::{Host, Reach};
+use titan_config::cluster::{Cluster, Host, Reach};
 
 /// Maximum size of a host's file cache.
 const CACHE_BYTES: u64 = 10 << 30;
 /// Minimum of the default time to wait for hosts.
 const MIN_HOST_WAIT: Duration = Duration::from_secs(10);
 
-impl Ready<'_> {
+impl<'a> Ready<'a> {
     pub(super) fn manager_config(&self) -> titan_manager::Config {
         let Scheduler { policy, tick, heartbeat, unhealthy_after, lease, wait_for_hosts, quarantine, .. } =
             self.scheduler;
@@ -68,12 +71,14 @@ impl Ready<'_> {
         config: &titan_manager::Config,
         checkpoints: Checkpoints,
         events: mpsc::Sender<HostEvent>,
-    ) -> Result<Hosts, Error> {
+        added: Vec<RequestId>,
+    ) -> Result<Hosts<'a>, Error> {
         let (pause, stop) = (watch::Sender::new(false), watch::Sender::new(false));
         let journal = self.directory.journal().clone();
         let cluster = &self.batch.cluster;
+        let launching = self.launching();
         let common = Arc::new(Common {
-            launching: self.launching()?,
+            launching: launching(cluster, "")?,
             gate: AckGate { committed: journal.committed(), is_paused: pause.subscribe() },
             journal,
             checkpoints,
@@ -93,41 +98,56 @@ impl Ready<'_> {
             cache_bytes: CACHE_BYTES,
             reports_load: config.max_load.is_some() || config.min_free_memory_bytes.is_some(),
             reports_gpus: self.batch.jobs.iter().any(|job| job.request.gpu_thousandths > 0),
-            next_worker: AtomicU32::new(0),
+            next_worker: Arc::new(AtomicU32::new(0)),
             ports: self.batch.jobs.iter().filter_map(|job| job.service.as_ref()).flat_map(fixed_ports).collect(),
         });
-        let share = cluster.local_share_bytes();
-        let id = |host: &Host| self.hosts.iter().position(|name| *name == host.name).expect("all hosts are among them");
-        let mut allocations = Allocations::default();
-        let task = |host: &Host| HostTask {
-            id: HostId(id(host) as u32),
-            wanted: allocations.add(HostId(id(host) as u32), host),
+        let (batch, transport, share) = (self.batch, Arc::clone(&self.options.transport), cluster.local_share_bytes());
+        let task = move |id, host: &Host, wanted, common| HostTask {
+            id,
+            wanted,
             host: host.clone(),
             memory_bytes: match host.reach {
                 Reach::Local => Some(host.memory.unwrap_or(share).min(share)),
                 _ => host.memory,
             },
-            launcher: self.options.transport.launcher(host, &cluster.ssh),
-            common: Arc::clone(&common),
+            launcher: transport.launcher(host, &cluster.ssh),
+            common,
         };
-        let tasks = cluster.hosts.iter().map(task).collect();
-        Ok(Hosts { names: Arc::clone(&self.hosts), tasks, allocations, pause, stop })
+        let (mut tasks, mut allocations) = (Vec::new(), Allocations::default());
+        for host in &cluster.hosts {
+            let id =
+                HostId(self.hosts.iter().position(|name| *name == host.name).expect("all hosts are among them") as u32);
+            tasks.push(task(id, host, allocations.add(id, host), Arc::clone(&common)));
+        }
+        let works: Vec<Work> = self.jobs.iter().map(|job| job.spec.work.clone()).collect();
+        let new_host = move |id: HostId, host: &Host| {
+            check_addition(batch, &works, host)?;
+            // What the other hosts share may lack something that this one needs, such as a directory for ssh's sockets.
+            let alone = Cluster { hosts: vec![host.clone()], ..cluster.clone() };
+            let launching = launching(&alone, &format!("-{}", id.0))?;
+            Ok(task(id, host, None, Arc::new(Common { launching, ..Common::clone(&common) })))
+        };
+        let additions = Additions { new_host: Some(Box::new(new_host)), applied: added };
+        Ok(Hosts { additions, tasks, allocations, pause, stop })
     }
 
-    fn launching(&self) -> Result<Launching, Error> {
-        let cluster = &self.batch.cluster;
-        let temporaries = self.directory.temporaries();
-        // The name includes the process id, because the guard of a killed titan process may still remove that process's
-        // directory.
-        let name = format!("{}-{}", self.directory.id(), std::process::id());
+    /// Returns a function that prepares to reach a cluster. Its second argument tells several such clusters apart.
+    fn launching(&self) -> impl Fn(&Cluster, &str) -> Result<Arc<Launching>, Error> + use<'a> {
+        let (batch, directory, lease) = (self.batch, self.directory, self.scheduler.lease);
+        let transport = Arc::clone(&self.options.transport);
         let has_commands = self.jobs.iter().any(|job| matches!(job.spec.work, Work::Command(_)));
-        let launching = self.options.transport.launching(cluster, &name, Some(&temporaries))?.for_batch(self.directory);
-        Ok(Launching {
-            locale: launching.locale.filter(|_| has_commands),
-            folder: unless_current_dir(&self.batch.folder),
-            lease: self.scheduler.lease,
-            ..launching
-        })
+        move |cluster, suffix| {
+            // The name includes the process id, because the guard of a killed titan process may still remove that process's
+            // directory.
+            let name = format!("{}-{}{suffix}", directory.id(), std::process::id());
+            let launching = transport.launching(cluster, &name, Some(&directory.temporaries()))?.for_batch(directory);
+            Ok(Arc::new(Launching {
+                locale: launching.locale.filter(|_| has_commands),
+                folder: unless_current_dir(&batch.folder),
+                lease,
+                ..launching
+            }))
+        }
     }
 
     /// Returns the maximum size of a task's result, in bytes.
@@ -138,6 +158,27 @@ impl Ready<'_> {
         };
         self.jobs.iter().map(most).max().unwrap_or(0)
     }
+}
+
+/// Checks that a host can join a running batch: nothing that was decided for the other hosts may depend on it.
+fn check_addition(batch: &Batch, works: &[Work], host: &Host) -> Result<(), Error> {
+    let mut larger = batch.clone();
+    larger.cluster.hosts.push(host.clone());
+    let problem = if host.pool().is_some() {
+        "Slurm nodes and Kubernetes pods cannot be added to a running batch"
+    } else if batch.cluster.is_local() != larger.cluster.is_local() {
+        "the batch was started on the local machine alone, so its tasks use local files directly"
+    } else if batch.jobs.iter().any(|job| workdir(batch, job) != workdir(&larger, job)) {
+        "the batch's tasks run in the 'workdir' of their host, and this host has none"
+    } else if batch.jobs.iter().any(|job| job.has_venv) {
+        "a Python environment (--venv) is installed only when a batch is started or resumed"
+    } else if !works.iter().all(|work| fits_in_message(work, host.setup.as_deref())) {
+        "the environment variables and the host's setup command together exceed 1 MiB"
+    } else {
+        return Ok(());
+    };
+    Err(Error::asked(problem)
+        .with_remedy("interrupt the batch, and run 'titan resume' with the hosts that it should use"))
 }
 
 /// Returns the directory, unless it is the current one.

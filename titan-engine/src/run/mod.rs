@@ -135,7 +135,7 @@ impl<'a> Ready<'a> {
 
     /// Prepares a detached batch for [`Ready::download`]. All of its values are in the log.
     pub fn for_download(batch: &'a Batch, directory: &'a BatchDir, mut past: Past) -> Result<Self, Error> {
-        past.reopen_stopped(false);
+        past.reopen_stopped(false).into_iter().for_each(|task| directory.spool().remove(task));
         directory.reopen_without_result(&mut past);
         let mut ready = Self::restore(batch, directory, past, Options::default())?;
         for (job, id) in batch.jobs.iter().zip((0..).map(JobId)) {
@@ -261,7 +261,8 @@ impl<'a> Ready<'a> {
             let (sink, outputs) = self.delivering_sinks(&committed, reporter)?;
             self.restore_tasks();
             let config = Config { follows: true, ..self.manager_config() };
-            let recorder = Recorder::new(Manager::resumed(config, self.past), self.directory, sink, observer);
+            let recorder =
+                Recorder::new(Manager::resumed(config, self.past), &self.hosts, self.directory, sink, observer);
             let mut setup: Vec<Event> =
                 (0..self.hosts.len() as u32).map(|id| Event::HostStarting { host: HostId(id) }).collect();
             setup.push(Event::Submit(self.jobs.into_iter().map(|job| job.spec).collect()));
@@ -362,10 +363,11 @@ impl<'a> Ready<'a> {
         let staging =
             Staging::new(self.batch.root.clone(), self.directory.path().to_owned(), inputs, committed, identifies);
         let (config, is_cancelled) = (self.manager_config(), self.past.is_cancel_requested);
+        let added = self.past.added_hosts.iter().map(|host| host.request).collect();
         let manager = Manager::resumed(config.clone(), std::mem::take(&mut self.past));
-        let recorder = Recorder::new(manager, self.directory, sink, observer);
+        let recorder = Recorder::new(manager, &self.hosts, self.directory, sink, observer);
         let (host_events, events) = mpsc::channel(MAX_HOST_EVENTS);
-        let hosts = self.host_tasks(recorder.clock(), &config, checkpoints, host_events)?;
+        let hosts = self.host_tasks(recorder.clock(), &config, checkpoints, host_events, added)?;
         let settings = Settings {
             tick: self.scheduler.tick,
             stop_timeout: self.stop_timeout(),

@@ -14,6 +14,7 @@ use crate::sinks::deferred::Deferred;
 use crate::sinks::kernel::KernelSink;
 use crate::sinks::outputs::Outputs;
 use crate::sinks::parts::PartsSink;
+use crate::sinks::retryable::Retryable;
 use crate::sinks::runs::RunsSink;
 use crate::sinks::{JobSink, Reporter, SinkThread};
 use crate::tasks::spec::ReadyTasks;
@@ -43,7 +44,11 @@ impl Ready<'_> {
         for task in self.past.completed().filter(|task| feeding.contains(&task.job) && spool.has(*task)) {
             outputs[task.job.0 as usize].as_mut().map_or(Ok(()), |sink| sink.commit(task).map(drop))?;
         }
-        Ok(outputs.into_iter().map(|outputs| Box::new(Deferred { outputs, spool: spool.clone() }) as _).collect())
+        let deferred = |(outputs, job): (_, JobId)| {
+            let retryable = Retryable::new(self.jobs[job.0 as usize].tasks.for_driver(), job, &self.past);
+            Box::new(Deferred { outputs, spool: spool.clone(), retryable }) as _
+        };
+        Ok(outputs.into_iter().zip(self.job_ids()).map(deferred).collect())
     }
 
     fn job_ids(&self) -> impl Iterator<Item = JobId> {

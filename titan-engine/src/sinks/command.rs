@@ -16,6 +16,7 @@ use titan_proto::id::{AttemptId, JobId, TaskId};
 
 use super::conflicts::Conflicts;
 use super::record::TaskRecord;
+use super::retryable::Retryable;
 use super::{JobSink, Reporter};
 use crate::files::{Committed, Output};
 use crate::reuse::Reuse;
@@ -70,6 +71,7 @@ pub(crate) struct CommandSink {
     /// Reported tasks. Their results are removed when the report is recorded on the disk.
     removable: VecDeque<Removable>,
     kept: KeptOutput,
+    retryable: Retryable,
     reuse: Reuse,
 }
 
@@ -113,6 +115,7 @@ impl CommandSink {
         Ok(Self {
             undelivered: outlet.directory.path().join(UNDELIVERED),
             hosts: Arc::clone(outlet.hosts),
+            retryable: Retryable::new(Arc::clone(&tasks), job, outlet.past),
             tasks,
             spool,
             committer: Committer::new(outlet.root.clone(), outlet.directory, number, conflicts),
@@ -146,6 +149,10 @@ impl CommandSink {
         let committed = self.in_place.remove(&index).unwrap_or_default();
         let record = &TaskRecord { end, host, asked: self.tasks.conclude(index), committed, ended: at };
         reporter.ended(record, &self.spool)?;
+        // Tasks without a reason have completed, or were cancelled with the whole batch.
+        if record.end.reason.is_some() {
+            self.retryable.keep(index, record.asked.values.clone());
+        }
         if record.end.state != Lifecycle::Cancelled {
             let noted = self.journal.write([Entry::Told { task: record.end.task }], None);
             let (&TaskEnd { task, attempt, .. }, has_files) = (&record.end, !record.committed.is_empty());
@@ -213,7 +220,8 @@ impl JobSink for CommandSink {
     fn ended(&mut self, end: TaskEnd, at_ms: u64, reporter: &mut dyn Reporter) -> io::Result<()> {
         let index = end.task.index;
         let held = Held { end, at: Duration::from_millis(at_ms) };
-        if !self.keeps_order {
+        // A retried task may have had its turn.
+        if !self.keeps_order || index < self.next {
             return self.report(held, reporter);
         }
         self.held.insert(index, held);
@@ -221,6 +229,19 @@ impl JobSink for CommandSink {
             self.report(held, reporter)?;
         }
         Ok(())
+    }
+
+    fn reopen(&mut self, task: TaskId) {
+        self.held.remove(&task.index);
+        self.told_before.remove(&task.index);
+        self.in_place.remove(&task.index);
+        self.removable.retain(|removable| removable.task != task);
+        self.spool.remove(task);
+        self.retryable.reopen(task.index);
+    }
+
+    fn set_hosts(&mut self, hosts: &Arc<[String]>) {
+        self.hosts = Arc::clone(hosts);
     }
 
     fn values(&self, index: u32) -> Vec<Vec<u8>> {

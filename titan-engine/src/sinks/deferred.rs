@@ -7,6 +7,7 @@ use titan_manager::TaskEnd;
 use titan_proto::id::TaskId;
 
 use super::record::TaskRecord;
+use super::retryable::Retryable;
 use super::{JobSink, Reporter};
 use crate::state::spool::Spool;
 
@@ -14,6 +15,7 @@ pub(crate) struct Deferred {
     /// The sink that writes the job's output files, if later jobs need them as inputs.
     pub(crate) outputs: Option<Box<dyn JobSink>>,
     pub(crate) spool: Spool,
+    pub(crate) retryable: Retryable,
 }
 
 impl JobSink for Deferred {
@@ -26,6 +28,10 @@ impl JobSink for Deferred {
             self.spool.remove(end.task);
         }
         Ok(())
+    }
+
+    fn reopen(&mut self, task: TaskId) {
+        self.retryable.reopen(task.index);
     }
 
     fn finish(&mut self, _complete: bool, _reporter: &mut dyn Reporter) -> io::Result<Option<SinkReport>> {

@@ -7,7 +7,7 @@
 //!   `conflicts`: decides what happens if a file is already there.
 //! - `kernel`: the combined output of a kernel's tasks; `runs`: the outputs of an array of kernel runs.
 //! - `parts`: passes results to a program.
-//! - `deferred`: leaves results for `titan attach`.
+//! - `deferred`: leaves results for `titan attach`. `retryable`: keeps the values of failed tasks.
 //! - [`outputs`]: files that are renamed when complete; [`video`]: those that ffmpeg encodes.
 //! - [`record`]: an ended task and its output.
 
@@ -19,11 +19,13 @@ pub(crate) mod kernel;
 pub mod outputs;
 pub(crate) mod parts;
 pub mod record;
+pub(crate) mod retryable;
 pub(crate) mod runs;
 pub mod video;
 
 use std::future;
 use std::io::{self, Write};
+use std::sync::Arc;
 
 use kernels::{Piece, SinkReport};
 use titan_manager::TaskEnd;
@@ -87,6 +89,12 @@ pub(crate) trait JobSink: Send {
         Vec::new()
     }
 
+    /// Forgets the end and the result of a task that runs again. Only for commands.
+    fn reopen(&mut self, _task: TaskId) {}
+
+    /// Replaces the names of the batch's hosts, after one was added.
+    fn set_hosts(&mut self, _hosts: &Arc<[String]>) {}
+
     /// Ends the output: no more tasks come. `complete` is true if every task was told, and false if the batch was given up before.
     fn finish(&mut self, complete: bool, reporter: &mut dyn Reporter) -> io::Result<Option<SinkReport>>;
 }
@@ -101,6 +109,10 @@ pub(crate) enum Announcement {
     Commit(TaskId),
     /// A task has ended at that time, in ms since 1970. Its result is in the spool.
     Ended(TaskEnd, u64),
+    /// A task that had ended runs again.
+    Reopen(TaskId),
+    /// The batch has these hosts now.
+    Hosts(Arc<[String]>),
     /// No more tasks follow, so that the outputs are ended.
     Finish {
         complete: bool,
@@ -118,6 +130,8 @@ pub(crate) enum SinkEvent {
         /// True if the disk takes nothing, so that the files of other tasks will fare no better.
         is_full: bool,
     },
+    /// The previous result of a task that runs again is gone.
+    Reopened(TaskId),
     /// The thread has ended. If nothing can be written any more, this comes early, with the error.
     Ended(io::Result<Written>),
 }
@@ -201,7 +215,7 @@ impl SinkThread {
         let Self { announcements, outbox, mut events, .. } = self;
         let _ = announcements.send(outbox);
         drop(announcements);
-        while let Some(SinkEvent::Committed { .. }) = events.recv().await {}
+        while let Some(SinkEvent::Committed { .. } | SinkEvent::Reopened(_)) = events.recv().await {}
     }
 
     /// Waits for the thread's next message. If the thread has panicked there is none, and the bug ends titan.
@@ -248,6 +262,11 @@ async fn write(
                     let _ = told.send(SinkEvent::Committed { task, problem, is_full });
                 }
                 Announcement::Ended(end, at_ms) => sinks[end.task.job.0 as usize].ended(end, at_ms, &mut *reporter)?,
+                Announcement::Reopen(task) => {
+                    sinks[task.job.0 as usize].reopen(task);
+                    let _ = told.send(SinkEvent::Reopened(task));
+                }
+                Announcement::Hosts(hosts) => sinks.iter_mut().for_each(|sink| sink.set_hosts(&hosts)),
                 Announcement::Finish { complete } => {
                     let reports = sinks.iter_mut().map(|sink| sink.finish(complete, &mut *reporter));
                     let reports = reports.collect::<io::Result<Vec<_>>>()?;

@@ -34,6 +34,10 @@ impl JobSink for PartsSink {
         Ok(())
     }
 
+    fn set_hosts(&mut self, hosts: &Arc<[String]>) {
+        self.hosts = Arc::clone(hosts);
+    }
+
     fn finish(&mut self, _complete: bool, _reporter: &mut dyn Reporter) -> io::Result<Option<SinkReport>> {
         Ok(None)
     }

@@ -98,6 +98,11 @@ impl Writer {
         }
     }
 
+    /// Raises the limit on the number of incomplete results.
+    pub fn allow_parts(&mut self, parts: usize) {
+        self.max_parts = self.max_parts.max(parts);
+    }
+
     /// Continues a result of which an earlier titan has kept `have` bytes. Passes these bytes to `take`.
     pub fn adopt(&mut self, attempt: AttemptId, have: u64, mut take: impl FnMut(&[u8])) -> io::Result<()> {
         // An agent may have more results from an earlier titan than it has tasks: those of all attempts that have ended.

@@ -49,6 +49,7 @@ impl Leftovers {
         let (mut leftovers, mut host_names) = (Self::default(), Vec::new());
         view::read(batch, |entry| match entry {
             Entry::Began { hosts, jobs, .. } => (host_names, leftovers.jobs) = (hosts, jobs),
+            Entry::HostAdded(host) => drop(host.add_to(&mut host_names)),
             Entry::Aside { aside: Aside::KeptFiles { host, files }, .. } => {
                 leftovers.reports.push((host_names.get(host.0 as usize).cloned().unwrap_or_default(), files));
             }

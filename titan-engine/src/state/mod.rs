@@ -252,6 +252,21 @@ impl Stored {
         Specification::read(&self.path, convert)
     }
 
+    /// Reads the specification, with the hosts that the local journal says were added since.
+    pub fn current_specification(&self, convert: Convert<'_>) -> Result<Specification, Error> {
+        let (mut specification, mut added) = (self.specification(convert)?, Vec::new());
+        if let Ok(bytes) = fs::read(self.path.join(journal::FILE)) {
+            // Whoever needs the rest of the journal reports any damage.
+            let _ = titan_manager::journal::read(&bytes, |entry, _| {
+                if let titan_manager::journal::Entry::HostAdded(host) = entry {
+                    added.push(host);
+                }
+            });
+        }
+        specification.batch.add_hosts(&added);
+        Ok(specification)
+    }
+
     /// Returns the command that resumes the batch, with these options.
     pub fn way_on(&self, options: &str) -> String {
         self.command(&format!("resume{options}"))

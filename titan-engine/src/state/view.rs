@@ -7,8 +7,8 @@ use std::path::Path;
 
 use titan_manager::journal::past::PastEnd;
 use titan_manager::journal::{self, Entry, JobName, Past, Traffic};
-use titan_manager::{Lifecycle, Record, TaskEnd};
-use titan_proto::id::TaskId;
+use titan_manager::{Control, Lifecycle, Record, TaskEnd};
+use titan_proto::id::{JobId, TaskId};
 
 use super::Stored;
 use super::detached::Detached;
@@ -19,6 +19,7 @@ use super::owner::Owner;
 use super::traffic::Traffics;
 use titan_config::Error;
 use titan_config::paths::named;
+use titan_config::text::{counted, printable};
 
 /// Most tasks that are named for one kind of failure.
 const MAX_FAILED: usize = 10;
@@ -164,6 +165,41 @@ pub fn label(names: &[JobName], task: TaskId) -> String {
     if names.len() <= 1 { format!("{number}{part}") } else { format!("{name} {number}{part}") }
 }
 
+/// Finds the task that is meant by `17`, `JOB` or `JOB:17`. Of a group of tasks, that is the first.
+pub fn find_task(jobs: &[JobName], tasks_of: impl Fn(JobId) -> u32, word: &str) -> Result<TaskId, Error> {
+    let is_number = word.bytes().all(|byte| byte.is_ascii_digit());
+    let (job, number) = match word.rsplit_once(':') {
+        Some((job, number)) => (Some(job), number),
+        None if is_number => (None, word),
+        None => (Some(word), "1"),
+    };
+    let refuse = |problem: String, hint: String| Err(Error::asked(problem).with_remedy(hint));
+    let names: Vec<&str> = jobs.iter().map(|job| job.name.as_str()).collect();
+    let place = match job {
+        Some(name) => names.iter().position(|known| *known == name),
+        None if names.len() == 1 => Some(0),
+        None => {
+            let hint = format!("use JOB:{word}, where JOB is one of: {}", names.join(", "));
+            return refuse(format!("task '{}' is ambiguous: the batch has several jobs", printable(word)), hint);
+        }
+    };
+    let Some(place) = place else {
+        return refuse(
+            format!("job '{}' not found", printable(word)),
+            format!("use one of these jobs: {}", names.join(", ")),
+        );
+    };
+    let (job, group) = (JobId(place as u32), jobs[place].group.max(1));
+    let index = number.parse::<u32>().ok().and_then(|number| number.checked_sub(1)?.checked_mul(group));
+    match index.filter(|index| *index < tasks_of(job)) {
+        Some(index) => Ok(TaskId { job, index }),
+        None => {
+            let tasks = counted(u64::from(tasks_of(job) / group), "task");
+            refuse(format!("task '{}' not found", printable(word)), format!("the job has {tasks}, numbered from 1"))
+        }
+    }
+}
+
 /// Summary of a batch, taken from its journal.
 #[derive(Default)]
 pub struct History {
@@ -202,6 +238,9 @@ impl History {
             },
             Entry::Manager { record: Record::AttemptFailed { task, is_its_own: true, .. }, .. } => {
                 *self.failures.entry(*task).or_default() += 1;
+            }
+            Entry::Manager { record: Record::Control { control: Control::Retry(tasks), .. }, .. } => {
+                tasks.iter().for_each(|task| drop(self.failed.remove(task)));
             }
             Entry::Manager { record: Record::HostFault { host }, .. } => {
                 *self.faults.entry(host.0).or_default() += 1;
@@ -246,6 +285,7 @@ impl History {
         });
         // The last try of a FAILED task wasn't followed by another one.
         let retried = |(task, failures): (&TaskId, &u64)| failures - u64::from(self.failed.contains_key(task));
+        let is_paused = self.past.controls.is_paused && self.past.ended.is_none_or(|ended| !ended.is_final);
         let span_ms = self.times[1].zip(self.times[0]).map_or(0, |(last, first)| last.saturating_sub(first));
         Live {
             total: counts.total,
@@ -256,6 +296,10 @@ impl History {
             retries: self.failures.iter().map(retried).sum(),
             seconds: span_ms as f64 / 1e3,
             workers: workers.collect(),
+            waits: is_paused
+                .then(|| "the batch is paused, and stays paused when it is resumed".to_owned())
+                .into_iter()
+                .collect(),
             failures: failures.collect(),
             ..Live::default()
         }
@@ -265,7 +309,7 @@ impl History {
 #[cfg(test)]
 mod tests {
     use titan_manager::HostId;
-    use titan_proto::id::{AttemptId, Epoch, JobId};
+    use titan_proto::id::{AttemptId, Epoch};
 
     use super::*;
 

@@ -15,6 +15,8 @@ use crate::state::live::{Live, LiveFailure, LiveReplica, LiveTask, LiveWorker};
 const MAX_RUNNING: usize = 1_000;
 /// Most tasks that are named for one kind of failure.
 const MAX_FAILED: usize = 10;
+/// Most hosts that are named for one reason.
+const MAX_NAMED_HOSTS: usize = 5;
 /// Most kinds of failures that are listed.
 const MAX_KINDS: usize = 100;
 
@@ -49,7 +51,8 @@ fn describe(tally: &Tally, LeaseWait { hosts, tasks, remaining }: &LeaseWait) ->
     let hosts: Vec<&str> = hosts.iter().map(|host| tally.name(*host)).collect();
     format!(
         "{} may still be running on {}: waiting until the host responds or its lease expires in {} (to rerun such tasks \
-         at once, start the batch with --idempotent; to wait less, lower --lease)",
+         at once, start the batch with --idempotent; to wait less, lower --lease; if the host is dead, run \
+         'titan host down')",
         counted(*tasks, "task"),
         hosts.join(", "),
         human_duration(Duration::from_secs(remaining.as_secs().max(1)))
@@ -61,6 +64,25 @@ pub fn describe_gpu_wait(tally: &Tally, manager: &Manager) -> Option<String> {
     let hosts: Vec<String> =
         manager.gpu_waits().iter().map(|(host, reason)| format!("on {}, {reason}", tally.name(*host))).collect();
     (!hosts.is_empty()).then(|| format!("tasks are waiting for a free GPU: {}", hosts.join("; ")))
+}
+
+/// Names the hosts that are up but get no tasks while tasks wait, with the reason.
+pub fn describe_idle_hosts(tally: &Tally, manager: &Manager) -> Vec<String> {
+    if manager.wanting().0 == 0 || manager.obstacle().is_some() {
+        return Vec::new();
+    }
+    let quarantined = manager.workers().filter(|worker| worker.is_quarantined).map(|worker| worker.host);
+    let reasons = [
+        (manager.controls().drained.iter().copied().collect(), "drained (undo with 'titan host undrain')"),
+        (manager.throttled_hosts(), "overloaded or low on memory (--load, --memfree)"),
+        (quarantined.collect(), "quarantined (--quarantine)"),
+    ];
+    let describe = |(hosts, reason): &(Vec<HostId>, &str)| {
+        let names: Vec<&str> = hosts.iter().take(MAX_NAMED_HOSTS).map(|host| tally.name(*host)).collect();
+        let more = if hosts.len() > names.len() { ", …" } else { "" };
+        (!hosts.is_empty()).then(|| format!("no tasks start on {}{more}: {reason}", names.join(", ")))
+    };
+    reasons.iter().filter_map(describe).collect()
 }
 
 /// Collects everything that is known at this moment.
@@ -97,7 +119,8 @@ pub fn live(tally: &Tally, manager: &Manager, label: impl Fn(TaskId) -> String) 
     });
     let (lease_wait, gpu_wait) =
         (manager.lease_wait().map(|wait| describe(tally, &wait)), describe_gpu_wait(tally, manager));
-    let blocked = lease_wait.clone().or(gpu_wait.clone().filter(|_| counts.running == 0));
+    let blocked =
+        lease_wait.clone().or_else(|| gpu_wait.clone().or_else(|| manager.obstacle()).filter(|_| counts.running == 0));
     Live {
         total: counts.total,
         is_growing: counts.is_growing,
@@ -110,12 +133,17 @@ pub fn live(tally: &Tally, manager: &Manager, label: impl Fn(TaskId) -> String) 
         seconds: (Instant::now() - tally.begun).as_secs_f64(),
         left: tally
             .remaining(waiting)
-            .filter(|_| !counts.is_growing && blocked.is_none())
+            .filter(|_| !counts.is_growing && blocked.is_none() && !manager.controls().is_paused)
             .map(|left| guessed(left, tally.completed)),
         workers,
         services: services(tally, manager, label),
         logs: Vec::new(),
-        waits: lease_wait.into_iter().chain(gpu_wait).chain(manager.waits()).collect(),
+        waits: lease_wait
+            .into_iter()
+            .chain(gpu_wait)
+            .chain(manager.waits())
+            .chain(describe_idle_hosts(tally, manager))
+            .collect(),
         blocked,
         group: None,
         failures: failures.collect(),

@@ -1,133 +1,24 @@
 //! Counts what happens while a batch runs, for progress and for the summary. Prints nothing.
 //!
 //! # Layout
-//! - this file: the counts. [`live`]: the state of the batch, for others who ask about it. [`names`]: names of tasks.
+//! - this file: the counts. `host`: those of one host. [`live`]: the state of the batch, for others who ask about it. [`names`]: names of tasks.
 
+mod host;
 pub mod live;
 pub mod names;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::{Duration, Instant};
 
-use titan_manager::journal::Traffic;
-use titan_manager::{HostId, Lifecycle, Report, TaskEnd};
+use titan_manager::{Controls, HostId, Lifecycle, Report, TaskEnd};
 use titan_proto::id::{AttemptId, TaskId};
 
 use crate::driver::notification::Notification;
 use crate::launch::LaunchErrorKind;
+pub use host::{HostState, HostTally, display_word};
 
 /// Most kinds of failures that are told apart.
 const MAX_FAILURE_KINDS: usize = 1_000;
-
-#[derive(Debug, Clone, Default)]
-pub struct HostTally {
-    pub name: String,
-    pub state: HostState,
-    /// Tasks that it completed.
-    pub done: u64,
-    /// Its number of slots, or 0 if that is unknown.
-    pub slots: u32,
-    /// Tasks that it runs now.
-    pub running: u64,
-    /// Bytes of agent that were sent to it.
-    pub sent_bytes: u64,
-    /// All bytes that went there and came from there.
-    pub traffic: Traffic,
-    /// Reason why it isn't up, or wasn't at some time, with the remedy.
-    pub trouble: Option<(String, Option<String>)>,
-    /// True if it was ever there.
-    pub has_joined: bool,
-    /// True if it was never there, for a reason that only a person can change.
-    pub is_hopeless: bool,
-    /// True if its slots have less memory than any task needs.
-    pub is_too_small: bool,
-    /// Number of attempts that failed there through the task's own fault.
-    pub failed_attempts: u64,
-    /// Number of times that something went wrong there that was no task's own fault.
-    pub faults: u64,
-    /// True if it gets no tasks for a while because of those faults.
-    pub is_quarantined: bool,
-}
-
-impl HostTally {
-    /// Returns its state as JSON and stored files spell it.
-    pub fn word(&self) -> &'static str {
-        if self.state == HostState::Healthy && self.is_quarantined { "quarantined" } else { self.state.word() }
-    }
-
-    /// Returns its state as shown to users.
-    pub fn display_word(&self) -> &'static str {
-        display_word(self.word())
-    }
-
-    /// True if it was there, and its agent may still be.
-    pub fn was_lost(&self) -> bool {
-        matches!(self.state, HostState::Unhealthy | HostState::Away | HostState::Restarting)
-    }
-
-    /// True if it is there and gets tasks.
-    pub fn is_well(&self) -> bool {
-        self.state == HostState::Healthy && !self.is_quarantined
-    }
-}
-
-/// Translates a host state from its JSON spelling to the word shown to users.
-pub fn display_word(word: &str) -> &str {
-    if word == "away" { "disconnected" } else { word }
-}
-
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum HostState {
-    #[default]
-    Starting,
-    Healthy,
-    Unhealthy,
-    Restarting,
-    /// Its connection is gone, and its agent goes on.
-    Away,
-    /// An engine hasn't lent it yet.
-    Queued,
-    /// An engine would lend it, and nothing needs it.
-    Unused,
-    Down,
-    /// It belonged to the batch before, and the resumed batch goes on without it.
-    LeftOut,
-}
-
-impl HostState {
-    /// Returns the state that has this word, and whether it stands for a quarantine.
-    pub fn of_word(word: &str) -> (Self, bool) {
-        let all = [
-            Self::Healthy,
-            Self::Unhealthy,
-            Self::Restarting,
-            Self::Away,
-            Self::Queued,
-            Self::Unused,
-            Self::Down,
-            Self::LeftOut,
-        ];
-        match all.into_iter().find(|state| state.word() == word) {
-            Some(state) => (state, false),
-            None if word == "quarantined" => (Self::Healthy, true),
-            None => (Self::Starting, false),
-        }
-    }
-
-    fn word(self) -> &'static str {
-        match self {
-            Self::Starting => "starting",
-            Self::Healthy => "healthy",
-            Self::Unhealthy => "unhealthy",
-            Self::Restarting => "restarting",
-            Self::Away => "away",
-            Self::Queued => "queued",
-            Self::Unused => "unused",
-            Self::Down => "down",
-            Self::LeftOut => "left out",
-        }
-    }
-}
 
 /// Failures that differ only in the names in their reasons.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -209,10 +100,12 @@ impl Tally {
     }
 
     pub fn name(&self, host: HostId) -> &str {
-        &self.hosts[host.0 as usize].name
+        self.hosts.get(host.0 as usize).map_or("", |host| &host.name)
     }
 
     fn host(&mut self, host: HostId) -> &mut HostTally {
+        // A download may hear of an added host before it has replayed the entry with its name.
+        self.hosts.resize_with(self.hosts.len().max(host.0 as usize + 1), HostTally::default);
         &mut self.hosts[host.0 as usize]
     }
 
@@ -257,6 +150,13 @@ impl Tally {
                 self.host(*host).trouble = None;
             }
             Notification::Back { host } => self.host(*host).state = HostState::Healthy,
+            Notification::HostAdded { host, name } => {
+                let host = self.host(*host);
+                host.name.clone_from(name);
+                if matches!(host.state, HostState::Down | HostState::LeftOut) {
+                    host.state = HostState::Starting;
+                }
+            }
             Notification::Manager(report) => self.report(report),
             Notification::Missed(end) => {
                 self.add_missed(end);
@@ -315,7 +215,9 @@ impl Tally {
                 self.stop_running(*task, Some(*host));
                 self.host(*host).trouble = Some((reason.clone(), None));
             }
+            Report::Reopened { tasks } => self.remove_missed(tasks),
             Report::NoneUp { .. }
+            | Report::Control(_)
             | Report::Ready { .. }
             | Report::Unready { .. }
             | Report::Late { .. }
@@ -376,6 +278,24 @@ impl Tally {
             let (reason, is_varied, tasks) = (reason.clone(), false, vec![end.task]);
             self.kinds.insert(like, self.failures.len());
             self.failures.push(FailureKind { is_cancelled, reason, is_varied, tasks, hosts });
+        }
+    }
+
+    fn remove_missed(&mut self, tasks: &BTreeSet<TaskId>) {
+        for kind in &mut self.failures {
+            let before = kind.tasks.len();
+            kind.tasks.retain(|task| !tasks.contains(task));
+            self.retries += if kind.is_cancelled { 0 } else { (before - kind.tasks.len()) as u64 };
+        }
+        self.failures.retain(|kind| !kind.tasks.is_empty());
+        self.kinds = self.failures.iter().map(|kind| (kind.is_cancelled, kind_of(&kind.reason))).zip(0..).collect();
+    }
+
+    /// Takes over what the user has set for hosts, also under earlier managers.
+    pub fn observe(&mut self, controls: &Controls) {
+        for (host, id) in self.hosts.iter_mut().zip((0..).map(HostId)) {
+            (host.is_drained, host.is_declared_dead) = (controls.drained.contains(&id), controls.down.contains(&id));
+            host.slots = controls.slots.get(&id).copied().unwrap_or(host.slots);
         }
     }
 

@@ -7,6 +7,7 @@ use titan_proto::files::BlobId;
 use titan_proto::id::{AttemptId, Epoch, JobId, TaskId};
 use titan_proto::message::KeptFiles;
 
+use crate::control::RequestId;
 use crate::effect::{Record, Verdict};
 use crate::event::HostId;
 
@@ -64,6 +65,32 @@ pub enum Entry {
     CancelRequested,
     /// The input files of a service have this digest from now on.
     ServiceFiles { job: JobId, digest: BlobId },
+    /// The user has added a host. A new name is appended to the hosts of [`Entry::Began`].
+    HostAdded(AddedHost),
+}
+
+/// A host that was added while the batch ran.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AddedHost {
+    /// The request that added it.
+    pub request: RequestId,
+    /// Its name.
+    pub name: String,
+    /// Its settings, which only the engine reads.
+    pub settings: Vec<u8>,
+    /// How the manager replicas reach its daemon. Empty unless the batch is detached.
+    pub daemon: Vec<u8>,
+}
+
+impl AddedHost {
+    /// Adds the host to a batch's host names, unless it has been there before. Returns its ID.
+    pub fn add_to(&self, names: &mut Vec<String>) -> HostId {
+        let known = names.iter().position(|name| *name == self.name);
+        HostId(known.unwrap_or_else(|| {
+            names.push(self.name.clone());
+            names.len() - 1
+        }) as u32)
+    }
 }
 
 /// The boot during which a manager wrote its entries. Entries that were not synced survive only within one boot.

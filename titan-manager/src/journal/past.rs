@@ -7,7 +7,8 @@ use titan_proto::files::BlobId;
 use titan_proto::id::{AttemptId, Epoch, JobId, TaskId};
 use titan_proto::message::ResultSummary;
 
-use super::entry::{Aside, Boot, Entry, JobName, PlacedFile};
+use super::entry::{AddedHost, Aside, Boot, Entry, JobName, PlacedFile};
+use crate::control::{Control, Controls};
 use crate::effect::{End, Kept, Record, TaskEnd, Verdict};
 use crate::event::HostId;
 use crate::manager::Counts;
@@ -45,6 +46,12 @@ pub struct Past {
     pub has_kept_files: bool,
     /// The latest digest of each service's input files.
     pub service_files: BTreeMap<JobId, BlobId>,
+    /// The user's changes.
+    pub controls: Controls,
+    /// The hosts that the user has added, in order.
+    pub added_hosts: Vec<AddedHost>,
+    /// Tasks that the user has retried. The result of their failure may still be in the spool.
+    retried: BTreeSet<TaskId>,
     /// The latest rolling update of each service.
     pub(crate) updates: BTreeMap<JobId, PastUpdate>,
     /// The newest attempt that was given to a host.
@@ -200,6 +207,10 @@ impl Past {
                     self.updates.insert(job, PastUpdate { last_outdated, failures: BTreeMap::new() });
                 }
             }
+            Entry::HostAdded(host) => {
+                host.add_to(&mut self.hosts);
+                self.added_hosts.push(host);
+            }
             Entry::CancelRequested => self.is_cancel_requested = true,
             Entry::ServiceFiles { job, digest } => drop(self.service_files.insert(job, digest)),
             Entry::Aside { aside: Aside::KeptFiles { .. }, .. } => self.has_kept_files = true,
@@ -241,6 +252,14 @@ impl Past {
                 self.last_given = self.last_given.max(Some(attempt));
             }
             Record::HostFault { .. } => {}
+            Record::Control { request, control } => {
+                self.controls.apply(request, &control);
+                match control {
+                    Control::Retry(tasks) => tasks.into_iter().for_each(|task| self.retry(task)),
+                    Control::Down(hosts) => self.given.retain(|_, (_, host)| !hosts.contains(host)),
+                    _ => {}
+                }
+            }
             Record::Over { attempt } => drop(self.noted.insert(attempt)),
             Record::Kept(kept) => {
                 self.placed.remove(&kept.task);
@@ -266,6 +285,14 @@ impl Past {
         }
     }
 
+    fn retry(&mut self, task: TaskId) {
+        if matches!(&self.task(task).state, PastState::Ended(past) if past.end.state == Lifecycle::Failed) {
+            self.reopen(task);
+            self.task(task).failures = 0;
+            self.retried.insert(task);
+        }
+    }
+
     /// Returns the hash of what its tasks are; None: no manager has begun.
     pub fn plan(&self) -> Option<BlobId> {
         self.plan
@@ -274,7 +301,13 @@ impl Past {
     /// Prepares the state for another manager: CANCELLED tasks wait again, and FAILED ones too if that is asked for. Returns those that run
     /// again.
     pub fn reopen_stopped(&mut self, retries_failed: bool) -> Vec<TaskId> {
-        let runs_again = |(task, past): (&TaskId, &mut PastTask)| past.reopen(retries_failed).then_some(*task);
+        if retries_failed {
+            self.controls.cancelled.clear();
+        }
+        let runs_again = |(task, past): (&TaskId, &mut PastTask)| {
+            let is_retried = past.state == PastState::Open && self.retried.contains(task);
+            (past.reopen(retries_failed) || is_retried).then_some(*task)
+        };
         self.tasks.iter_mut().filter_map(runs_again).collect()
     }
 
@@ -338,6 +371,12 @@ impl Past {
     /// Takes the values of a task whose end isn't told yet.
     pub fn values(&mut self, task: TaskId) -> Option<Vec<Vec<u8>>> {
         self.values.remove(&task)
+    }
+
+    /// Returns the values of those FAILED tasks of a job whose end is told, by index.
+    pub fn failed_values(&self, job: JobId) -> BTreeMap<u32, Vec<Vec<u8>>> {
+        let of_job = self.values.range(TaskId { job, index: 0 }..=TaskId { job, index: u32::MAX });
+        of_job.filter(|(task, _)| self.is_told(**task)).map(|(task, values)| (task.index, values.clone())).collect()
     }
 
     /// Returns the files that are in their places, for each task that has left some.

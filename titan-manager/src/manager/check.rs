@@ -74,6 +74,7 @@ impl Manager {
                 !is_queued || !self.is_draining(self.workers[&held.worker].host),
                 "{id} is queued on a draining host"
             );
+            assert!(!is_queued || !self.controls.is_paused, "{id} is queued although the batch is paused");
             assert!(!is_queued || !self.uses_moving_service(held.task.job), "{id} is queued while its service moves");
         }
     }
@@ -108,7 +109,8 @@ impl Manager {
             let most = worker.capacity.slots * (1 + MAX_DEPTH);
             // Adopted attempts don't count here, because they may have ended long ago.
             let held = worker.attempts.iter().filter(|attempt| attempt.epoch == self.config.epoch).count();
-            assert!(held <= most as usize, "{id:?} holds {held} with {} slots", worker.capacity.slots);
+            let is_resized = self.controls.slots.contains_key(&worker.host);
+            assert!(held <= most as usize || is_resized, "{id:?} holds {held} with {} slots", worker.capacity.slots);
             self.check_capacity(worker);
         }
         assert_eq!(seen.len(), self.attempts.len(), "attempts without a worker");
@@ -170,7 +172,7 @@ impl Manager {
     /// others. The last means a lost agent's end, another task, or both.
     fn check_pending(&self, task: TaskId, waits: bool) {
         let held = self.is_held(task);
-        assert!(!held || self.is_journaled(task), "{task} needn't be held");
+        assert!(!held || self.is_journaled(task) || self.reopening.contains(&task), "{task} needn't be held");
         let waits_for_others = !self.may_begin(task);
         let is_delayed = self.is_delayed(task);
         assert!(!is_delayed || !held, "{task} waits in two places");

@@ -14,15 +14,17 @@ use crate::worker::{Health, Worker};
 /// The state of a drain. Both sets are empty when no host is draining.
 #[derive(Debug, Default)]
 pub(super) struct Drain {
+    /// The hosts that a handover drains. Those that the user drains are in the manager's controls.
     hosts: BTreeSet<HostId>,
     /// Services that are moving off these hosts, and the services that depend on them.
     moving: BTreeSet<JobId>,
 }
 
 impl Manager {
-    /// Returns the number of attempts that HEALTHY workers of draining hosts still hold.
+    /// Returns the number of attempts that HEALTHY workers still hold on the hosts that a handover drains.
     pub fn draining_attempts(&self) -> usize {
-        self.draining_workers().map(|worker| worker.attempts.len()).sum()
+        let left_out = self.draining_workers().filter(|worker| self.drain.hosts.contains(&worker.host));
+        left_out.map(|worker| worker.attempts.len()).sum()
     }
 
     /// Returns the name of a stateful service that has a replica on one of these hosts. Such a replica cannot move without losing data.
@@ -36,17 +38,24 @@ impl Manager {
     }
 
     pub(super) fn on_drain(&mut self, hosts: BTreeSet<HostId>) {
-        if hosts.is_empty() {
+        self.drain.hosts = hosts;
+        self.review_drain();
+    }
+
+    /// Acts on a change of the hosts that a handover or the user drains.
+    pub(super) fn review_drain(&mut self) {
+        if !self.has_drain() {
             self.drain.moving.clear();
         }
-        self.drain.hosts = hosts;
-        let workers = self.workers.values().filter(|worker| self.is_draining(worker.host));
-        let attempts = workers.flat_map(|worker| worker.attempts.iter().copied());
-        self.take_back(attempts.filter(|attempt| !self.is_service(self.attempts[attempt].task.job)).collect());
+        self.recall_queued(Self::is_draining);
+    }
+
+    fn has_drain(&self) -> bool {
+        !self.drain.hosts.is_empty() || !self.controls.drained.is_empty()
     }
 
     pub(super) fn is_draining(&self, host: HostId) -> bool {
-        self.drain.hosts.contains(&host)
+        self.drain.hosts.contains(&host) || self.controls.drained.contains(&host)
     }
 
     /// Returns true if the tasks of a job must not start, because a service that they use is moving.
@@ -56,7 +65,7 @@ impl Manager {
 
     /// Retires the replicas on draining hosts once no task uses them.
     pub(super) fn advance_drain(&mut self) {
-        if self.drain.hosts.is_empty() || self.services.all.is_empty() {
+        if !self.has_drain() || self.services.all.is_empty() {
             return;
         }
         let replicas = self.replicas_to_move();

@@ -86,11 +86,13 @@ impl Manager {
 
     /// Returns true if another host could take a task, or may be able to when it is up.
     fn may_go_elsewhere(&self, task: TaskId, host: HostId) -> bool {
-        self.hosts.iter().filter(|(other, _)| **other != host).any(|(other, state)| match state {
-            HostState::Starting => !self.is_excluded(task, *other),
-            HostState::Up(worker) => self.could_take(task, &self.workers[worker]),
-            HostState::Absent | HostState::Down => false,
-        })
+        self.hosts.iter().filter(|(other, _)| **other != host && !self.controls.drained.contains(other)).any(
+            |(other, state)| match state {
+                HostState::Starting => !self.is_excluded(task, *other),
+                HostState::Up(worker) => self.could_take(task, &self.workers[worker]),
+                HostState::Absent | HostState::Down => false,
+            },
+        )
     }
 
     /// Notes that a host lacks what a task needs. Returns the report, and the reason of the failure if no host is left for the task.

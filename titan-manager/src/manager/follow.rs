@@ -18,6 +18,7 @@ impl Manager {
                 let past = PastTaskEnd::new(end.clone(), *summary);
                 (end.task, PastState::Ended(Box::new(past)), end.attempts)
             }
+            Record::Control { request, control } => return self.on_control(*request, control.clone()),
             _ => return self.effects.push(Effect::Record(record)),
         };
         if !self.is_open(task) {

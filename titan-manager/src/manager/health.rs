@@ -42,6 +42,7 @@ impl Manager {
             self.effects.push(Effect::Report(Report::TooSmall { host, slot_bytes, task_bytes }));
         }
         self.workers.insert(worker, joined);
+        self.set_slots(worker);
     }
 
     pub(super) fn on_heard(&mut self, worker: WorkerId) {
@@ -155,8 +156,9 @@ impl Manager {
         let cut_off = self.cut_off(&lost);
         for &attempt in &lost.attempts {
             let cut = cut_off.as_ref().filter(|(whole, _)| self.ran_for_most_of(*whole, &self.attempts[&attempt]));
+            let task = self.attempts[&attempt].task;
             if is_dead {
-                self.note_over(self.attempts[&attempt].task, attempt);
+                self.note_over(task, attempt);
             }
             match (self.on_attempt_lost(attempt, host), cut) {
                 (Some(task), Some((_, asked))) if self.is_cut_again(task) => {
@@ -168,6 +170,9 @@ impl Manager {
                     given_back += 1;
                 }
                 (None, _) => {}
+            }
+            if !is_dead {
+                self.note_unfenced(task, host, lost.last_heard + self.config.lease);
             }
         }
         self.effects.push(Effect::Report(Report::Lost { host, given_back }));

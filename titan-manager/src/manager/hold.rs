@@ -121,6 +121,13 @@ impl Manager {
         hold.tasks.extend(tasks);
     }
 
+    /// Remembers that a FAILED task may still be running on a lost host, in case the user retries it.
+    pub(super) fn note_unfenced(&mut self, task: TaskId, host: HostId, lease_end: Timestamp) {
+        if self.task(task).state == TaskState::Failed && !self.may_run_twice(task) {
+            self.unfenced.insert(task, (host, lease_end));
+        }
+    }
+
     /// Reports the holds that have lasted long enough. Called at each tick.
     pub(super) fn tell_holds(&mut self) {
         for hold in self.held.values_mut().filter(|hold| hold.told_at.is_some_and(|at| at <= self.now)) {
@@ -162,6 +169,7 @@ impl Manager {
         self.release_holds(|hold| hold.host == host);
         self.past_given.retain(|_, given| *given != host);
         self.past_places.remove(&host);
+        self.unfenced.retain(|_, (of, _)| *of != host);
     }
 
     /// Takes a task out of all holds, because it needn't wait for the end of an agent.
@@ -171,13 +179,17 @@ impl Manager {
             !hold.tasks.is_empty()
         });
         self.past_given.remove(&task);
+        self.reopening.remove(&task);
         self.unsuspend(task);
         self.leftovers.retain(|(of, _)| *of != task);
     }
 
     /// Returns true if a task waits for the end of an agent, for the end of an attempt that is being stopped, or for a fix to its service.
     pub(super) fn is_held(&self, task: TaskId) -> bool {
-        self.waits_for_agent(task) || self.is_suspended(task) || self.leftovers.iter().any(|(of, _)| *of == task)
+        self.reopening.contains(&task)
+            || self.waits_for_agent(task)
+            || self.is_suspended(task)
+            || self.leftovers.iter().any(|(of, _)| *of == task)
     }
 
     /// Gives back a task that waited for the end of this attempt.

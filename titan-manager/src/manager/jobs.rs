@@ -59,14 +59,18 @@ impl Manager {
 
     /// Makes a job known to the jobs that it waits for.
     fn link(&mut self, job: JobId) {
-        let mut shut = None;
         for Dependency { job: other, each, any_end } in self.job(job).spec.after.clone() {
             assert!(other < job, "a job waits for one that was submitted before");
             self.jobs[other.0 as usize].dependents.push(Dependent { job, each, any_end });
-            let spoiled = self.spoiled(other).filter(|_| !each && !any_end);
-            shut = shut.or(spoiled.map(|index| Gate::Shut(TaskId { job: other, index })));
         }
-        self.jobs[job.0 as usize].gate = shut.unwrap_or_else(|| self.pass_gate(job));
+        self.jobs[job.0 as usize].gate = self.find_gate(job);
+    }
+
+    /// Determines the gate of a job from all of its dependencies.
+    pub(super) fn find_gate(&mut self, job: JobId) -> Gate {
+        let mut strict = self.job(job).spec.after.iter().filter(|after| !after.each && !after.any_end);
+        let shut = strict.find_map(|after| Some(TaskId { job: after.job, index: self.spoiled(after.job)? }));
+        shut.map_or_else(|| self.pass_gate(job), Gate::Shut)
     }
 
     pub(super) fn on_grow(&mut self, job: JobId, tasks: u32) {
@@ -148,7 +152,8 @@ impl Manager {
         };
         if gate != Gate::Waiting {
             self.jobs[job.0 as usize].gate = gate;
-            self.admit(job, 0..self.job(job).tasks.len() as u32, self.is_resumed);
+            let have_past = self.is_resumed || self.job(job).ended > 0 || self.is_reopening();
+            self.admit(job, 0..self.job(job).tasks.len() as u32, have_past);
         }
     }
 

@@ -4,6 +4,7 @@
 mod absence;
 mod check;
 mod commit;
+mod control;
 mod drain;
 mod failure;
 mod follow;
@@ -14,6 +15,7 @@ mod loans;
 mod outcome;
 mod placement;
 mod quarantine;
+mod reopen;
 mod replacement;
 mod requests;
 mod resume;
@@ -30,6 +32,7 @@ use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::time::Timestamp;
 
 use crate::config::Config;
+use crate::control::Controls;
 use crate::effect::{Effect, End, Kept, Verdict};
 use crate::event::{Event, HostId};
 use crate::journal::past::PastTask;
@@ -107,6 +110,11 @@ pub struct Manager {
     reservation: Option<Reservation>,
     services: Services,
     drain: Drain,
+    controls: Controls,
+    /// PENDING tasks that had ended, and whose sink may still be using their previous result.
+    reopening: BTreeSet<TaskId>,
+    /// Tasks that ended while an attempt on a lost host may have been running, with the end of that host's lease.
+    unfenced: BTreeMap<TaskId, (HostId, Timestamp)>,
     /// Hosts that are lent when tasks wait.
     lent: BTreeSet<HostId>,
     /// Hosts that aren't there at the moment. They were there before, or are waited for from the beginning.
@@ -200,6 +208,8 @@ impl Manager {
             Event::Change { job, spec } => self.on_change(job, *spec),
             Event::Tick => self.on_tick(),
             Event::Drain { hosts } => self.on_drain(hosts),
+            Event::Control { request, control } => self.on_control(request, control),
+            Event::Reopened { task } => self.on_reopened(task),
         }
     }
 

@@ -48,6 +48,9 @@ impl Manager {
         if let Some(placement) = self.next_replica() {
             return Some(placement);
         }
+        if self.controls.is_paused {
+            return None;
+        }
         let prefill = self.prefill_limit();
         let has_place = |worker: &Worker| self.gets_tasks(worker) && worker.has_place(prefill, self.deepest());
         if !self.asked(prefill).any(|(_, worker, _)| has_place(worker)) {

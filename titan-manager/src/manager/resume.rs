@@ -33,7 +33,8 @@ impl Manager {
             past: past.tasks,
             past_noted: past.noted,
             past_given,
-            past_places: places.map(HostId).collect(),
+            past_places: places.map(HostId).filter(|host| !past.controls.down.contains(host)).collect(),
+            controls: past.controls,
             services,
             is_resumed: true,
             ..Self::new(config)
@@ -43,18 +44,24 @@ impl Manager {
     /// Takes over what earlier managers noted of these tasks, which a job has just got. Returns false if there is
     /// nothing to take over for any job.
     pub(super) fn recall(&mut self, job: JobId, tasks: Range<u32>) -> bool {
-        if self.past.is_empty() && self.past_given.is_empty() && self.past_places.is_empty() {
+        if self.past.is_empty()
+            && self.past_given.is_empty()
+            && self.past_places.is_empty()
+            && self.controls.cancelled.is_empty()
+        {
             return false;
         }
         let of_range = TaskId { job, index: tasks.start }..TaskId { job, index: tasks.end };
         for (task, past) in self.past.extract_if(of_range.clone(), |_, _| true).collect::<Vec<_>>() {
             self.recall_task(task, past);
         }
+        self.cancel_again(job, tasks.clone());
         let mut held: BTreeMap<HostId, BTreeSet<TaskId>> = BTreeMap::new();
         for (task, host) in self.past_given.extract_if(of_range, |_, _| true).collect::<Vec<_>>() {
             if self.must_hold(task) {
                 held.entry(host).or_default().insert(task);
             } else {
+                self.note_unfenced(task, host, self.now + self.config.lease + self.config.late_span);
                 self.await_reconnect(task, host);
             }
         }

@@ -107,6 +107,16 @@ impl Manager {
         }
     }
 
+    /// Undoes [`Manager::note_job_over`], because a task of the job runs again.
+    pub(super) fn note_job_reopened(&mut self, job: JobId) {
+        self.services.open_jobs += usize::from(!self.is_service(job));
+        for after in self.jobs[job.0 as usize].spec.after.iter() {
+            if let Some(service) = self.services.all.get_mut(&after.job) {
+                service.needed_by += 1;
+            }
+        }
+    }
+
     pub(super) fn is_service(&self, job: JobId) -> bool {
         self.services.all.contains_key(&job)
     }

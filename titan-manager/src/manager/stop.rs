@@ -22,7 +22,8 @@ pub(super) enum Stop {
 const FEWEST_FOR_PERCENT: u64 = 3;
 
 impl Manager {
-    pub(super) fn is_stopping(&self) -> bool {
+    /// Returns true if no more tasks will start, because the batch is cancelled or halted.
+    pub fn is_stopping(&self) -> bool {
         self.stop.is_some()
     }
 
@@ -106,6 +107,7 @@ impl Manager {
         waiting.extend(std::mem::take(&mut self.held).into_values().flat_map(|hold| hold.tasks));
         waiting.extend(std::mem::take(&mut self.delayed).into_iter().map(|(_, task)| task));
         waiting.extend(self.leftovers.iter().map(|(task, _)| *task));
+        waiting.extend(&self.reopening);
         waiting.extend(self.suspended().map(|(task, _)| task));
         // Tasks that wait for others are in no queue.
         for (number, job) in self.jobs.iter().enumerate().filter(|(_, job)| !job.spec.after.is_empty()) {

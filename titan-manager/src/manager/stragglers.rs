@@ -14,7 +14,12 @@ impl Manager {
     /// Starts second attempts at stragglers in idle slots, the slowest first.
     pub(super) fn help_stragglers(&mut self) {
         let waits = !self.queue.is_empty() || !self.held.is_empty() || self.is_stopping() || !self.begun;
-        if waits || !self.config.speculates || self.config.has_gate() || !self.config.start_delay.is_zero() {
+        if waits
+            || self.controls.is_paused
+            || !self.config.speculates
+            || self.config.has_gate()
+            || !self.config.start_delay.is_zero()
+        {
             return;
         }
         let mut slow = self.stragglers();

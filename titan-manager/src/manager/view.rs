@@ -143,7 +143,8 @@ impl Manager {
     /// Returns the reasons why tasks wait that could otherwise run, a clause for each: other jobs, requests, hosts. Waits for a
     /// lease are reported by [`Manager::lease_wait`] instead.
     pub fn waits(&self) -> Vec<String> {
-        let mut waits = self.waits_for_jobs();
+        let mut waits: Vec<String> = self.obstacle().into_iter().collect();
+        waits.extend(self.waits_for_jobs());
         self.add_waits_for_room(&mut waits);
         waits.extend(self.stopped_updates().take(MOST_NAMED));
         self.add_waits_for_time(&mut waits);
@@ -233,24 +234,56 @@ impl Manager {
         }
     }
 
+    /// Returns why no waiting task can start on any host that is up, however many slots are free.
+    pub fn obstacle(&self) -> Option<String> {
+        if self.controls.is_paused && !self.is_stopping() {
+            return Some("the batch is paused (continue it with 'titan unpause')".to_owned());
+        }
+        let up = || self.workers.values().filter(|worker| worker.health == Health::Healthy);
+        let usable = || up().filter(|worker| !self.is_draining(worker.host));
+        if self.queue.is_empty() || up().next().is_none() {
+            None
+        } else if usable().next().is_none() {
+            Some("every host is being drained".to_owned())
+        } else if usable().all(|worker| worker.load.is_some() && worker.is_throttled(&self.config)) {
+            let reason = match (self.config.max_load, self.config.min_free_memory_bytes) {
+                (Some(_), None) => "overloaded (--load)",
+                (None, _) => "low on memory (--memfree)",
+                _ => "either overloaded or low on memory (--load, --memfree)",
+            };
+            Some(format!("every host is {reason}"))
+        } else if usable().all(|worker| self.queue.heads().all(|task| !self.has_time(task.job, worker))) {
+            Some(
+                "no host has enough time left in its allocation for another task (Titan estimates the time needed from \
+                 --timeout or the duration of similar tasks)"
+                    .to_owned(),
+            )
+        } else {
+            None
+        }
+    }
+
+    /// Returns the hosts that are up but get no tasks because of their load or free memory, while tasks wait.
+    pub fn throttled_hosts(&self) -> Vec<HostId> {
+        let up = self.workers.values().filter(|worker| !self.queue.is_empty() && self.gets_tasks(worker));
+        up.filter(|worker| worker.load.is_some() && worker.is_throttled(&self.config))
+            .map(|worker| worker.host)
+            .collect()
+    }
+
     fn add_waits_for_hosts(&self, waits: &mut Vec<String>) {
         if self.queue.is_empty() {
             return;
         }
-        let up = || self.workers.values().filter(|worker| worker.health == Health::Healthy);
         let is_starting = !self.begun && self.hosts.values().any(|host| *host == HostState::Starting);
-        if up().next().is_none() {
-            waits.extend((!is_starting).then(|| "no host is up; waiting for one to connect".to_owned()));
-        } else if up().all(|worker| self.is_draining(worker.host)) {
-            waits.push("every host is being drained".to_owned());
-        } else if up().all(|worker| worker.is_throttled(&self.config)) {
-            waits.push("every host is either overloaded or low on memory".to_owned());
-        } else if up().all(|worker| self.queue.heads().all(|task| !self.has_time(task.job, worker))) {
-            waits.push(
-                "no host has enough time left in its allocation for another task (Titan estimates the time needed from \
-                 --timeout or the duration of similar tasks)"
-                    .to_owned(),
-            );
+        match self.workers.healthy() {
+            0 if is_starting => {}
+            0 => waits.push("no host is up; waiting for one to connect".to_owned()),
+            up if !self.begun => {
+                waits.push(format!("{up} of {} required hosts are up (min_workers)", self.config.min_workers));
+            }
+            _ if self.delayed_until.is_some() => waits.push("task starts are spaced out (--delay)".to_owned()),
+            _ => {}
         }
     }
 

@@ -16,16 +16,17 @@ use serde_json::{Value, json};
 use titan_manager::journal::{Entry, JobName, Past};
 use titan_manager::{Lifecycle, Record, TaskEnd};
 use titan_proto::capture::{Channel, Splitter};
-use titan_proto::id::{AttemptId, JobId, TaskId};
+use titan_proto::id::{AttemptId, TaskId};
 
 use self::services::Logs;
 use super::status::{looks_again, time};
 use crate::exit::{self, Failure};
 use crate::json::{self, line};
 use crate::options::StateArgs;
+use crate::progress::describe_control;
 use crate::signals::Signals;
 use crate::snapshot::{seen_in, snapshot_of};
-use titan_config::text::{counted, printable};
+use titan_config::text::printable;
 use titan_config::units::human_duration;
 use titan_control::client::{Client, Snapshot};
 use titan_engine::state::kept;
@@ -197,6 +198,9 @@ impl Names {
             (self.hosts, self.jobs) = (hosts.clone(), jobs.clone());
             self.lives += 1;
         }
+        if let Entry::HostAdded(host) = entry {
+            host.add_to(&mut self.hosts);
+        }
         if let Entry::Manager { record: Record::Given { task, attempt, host }, .. } = entry {
             self.given.insert(*attempt, (*task, host.0));
         }
@@ -231,6 +235,7 @@ impl Names {
             | Entry::Jobs(_)
             | Entry::Changed { .. }
             | Entry::CancelRequested
+            | Entry::HostAdded(_)
             | Entry::ServiceFiles { .. }
             | Entry::Aside { .. } => None,
         }
@@ -279,6 +284,10 @@ impl Names {
                 }
                 let event = event(*task, kind, host.map(|host| host.0), reason.as_ref(), what);
                 Some(Event { seconds: wall.map(|wall| wall.as_secs_f64()), ..event })
+            }
+            Record::Control { control, .. } => {
+                let what = describe_control(control, |host| self.host(host.0).unwrap_or_default());
+                Some(Event { at_ms, kind: "CONTROL", what, ..Event::default() })
             }
             Record::Grown { .. } | Record::Closed { .. } | Record::Kept(_) | Record::HostFault { .. } => None,
         }
@@ -483,35 +492,5 @@ fn cannot_read(error: &io::Error) -> Failure {
 
 /// Finds the task that is meant by `17`, `JOB` or `JOB:17`.
 pub(super) fn find_task(past: &Past, word: &str) -> Result<TaskId, Failure> {
-    let is_number = word.bytes().all(|byte| byte.is_ascii_digit());
-    let (job, number) = match word.rsplit_once(':') {
-        Some((job, number)) => (Some(job), number),
-        None if is_number => (None, word),
-        None => (Some(word), "1"),
-    };
-    let refuse = |problem: String, hint: String| Err(Failure::hinted(exit::USAGE, problem, hint));
-    let names: Vec<&str> = past.names.iter().map(|job| job.name.as_str()).collect();
-    let place = match job {
-        Some(name) => names.iter().position(|known| *known == name),
-        None if names.len() == 1 => Some(0),
-        None => {
-            let hint = format!("use JOB:{word}, where JOB is one of: {}", names.join(", "));
-            return refuse(format!("task '{}' is ambiguous: the batch has several jobs", printable(word)), hint);
-        }
-    };
-    let Some(place) = place else {
-        return refuse(
-            format!("job '{}' not found", printable(word)),
-            format!("use one of these jobs: {}", names.join(", ")),
-        );
-    };
-    let (job, group) = (JobId(place as u32), past.names[place].group.max(1));
-    let index = number.parse::<u32>().ok().and_then(|number| number.checked_sub(1)?.checked_mul(group));
-    match index.filter(|index| *index < past.tasks_of(job)) {
-        Some(index) => Ok(TaskId { job, index }),
-        None => {
-            let tasks = counted(u64::from(past.tasks_of(job) / group), "task");
-            refuse(format!("task '{}' not found", printable(word)), format!("the job has {tasks}, numbered from 1"))
-        }
-    }
+    Ok(view::find_task(&past.names, |job| past.tasks_of(job), word)?)
 }

@@ -133,6 +133,10 @@ impl LegacyGroup {
                 transfer::send(&mut *link.writer, files).await.map_err(unreachable)?;
                 wire::receive(&mut *link.reader, STALL_TIMEOUT).await.map_err(unreachable)?
             }
+            Request::Control { .. } => {
+                let refusal = Refusal::new("it was detached by Titan 0.2.0, which cannot change a running batch");
+                return Ok(Err(refusal.with_hint("wait until the batch has finished, or cancel all of it")));
+            }
             Request::ReadAllValues | Request::Pause { .. } => {
                 return Ok(Err(Refusal::new("the batch is already detached")));
             }

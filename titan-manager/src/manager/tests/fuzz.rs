@@ -3,6 +3,7 @@
 use titan_fuzz::{Chance, arbitrary, run};
 
 use super::*;
+use crate::control::{Control, RequestId};
 use crate::event::Serves;
 use crate::session_state::{Results, SessionState, StoreError};
 use titan_proto::codec;
@@ -36,6 +37,23 @@ fn drain(chance: &mut Chance) -> Event {
     Event::Drain { hosts: (1..=WORKERS).filter(|_| chance.once_in(3)).map(HostId).collect() }
 }
 
+fn control(chance: &mut Chance) -> Event {
+    let task = TaskId { job: JobId(chance.below(2) as u32), index: chance.below(10) as u32 };
+    let hosts = vec![HostId(1 + chance.below(WORKERS as usize) as u32)];
+    let control = match chance.below(12) {
+        0 => Control::Cancel(vec![task]),
+        1 => Control::Pause,
+        2 => Control::Unpause,
+        3 => Control::Drain(hosts),
+        4 => Control::Undrain(hosts),
+        5 => Control::Down(hosts),
+        6 => Control::Slots(hosts, 1 + chance.below(4) as u32),
+        7..9 => Control::Retry((0..10).map(|index| TaskId { index, ..task }).collect()),
+        _ => return Event::Reopened { task },
+    };
+    Event::Control { request: RequestId(chance.number()), control }
+}
+
 fn event(chance: &mut Chance, workers: &mut u32) -> Event {
     let worker = WorkerId(chance.below(*workers as usize + 1) as u32);
     match chance.below(20) {
@@ -59,6 +77,7 @@ fn event(chance: &mut Chance, workers: &mut u32) -> Event {
         }
         3..6 => Event::Tick,
         6 => drain(chance),
+        7 => control(chance),
         _ => Event::Message { worker, message: message(chance) },
     }
 }

@@ -16,6 +16,7 @@ use crate::task::Lifecycle;
 use crate::worker::Health;
 
 mod commits;
+mod controls;
 mod dependencies;
 mod drains;
 mod fuzz;

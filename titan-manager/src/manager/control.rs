@@ -1,0 +1,93 @@
+//! Applies the user's changes to a running batch.
+
+use titan_proto::id::{AttemptId, JobId, TaskId};
+use titan_proto::message::ToAgent;
+
+use super::Manager;
+use crate::control::{Control, Controls, RequestId};
+use crate::effect::{Effect, Record, Report};
+use crate::event::{HostId, JobSpec, WorkerId};
+use crate::task::TaskState;
+
+const CANCELLED_BY_USER: &str = "cancelled by 'titan cancel'";
+
+impl Manager {
+    /// Returns the user's changes so far, including those made under earlier managers.
+    pub fn controls(&self) -> &Controls {
+        &self.controls
+    }
+
+    /// Returns the jobs, with their current number of tasks.
+    pub fn jobs(&self) -> impl Iterator<Item = &JobSpec> {
+        self.jobs.iter().map(|job| &job.spec)
+    }
+
+    /// Returns true if a task has not finished running.
+    pub fn can_cancel(&self, task: TaskId) -> bool {
+        !self.task(task).state.is_over()
+    }
+
+    pub(super) fn on_control(&mut self, request: RequestId, control: Control) {
+        self.controls.apply(request, &control);
+        self.effects.push(Effect::Record(Record::Control { request, control: control.clone() }));
+        self.effects.push(Effect::Report(Report::Control(control.clone())));
+        match control {
+            Control::Retry(tasks) => self.retry(&tasks),
+            // The records that follow say what became of the tasks.
+            _ if self.config.follows => {}
+            Control::Cancel(tasks) => tasks.into_iter().for_each(|task| self.cancel_for_user(task)),
+            Control::Pause => self.recall_queued(|_, _| true),
+            Control::Unpause => {}
+            Control::Drain(_) | Control::Undrain(_) => self.review_drain(),
+            Control::Down(hosts) => {
+                hosts.into_iter().for_each(|host| self.declare_dead(host));
+                self.review_drain();
+            }
+            Control::Slots(hosts, _) => {
+                self.workers.which(|worker| hosts.contains(&worker.host)).into_iter().for_each(|it| self.set_slots(it));
+                self.recall_queued(|_, host| hosts.contains(&host));
+            }
+        }
+    }
+
+    /// Cancels the tasks in this range that the user cancelled under an earlier manager.
+    pub(super) fn cancel_again(&mut self, job: JobId, tasks: std::ops::Range<u32>) {
+        let range = TaskId { job, index: tasks.start }..TaskId { job, index: tasks.end };
+        for task in self.controls.cancelled.range(range).copied().collect::<Vec<_>>() {
+            self.cancel_for_user(task);
+        }
+    }
+
+    fn cancel_for_user(&mut self, task: TaskId) {
+        if matches!(self.task(task).state, TaskState::Pending | TaskState::Live(_)) {
+            self.queue.remove(task);
+            self.cancel_task(task, Some(CANCELLED_BY_USER.to_owned()));
+        }
+    }
+
+    /// Asks for the attempts that have not started and that meet a condition. Replicas of services stay.
+    pub(super) fn recall_queued(&mut self, is_wanted: impl Fn(&Self, HostId) -> bool) {
+        let workers = self.workers.values().filter(|worker| is_wanted(self, worker.host));
+        let attempts = workers.flat_map(|worker| worker.attempts.iter().copied());
+        let is_task = |attempt: &AttemptId| !self.is_service(self.attempts[attempt].task.job);
+        self.take_back(attempts.filter(is_task).collect());
+    }
+
+    fn declare_dead(&mut self, host: HostId) {
+        for worker in self.workers.which(|worker| worker.host == host) {
+            self.on_session_lost(worker, true);
+            self.effects.push(Effect::EndSession { worker });
+        }
+        self.release_host(host);
+    }
+
+    /// Gives a worker the slots that the user has set for its host, if any. Tasks that are running in excess finish.
+    pub(super) fn set_slots(&mut self, id: WorkerId) {
+        let Some(&slots) = self.controls.slots.get(&self.workers[&id].host) else { return };
+        let mut worker = self.workers.remove(id).expect("it was just looked up");
+        (worker.capacity.slots, worker.room) = (slots, slots);
+        self.workers.insert(id, worker);
+        self.recheck = true;
+        self.effects.push(Effect::Send { worker: id, message: ToAgent::Slots { slots } });
+    }
+}
