@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 use titan_tests::budget::Permit;
-use titan_tests::cli::batches::{begun, kill};
+use titan_tests::cli::batches::{begun, kill, newest};
 use titan_tests::cli::hosts::{
     THREE_HOSTS, assert_each_ran_once, kill_leader, task_script, unblock_only, wait_for_counts, wait_for_status,
     write_cluster,
@@ -251,4 +251,43 @@ fn a_wait_for_memory_is_reported_without_a_terminal() {
 fn a_failing_finish_command_changes_neither_stdout_nor_the_exit_code() {
     let outcome = Desk::new().sh("$titan map --on-finish 'echo noise; exit 3' echo ::: 1").expect(0);
     assert_eq!(outcome.says("the --on-finish command failed: exit status: 3").text(), "1\n");
+}
+
+#[test]
+fn a_slow_finish_command_outlasts_the_download() {
+    let (_permit, desk) = (Permit::acquire(3), Desk::new());
+    write_cluster(&desk, &THREE_HOSTS, 1);
+    let (downloaded, summary) = (desk.path("downloaded"), desk.path("summary"));
+    let hook = format!("until test -e {}; do sleep 0.05; done; cat >{}", downloaded.display(), summary.display());
+    desk.sh(&format!("$titan map --detach --cluster c.toml --on-finish '{hook}' echo ::: 1")).expect(0);
+    assert_eq!(desk.run("attach").expect(0).text(), "1\n");
+    desk.write("downloaded", "");
+    desk.wait_until_tidy();
+    assert!(desk.text("summary").contains("COMPLETED"));
+}
+
+#[test]
+fn a_repeated_retry_does_not_run_the_task_again() {
+    let mut map = Map::start(Mode::Attached, 2, |desk| format!("{}; test {{}} = 2", task_script(desk, 1)));
+    let wait_for_failure = |map: &Map| {
+        wait_for_status(&map.desk, "task 1 has failed", |status| status["tasks"]["failed"] == 1);
+    };
+    // A client that got no response sends the same request again.
+    let send = |map: &Map, name: &str| {
+        let request = newest(&map.desk).join("requests").join(name);
+        std::fs::write(&request, r#"{"control": {"id": 7, "action": {"retry": []}}}"#).unwrap();
+        std::fs::rename(&request, request.with_extension("request")).unwrap();
+        wait_until(PATIENCE, "the request is answered", || request.with_extension("response").exists());
+        assert_eq!(std::fs::read_to_string(request.with_extension("response")).unwrap(), r#"{"Ok":null}"#);
+    };
+    wait_for_failure(&map);
+    send(&map, "first");
+    wait_until(PATIENCE, "the task has failed again", || {
+        map.desk.run("logs map").expect(0).text().matches("task 1  FAILED").count() == 2
+    });
+    map.replace_manager();
+    wait_for_failure(&map);
+    send(&map, "second");
+    map.finish(1);
+    assert_eq!(begun(&map.desk)["1"], 2);
 }

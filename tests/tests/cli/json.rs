@@ -180,6 +180,7 @@ fn the_document_describes_what_there_is_and_nothing_else() {
             "clean.batch",
             "clean.cache",
             "clean.host",
+            "control",
             "diagnostics",
             "event",
             "export.task",

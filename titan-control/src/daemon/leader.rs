@@ -118,7 +118,9 @@ async fn lead(
     let journal = Journal::new(Arc::new(ReplicatedLog::new(leadership.clone())));
     let mut on_finish = None;
     if let Some(mut recovered) = recovery::recover(daemon, raft, &journal, work).await? {
-        on_finish = recovered.batch.printing.on_finish.take().map(|command| (command, recovered.batch.name.clone()));
+        // A viewer removes the batch as soon as it sees the end. Like a download, the command delays that.
+        let (command, name) = (recovered.batch.printing.on_finish.take(), recovered.batch.name.clone());
+        on_finish = command.map(|command| (command, name, daemon.downloads.subscribe()));
         let verdict = manage(daemon, leadership, recovered, requests).await?;
         let exit_code = match verdict.end {
             End::NoWorkers => 3,
@@ -141,12 +143,16 @@ async fn lead(
         leading.live = Some(status.clone());
     }
     // Only the leader that has committed the end runs this, so it runs at most once.
-    if let Some((command, name)) = on_finish {
+    if let Some((command, name, in_use)) = on_finish {
         let summary = summary(&daemon.membership()?.batch, &name, &status);
-        let home = dirs::home_dir().unwrap_or_else(|| "/".into());
-        if let Err(problem) = titan_engine::on_finish::run(&command, &home, &summary).await {
-            tracing::warn!("{problem}");
-        }
+        // A task of its own, because the leadership ends when the other replicas are removed.
+        tokio::spawn(async move {
+            let home = dirs::home_dir().unwrap_or_else(|| "/".into());
+            if let Err(problem) = titan_engine::on_finish::run(&command, &home, &summary).await {
+                tracing::warn!("{problem}");
+            }
+            drop(in_use);
+        });
     }
     sleep(RETENTION).await;
     daemon.remove_all().await.map(drop)

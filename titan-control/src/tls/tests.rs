@@ -87,6 +87,16 @@ async fn a_certificate_of_another_authority_is_refused() {
 }
 
 #[tokio::test]
+async fn an_added_daemon_is_accepted_only_by_those_that_know_its_authority() {
+    let ([first], [_, other]) = (memberships("k3f9"), memberships("k3f9"));
+    let node = Node { own_authority: Some(other.authority.clone()), ..other.nodes[1].clone() };
+    let informed = Membership { nodes: vec![first.nodes[0].clone(), node], ..first.clone() };
+    let added = tls(Membership { id: 2, key: other.key, ..informed.clone() });
+    assert_eq!(exchange(&added, &tls(informed)).await, (Some(MESSAGE), Some(2)));
+    assert_eq!(exchange(&added, &tls(first)).await, (None, None));
+}
+
+#[tokio::test]
 async fn a_caller_without_a_certificate_is_refused() {
     let [first, second] = memberships("k3f9").map(tls);
     let config = ClientConfig::builder_with_provider(Arc::clone(second.connector.config().crypto_provider()));

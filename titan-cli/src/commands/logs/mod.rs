@@ -287,7 +287,7 @@ impl Names {
             }
             Record::Control { control, .. } => {
                 let what = describe_control(control, |host| self.host(host.0).unwrap_or_default());
-                Some(Event { at_ms, kind: "CONTROL", what, ..Event::default() })
+                Some(Event { at_ms, kind: "CONTROL", reason: Some(what.clone()), what, ..Event::default() })
             }
             Record::Grown { .. } | Record::Closed { .. } | Record::Kept(_) | Record::HostFault { .. } => None,
         }
