@@ -1,12 +1,13 @@
 //! Runs Titan's real driver, handover, replication and request code on one thread, in virtual time, under a seeded
 //! schedule of user actions and faults.
 //!
-//! - `scenario`, `workload`: what a seed stands for. `simulation`: runs it. `user`, `faults`: its steps.
+//! - `scenario`, `workload`: what a seed stands for. `simulation`: runs it. `user`, `controls`, `faults`: its steps.
 //! - `world`, `process`, `network`, `disk`, `idle`: simulated machines. `platform`: connects the product to them.
 //! - `agent`: the real agent core with virtual commands.
 //! - `oracle`: checks each [`Rule`]. `outcome`, `trace`: what a run reports.
 
 mod agent;
+mod controls;
 mod disk;
 mod faults;
 mod idle;

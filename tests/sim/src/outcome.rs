@@ -39,6 +39,8 @@ pub enum Rule {
     Dependency,
     /// An acknowledged cancel takes effect.
     Cancel,
+    /// After an acknowledged pause, drain or cancel of a task, the tasks that it concerns do not start.
+    Control,
     /// An acknowledged update reaches all replicas.
     Update,
     /// A detach that fails leaves the batch running.

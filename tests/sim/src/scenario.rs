@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use titan_proto::id::TaskId;
+use titan_proto::id::{JobId, TaskId};
 
 use crate::random::Random;
 
@@ -32,6 +32,8 @@ pub struct Scenario {
     pub(crate) seed: u64,
     /// Slots of each machine. The local machine has none unless it is a worker.
     pub(crate) slots: Vec<u32>,
+    /// A host that is not part of the batch until the user adds it.
+    pub(crate) spare: Option<MachineId>,
     pub(crate) lease: Duration,
     pub(crate) max_latency_ms: u64,
     pub(crate) delays: Delays,
@@ -105,6 +107,28 @@ pub(crate) enum Command {
     Status,
     Cancel,
     Update,
+    Control(Control),
+}
+
+/// A change to the running batch.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Control {
+    Hold(Hold),
+    /// Ends a pause and all drains.
+    Release,
+    Retry,
+    Slots(MachineId, u32),
+    AddHost(MachineId),
+    /// Declares a host dead, if one is switched off.
+    Down,
+}
+
+/// A request after which certain tasks must not start.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Hold {
+    Pause,
+    Drain(MachineId),
+    Cancel(TaskId),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -144,8 +168,9 @@ impl Scenario {
         if random.clone().fork().chance(20) {
             jobs.iter_mut().flat_map(|job| &mut job.tasks).for_each(|task| task.output_bytes = 0);
         }
-        Self {
+        let mut scenario = Self {
             seed,
+            spare: None,
             lease: Duration::from_secs(random.pick(&[5, 12, 12])),
             max_latency_ms: random.pick(&[2, 2, 10, 40]),
             delays: Delays {
@@ -157,7 +182,41 @@ impl Scenario {
             schedule: schedule(random, hosts, has_only_services),
             slots,
             jobs,
+        };
+        if !has_only_services && random.chance(40) {
+            scenario.add_controls(random, hosts);
         }
+        scenario
+    }
+
+    fn add_controls(&mut self, random: &mut Random, hosts: usize) {
+        let mut controls = Vec::new();
+        // Three hosts may all be needed as manager replicas.
+        if matches!(hosts, 2 | 4) && random.chance(60) {
+            self.spare = Some(MachineId(hosts));
+            controls.push((random.millis(200, 6_000), Control::AddHost(MachineId(hosts))));
+        }
+        for _ in 0..random.between(1, 4) {
+            let (host, job) =
+                (MachineId(random.between(1, hosts as u64) as usize), random.between(1, self.jobs.len() as u64) - 1);
+            let index = random.between(1, self.jobs[job as usize].tasks.len() as u64) as u32 - 1;
+            let holds = [Hold::Pause, Hold::Drain(host), Hold::Cancel(TaskId { job: JobId(job as u32), index })];
+            let others =
+                [Control::Retry, Control::Retry, Control::Release, Control::Slots(host, random.pick(&[1, 2, 4]))];
+            controls.push((random.millis(200, 8_000), random.pick(&[&holds.map(Control::Hold)[..], &others].concat())));
+        }
+        if let Some(job) = self.jobs.first_mut().filter(|job| job.kind != JobKind::Service && random.chance(40)) {
+            job.tasks.iter_mut().take(3).for_each(|task| task.failures = (job.retries + 1) * random.pick(&[1, 1, 2]));
+            controls.extend([(); 3].map(|()| (random.millis(1_000, 9_000), Control::Retry)));
+        }
+        for (at, step) in &self.schedule {
+            if matches!(step, Step::Fault(Fault::PowerLoss, ..)) {
+                controls.push((*at + random.millis(1, 2_500), Control::Down));
+            }
+        }
+        self.schedule
+            .extend(controls.into_iter().map(|(at, control)| (at, user_step(random, Command::Control(control)))));
+        self.schedule.sort_by_key(|(at, _)| *at);
     }
 
     pub(crate) fn machines(&self) -> impl Iterator<Item = MachineId> + use<> {

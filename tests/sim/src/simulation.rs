@@ -12,7 +12,7 @@ use tracing::info;
 
 use crate::outcome::{Outcome, Rule};
 use crate::process::kill;
-use crate::scenario::{Command, MachineId, Scenario, Step};
+use crate::scenario::{Command, Control, MachineId, Scenario, Step};
 use crate::trace::Printer;
 use crate::user::User;
 use crate::world::{Role, World};
@@ -26,6 +26,7 @@ const UPDATE_TIMEOUT: Duration = Duration::from_secs(60);
 const AGENT_EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time in which a daemon must notice that its client has vanished, even in the middle of an upload.
 const DAEMON_EXIT_TIMEOUT: Duration = Duration::from_secs(130);
+const RELEASE_INTERVAL: Duration = Duration::from_secs(4);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Whether a simulation prints its events.
@@ -113,9 +114,15 @@ async fn settle_services(world: &World, user: &Arc<User>) {
 }
 
 async fn finish(world: &World, user: &Arc<User>) {
+    // Repeated, because the request of a killed client may pause the batch later. The delay lets holds be checked.
+    let mut next_release = Instant::now() + RELEASE_INTERVAL;
     while !user.is_finished() || !world.processes(MachineId::LOCAL, Role::is_user).is_empty() {
         if !user.is_finished() {
             user.keep_going();
+            if Instant::now() >= next_release && world.oracle.release_requested().is_some() {
+                next_release = Instant::now() + RELEASE_INTERVAL;
+                user.start(Command::Control(Control::Release));
+            }
             if world.scenario.has_only_services() && !world.oracle.is_cancel_acknowledged() {
                 user.start(Command::Cancel);
             }

@@ -34,8 +34,8 @@ use crate::platform::transport;
 use crate::process::Process;
 use crate::scenario::{Command, MachineId};
 use crate::sync::lock;
-use crate::workload;
 use crate::world::{Role, World};
+use crate::{controls, workload};
 
 pub(crate) struct User {
     world: Arc<World>,
@@ -57,11 +57,13 @@ impl User {
 
     /// Starts a command, unless the local machine is off or the same request is still in progress.
     pub(crate) fn start(self: &Arc<Self>, command: Command) -> Option<Arc<Process>> {
-        let is_request = matches!(command, Command::Cancel | Command::Update);
+        let is_request = matches!(command, Command::Cancel | Command::Update | Command::Control(_));
         if !self.world.is_up(MachineId::LOCAL) || (is_request && self.is_running(|other| other == command)) {
             return None;
         }
-        let name = format!("{command:?}").split(' ').next().unwrap_or_default().to_owned();
+        let name =
+            format!("{command:?}").replace("Control(", "").replace("Hold(Cancel", "CancelTask").replace("Hold(", "");
+        let name = name.split([' ', '(', ')']).next().unwrap_or_default().to_owned();
         let process = self.world.new_process(MachineId::LOCAL, &name, Role::User(command));
         let (user, store) = (Arc::clone(self), self.store().with_system(Arc::clone(&process) as _));
         process.start(async move {
@@ -84,7 +86,9 @@ impl User {
 
     /// Submits, resumes or attaches to the batch if no process is working on it.
     pub(crate) fn keep_going(self: &Arc<Self>) {
-        if !self.is_running(|command| !matches!(command, Command::Status | Command::Cancel | Command::Update)) {
+        if !self.is_running(|command| {
+            !matches!(command, Command::Status | Command::Cancel | Command::Update | Command::Control(_))
+        }) {
             self.start(match self.batch() {
                 None => Command::Run,
                 Some(batch) if Detached::of(&batch.path).is_some() => Command::Attach,
@@ -149,6 +153,9 @@ impl User {
             (Command::Status, Some(batch)) => self.status(&batch).await,
             (Command::Cancel, Some(batch)) => self.cancel(&batch).await,
             (Command::Update, Some(batch)) => self.update(&batch).await,
+            (Command::Control(control), Some(batch)) => {
+                controls::send(&self.world, &self.client(&batch), control).await
+            }
         };
         // The other commands are refused when they race with another process, or with the end of the batch.
         let must_succeed = matches!(command, Command::Run | Command::Status | Command::Cancel);

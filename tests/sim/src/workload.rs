@@ -49,15 +49,16 @@ pub(crate) fn batch(scenario: &Scenario, directory: &Path) -> io::Result<Batch> 
     })
 }
 
-fn cluster(scenario: &Scenario) -> Cluster {
-    let host = |machine: MachineId| {
-        let reach = match machine {
-            MachineId::LOCAL => Reach::Local,
-            // The leader restarts daemons only on ssh hosts. The simulation's transport ignores the destination.
-            _ => Reach::Ssh { destination: String::new(), user: None, port: None },
-        };
-        Host { slots: Slots::Exactly(scenario.slots[machine.0]), ..Host::new(machine.name(), reach) }
+pub(crate) fn host(scenario: &Scenario, machine: MachineId) -> Host {
+    let reach = match machine {
+        MachineId::LOCAL => Reach::Local,
+        // The leader restarts daemons only on ssh hosts. The simulation's transport ignores the destination.
+        _ => Reach::Ssh { destination: String::new(), user: None, port: None },
     };
+    Host { slots: Slots::Exactly(scenario.slots[machine.0]), ..Host::new(machine.name(), reach) }
+}
+
+fn cluster(scenario: &Scenario) -> Cluster {
     let scheduler = Scheduler {
         tick: Duration::from_millis(500),
         heartbeat: Duration::from_secs(1),
@@ -70,7 +71,9 @@ fn cluster(scenario: &Scenario) -> Cluster {
         ..Scheduler::default()
     };
     scheduler.check().expect("the simulated settings are consistent");
-    let hosts = scenario.machines().filter(|machine| scenario.slots[machine.0] > 0).map(host).collect();
+    let machines =
+        scenario.machines().filter(|machine| scenario.slots[machine.0] > 0 && scenario.spare != Some(*machine));
+    let hosts = machines.map(|machine| host(scenario, machine)).collect();
     let mut cluster = Cluster { hosts, scheduler, ..Cluster::default() };
     cluster.ssh.start_timeout = Duration::from_secs(4);
     cluster

@@ -2,6 +2,8 @@
 
 use std::process::Command;
 
+const CONTROLS: [&str; 6] = ["Pause: ok", "Drain: ok", "CancelTask: ok", "Slots: ok", "AddHost: ok", "Retry: ok"];
+
 /// Returns the output of a run without violations.
 fn simulate(arguments: &[&str]) -> String {
     let output = Command::new(env!("CARGO_BIN_EXE_simulate")).args(arguments).output().unwrap();
@@ -13,7 +15,10 @@ fn simulate(arguments: &[&str]) -> String {
 #[test]
 fn the_first_seeds_break_no_rule_and_cover_every_recovery_path() {
     let summary = simulate(&["0", "200"]);
-    for event in ["manager: resumed", "manager: handed over", "manager: failed over", "Cancel: ok", "Update: ok"] {
+    for event in ["manager: resumed", "manager: handed over", "manager: failed over", "Cancel: ok", "Update: ok"]
+        .into_iter()
+        .chain(CONTROLS)
+    {
         assert!(summary.contains(event), "no seed covers '{event}':\n{summary}");
     }
 }

@@ -127,6 +127,11 @@ impl Oracle {
         {
             return Err((Rule::Cancel, format!("a cancel was acknowledged {:?} ago", cancelled.elapsed())));
         }
+        if let Some(hold) =
+            history.violated_hold(start, history.machine_of(start)).filter(|_| job.kind != JobKind::Service)
+        {
+            return Err((Rule::Control, format!("{hold:?} was acknowledged")));
+        }
         let has_succeeded = |task| history.executions_of(task).any(|it| it.exit == Some(Exit::Success));
         if let Some(after) = job.after.filter(|after| self.scenario.jobs[*after].kind != JobKind::Service)
             && let Some(missing) = self.tasks_of(after).find(|task| !has_succeeded(*task))
@@ -134,13 +139,16 @@ impl Oracle {
             return Err((Rule::Dependency, format!("task {missing} has not succeeded")));
         }
         let may_overlap = job.kind == JobKind::Idempotent || (job.kind == JobKind::Service && job.tasks.len() > 1);
-        if !may_overlap && let Some(running) = history.executions_of(start.task).find(|it| it.exit.is_none()) {
+        if !may_overlap
+            && let Some(running) =
+                history.executions_of(start.task).find(|it| it.exit.is_none() && !history.is_disowned(it))
+        {
             return Err((Rule::Overlap, format!("attempt {} is still running", running.start.attempt)));
         }
         let mut unexcused = history.executions_of(start.task).filter(|earlier| !history.is_excused(earlier));
         let needless = match job.kind {
             JobKind::SideEffects => {
-                let mut retries = 0..job.retries;
+                let mut retries = 0..job.retries + history.controls.retries * (job.retries + 1);
                 // Resuming gives a task that an interruption has cancelled all of its retries again.
                 let is_reset = |epoch| history.interruptions.iter().any(|interruption| epoch <= interruption.epoch);
                 unexcused.find(|Execution { start, exit, .. }| {
@@ -152,8 +160,11 @@ impl Oracle {
             JobKind::Service if may_overlap && history.disturbed_until.is_some() => None,
             JobKind::Service => {
                 let last = history.executions_of(start.task).last();
-                // A detach moves replicas off the hosts that it leaves out, by stopping them gracefully.
-                let is_moved = |last: &Execution| history.is_detach_requested && last.exit == Some(Exit::Success);
+                // A detach moves replicas off the hosts that it leaves out, and so does a drain, by stopping them gracefully.
+                let is_moved = |last: &Execution| {
+                    let is_drained = history.controls.may_be_drained(history.machine_of(&last.start));
+                    (history.is_detach_requested || is_drained) && last.exit == Some(Exit::Success)
+                };
                 last.filter(|last| last.start.version == start.version && !history.is_excused(last) && !is_moved(last))
             }
         };
@@ -214,7 +225,15 @@ impl History {
         let is_interrupted = self.interruptions.iter().any(|interruption| {
             start.attempt.epoch <= interruption.epoch && acknowledged.is_none_or(|at| at >= interruption.since)
         });
-        (has_failed && acknowledged.is_none()) || is_interrupted
+        (has_failed && acknowledged.is_none()) || is_interrupted || self.is_disowned(execution)
+    }
+
+    fn is_disowned(&self, Execution { start, .. }: &Execution) -> bool {
+        self.controls.is_wrongly_declared_dead(self.machine_of(start), start.agent.0)
+    }
+
+    fn machine_of(&self, start: &Start) -> MachineId {
+        self.agents[start.agent.0].machine
     }
 
     fn is_cancel_overdue(&self) -> bool {

@@ -1,5 +1,6 @@
 //! Checks the guarantees from the outside. The oracle sees what agents run and what the user is told, never Titan's state.
 
+mod controls;
 mod executions;
 mod results;
 
@@ -51,6 +52,7 @@ struct History {
     /// Updates that were never acknowledged, and so may take effect at any time.
     pending_versions: BTreeSet<u32>,
     acknowledged_version: u32,
+    controls: controls::Controls,
 }
 
 /// The foreground process stopped its tasks, because of Ctrl-C or a full local disk.

@@ -47,7 +47,16 @@ impl Oracle {
         if job.kind == JobKind::Service && report.state != Lifecycle::Failed {
             return Ok(());
         }
-        if let Some(earlier) = history.delivered.get(&task).filter(|earlier| earlier.state != Lifecycle::Cancelled)
+        // A download also delivers the failure of a task that was retried, and then cancelled.
+        let may_be_earlier = report.state == Lifecycle::Failed && history.controls.retries > 0;
+        if history.controls.is_cancelled(task) && report.state != Lifecycle::Cancelled && !may_be_earlier {
+            return Err((Rule::Control, "its cancellation was acknowledged".to_owned()));
+        }
+        let is_retried = |earlier: &Delivered| {
+            earlier.state == Lifecycle::Failed && history.controls.retries > 0 && *earlier != report
+        };
+        if let Some(earlier) =
+            history.delivered.get(&task).filter(|it| it.state != Lifecycle::Cancelled && !is_retried(it))
             && (*earlier != report || !history.may_redeliver)
         {
             return Err((Rule::Result, format!("it was already reported as {earlier:?}")));
@@ -98,6 +107,7 @@ impl Oracle {
             for task in self.tasks_of(index) {
                 let is_kept = match (state(task), cancel_requested) {
                     (Some(Lifecycle::Completed | Lifecycle::Failed), _) => true,
+                    (Some(Lifecycle::Cancelled), _) if history.controls.may_be_cancelled(task) => true,
                     (state, None) => state.is_some() && is_blocked,
                     (_, Some(cancelled)) => !history.executions_of(task).any(|execution| {
                         execution.exit == Some(Exit::Success)

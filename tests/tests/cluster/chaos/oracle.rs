@@ -41,6 +41,14 @@ pub(super) struct Cancel {
     pub(super) completed: usize,
 }
 
+/// A period from an acknowledged pause, or drain of a host, until the request that ended it.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Hold {
+    pub(super) host: Option<&'static str>,
+    pub(super) from: Duration,
+    pub(super) until: Duration,
+}
+
 /// Everything that is known about a finished run.
 #[derive(Clone, Debug, Default)]
 pub(super) struct History {
@@ -50,6 +58,9 @@ pub(super) struct History {
     pub(super) records: Vec<Record>,
     pub(super) outages: Vec<Outage>,
     pub(super) cancel: Option<Cancel>,
+    pub(super) holds: Vec<Hold>,
+    /// A task that was cancelled before it could end.
+    pub(super) cancelled_task: Option<usize>,
     /// The final state of the batch, according to titan.
     pub(super) state: String,
     /// The tasks that titan calls COMPLETED.
@@ -67,6 +78,8 @@ pub(super) enum Violation {
     Overlapped(usize),
     Repeated(usize),
     StartedAfterCancel(usize),
+    StartedDuringHold(usize),
+    CompletedAfterCancel(usize),
     /// Fewer results were downloaded than `titan cancel` reported.
     ResultsLostAfterCancel,
     ProcessRemains(String),
@@ -75,7 +88,12 @@ pub(super) enum Violation {
 /// Returns every violation of a guarantee.
 pub(super) fn check(history: &History) -> Vec<Violation> {
     let mut violations = Vec::new();
-    if history.state != if history.cancel.is_some() { "CANCELLED" } else { "COMPLETED" } {
+    let expected = match (history.cancel, history.cancelled_task) {
+        (Some(_), _) => "CANCELLED",
+        (None, Some(_)) => "FAILED",
+        (None, None) => "COMPLETED",
+    };
+    if history.state != expected {
         violations.push(Violation::WrongState(history.state.clone()));
     }
     for task in 1..=history.tasks {
@@ -85,11 +103,20 @@ pub(super) fn check(history: &History) -> Vec<Violation> {
     if let Some(cancel) = history.cancel {
         violations.extend(check_cancel(history, cancel));
     }
+    for Hold { host, from, until } in &history.holds {
+        let held = history
+            .starts_after(*from)
+            .filter(|start| start.time < *until && host.is_none_or(|host| start.host == host));
+        violations.extend(held.map(|start| Violation::StartedDuringHold(start.task)));
+    }
     violations.extend(history.remaining_processes.iter().cloned().map(Violation::ProcessRemains));
     violations
 }
 
 fn check_result(history: &History, task: usize) -> Option<Violation> {
+    if history.cancelled_task == Some(task) {
+        return history.completed.contains(&task).then_some(Violation::CompletedAfterCancel(task));
+    }
     if history.cancel.is_some() && !history.completed.contains(&task) {
         return None;
     }
@@ -121,13 +148,19 @@ fn check_attempts(history: &History, task: usize) -> Option<Violation> {
 }
 
 fn check_cancel(history: &History, cancel: Cancel) -> Vec<Violation> {
-    let was_unreachable = |record: &Record| {
-        let covers = |outage: &Outage| outage.from <= record.time && record.time <= outage.until + RECONNECT_DELAY;
-        history.outages.iter().any(|outage| outage.host == record.host && covers(outage))
-    };
-    let late = history.records.iter().filter(|record| record.is_start && record.time > cancel.time + CANCEL_DELAY);
-    let late = late.filter(|record| !was_unreachable(record)).map(|record| Violation::StartedAfterCancel(record.task));
+    let late = history.starts_after(cancel.time).map(|record| Violation::StartedAfterCancel(record.task));
     late.chain((history.printed.len() < cancel.completed).then_some(Violation::ResultsLostAfterCancel)).collect()
+}
+
+impl History {
+    /// Returns the starts on hosts that must have heard of a request that was acknowledged at that time.
+    fn starts_after(&self, time: Duration) -> impl Iterator<Item = &Record> {
+        let was_unreachable = |record: &Record| {
+            let covers = |outage: &Outage| outage.from <= record.time && record.time <= outage.until + RECONNECT_DELAY;
+            self.outages.iter().any(|outage| outage.host == record.host && covers(outage))
+        };
+        self.records.iter().filter(move |it| it.is_start && it.time > time + CANCEL_DELAY && !was_unreachable(it))
+    }
 }
 
 impl Outage {
@@ -231,6 +264,23 @@ mod tests {
         let late = cancelled("start 1 a 7 1, end 1 a 7 2, start 2 a 8 9");
         assert_eq!(check(&late), [Violation::StartedAfterCancel(2)]);
         assert_eq!(check(&with_outage(&late, "a", Fault::Cut, [4, 10])), []);
+    }
+
+    #[test]
+    fn a_hold_forbids_starts_on_its_hosts_while_it_lasts() {
+        for (host, until, is_violated) in
+            [(None, 9, true), (Some("a"), 9, true), (Some("b"), 9, false), (None, 4, false)]
+        {
+            let holds = vec![Hold { host, from: Duration::from_secs(1), until: Duration::from_secs(until) }];
+            let violations = check(&History { holds, ..history("start 1 a 7 5, end 1 a 7 6") });
+            assert_eq!(violations, Vec::from_iter(is_violated.then_some(Violation::StartedDuringHold(1))));
+        }
+    }
+
+    #[test]
+    fn a_cancelled_task_must_not_complete() {
+        let history = History { cancelled_task: Some(1), state: "FAILED".to_owned(), ..history("start 1 a 7 1") };
+        assert_eq!(check(&history), [Violation::CompletedAfterCancel(1)]);
     }
 
     #[test]

@@ -12,7 +12,7 @@ use titan_tests::scene::{ClusterText, KILLED_CLEAN_SPAN, Scene};
 
 use super::agent_cache::AgentCache;
 use super::faults::Faults;
-use super::oracle::{self, Cancel, History, LEASE};
+use super::oracle::{self, Cancel, History, Hold, LEASE};
 use super::schedule::{Action, Disks, Fault, MANAGERS, Schedule, Target, WORKER};
 use super::tasks;
 use super::user::User;
@@ -85,6 +85,8 @@ struct Runner<'scope, 'env, 'user, 'scene> {
     /// True if a rebooted host is waiting for `titan attach` to restart its daemon.
     needs_attach: bool,
     cancel: Option<Cancel>,
+    holds: Vec<Hold>,
+    cancelled_task: Option<usize>,
 }
 
 impl<'scope, 'env, 'user, 'scene> Runner<'scope, 'env, 'user, 'scene> {
@@ -94,7 +96,17 @@ impl<'scope, 'env, 'user, 'scene> Runner<'scope, 'env, 'user, 'scene> {
         user: &'user mut User<'scene>,
         faults: Faults<'scope, 'env>,
     ) -> Self {
-        Self { scene, schedule, user, faults, leader: MANAGERS[0], needs_attach: false, cancel: None }
+        Self {
+            scene,
+            schedule,
+            user,
+            faults,
+            leader: MANAGERS[0],
+            needs_attach: false,
+            cancel: None,
+            holds: Vec::new(),
+            cancelled_task: None,
+        }
     }
 
     /// Starts the batch, performs all steps, and waits until all faults are healed.
@@ -120,6 +132,9 @@ impl<'scope, 'env, 'user, 'scene> Runner<'scope, 'env, 'user, 'scene> {
         let (script, managers) = (tasks::script(&self.schedule.task_durations), MANAGERS.join(","));
         let values: Vec<String> = (1..=self.schedule.tasks()).map(|value| value.to_string()).collect();
         let mut arguments = vec!["map", "--cluster", cluster.to_str().unwrap(), "-j1"];
+        if self.schedule.adds_worker() {
+            arguments.extend(["--hosts", &managers]);
+        }
         if self.schedule.starts_detached {
             arguments.extend(["--detach", "--managers", &managers]);
         }
@@ -175,6 +190,14 @@ impl<'scope, 'env, 'user, 'scene> Runner<'scope, 'env, 'user, 'scene> {
             Action::Attach(duration) => self.user.attach_for(duration),
             Action::Query(arguments) => self.user.start_query(arguments),
             Action::Cancel => self.cancel(),
+            Action::Hold(host, duration) => self.hold(host, duration),
+            Action::Slots(host, slots) => self.control(&["host", "slots", "map", host, &slots.to_string()], None),
+            Action::CancelTask => {
+                let task = self.schedule.tasks() - 1;
+                self.control(&["cancel", "map", &task.to_string()], Some("has already finished"));
+                self.cancelled_task = Some(task);
+            }
+            Action::AddHost => self.control(&["host", "add", "map", WORKER], Some("is already a host")),
         }
     }
 
@@ -202,6 +225,45 @@ impl<'scope, 'env, 'user, 'scene> Runner<'scope, 'env, 'user, 'scene> {
         self.cancel = Some(Cancel { time, completed });
     }
 
+    /// Changes the batch. That must succeed once nothing else is going on, or be refused as a repetition.
+    fn control(&mut self, arguments: &[&str], repeated: Option<&str>) {
+        if self.user.run(arguments).code == 0 {
+            return;
+        }
+        self.faults.wait_until_healed();
+        self.user.wait_for_detach(DISTURBED_DETACH_TIMEOUT);
+        self.poll();
+        if self.user.is_detached() {
+            self.user.reattach();
+        }
+        wait_until(PATIENCE, "the batch has a manager", || {
+            self.poll();
+            let status = self.scene.status();
+            status["leader"].is_string() || status["pid"].is_number()
+        });
+        let outcome = self.user.run(arguments);
+        if !repeated.is_some_and(|refusal| outcome.stderr.contains(refusal)) {
+            outcome.expect(0);
+        }
+    }
+
+    /// Pauses the batch or drains a host. The duration is the subject: no task may start during it.
+    fn hold(&mut self, host: Option<&'static str>, duration: Duration) {
+        let [hold, release] = match host {
+            Some(host) => ["drain", "undrain"].map(|verb| vec!["host", verb, "map", host]),
+            None => ["pause", "unpause"].map(|verb| vec![verb, "map"]),
+        };
+        self.control(&hold, None);
+        let from = tasks::now();
+        // Running tasks end late in the hold, which frees their slots.
+        thread::sleep(duration);
+        let started = tasks::records(&self.scene.rig).iter().map(|record| record.task).max().unwrap_or(0);
+        tasks::set_limit(&self.scene.rig, started.min(self.schedule.tasks() - 2));
+        thread::sleep(duration / 2);
+        self.holds.push(Hold { host, from, until: tasks::now() });
+        self.control(&release, None);
+    }
+
     fn find(&mut self, target: Target) -> &'env Host {
         // During a fault, status may block until the fault is over, and then faults would never overlap.
         if target != Target::Worker && self.user.is_detached() && self.faults.are_healed() {
@@ -224,7 +286,8 @@ impl<'scope, 'env, 'user, 'scene> Runner<'scope, 'env, 'user, 'scene> {
     fn finish(mut self) -> History {
         tasks::set_limit(&self.scene.rig, self.schedule.tasks());
         let code = self.user.finish(self.cancel.is_some());
-        assert!(self.cancel.is_some() || code == Some(0), "the batch finished with exit code {code:?}");
+        let expected = i32::from(self.cancelled_task.is_some());
+        assert!(self.cancel.is_some() || code == Some(expected), "the batch finished with exit code {code:?}");
         let remaining_processes = self.remaining_processes();
         let rows = self.user.run(&["export", "--json", "map"]).expect(0).json();
         let completed = rows.iter().filter(|row| row["state"] == "COMPLETED");
@@ -234,6 +297,8 @@ impl<'scope, 'env, 'user, 'scene> Runner<'scope, 'env, 'user, 'scene> {
             records: tasks::records(&self.scene.rig),
             outages: self.faults.wait_until_healed().to_vec(),
             cancel: self.cancel,
+            holds: self.holds,
+            cancelled_task: self.cancelled_task,
             state: self.scene.status()["state"].as_str().unwrap_or_default().to_owned(),
             completed,
             printed: self.user.printed.clone(),

@@ -50,6 +50,13 @@ pub(super) enum Action {
     Attach(Duration),
     /// Runs a command that changes nothing.
     Query(&'static [&'static str]),
+    /// Pauses the batch, or drains a host, for that time.
+    Hold(Option<&'static str>, Duration),
+    Slots(&'static str, u32),
+    /// Cancels the task before the last one, which cannot have ended yet.
+    CancelTask,
+    /// Adds the worker, which the batch was started without.
+    AddHost,
     Cancel,
 }
 
@@ -81,6 +88,9 @@ impl Schedule {
         for _ in 0..random.between(3, 5) {
             actions.push(if random.chance(60) { fault(random, disks) } else { observation(random) });
         }
+        for control in controls(&mut Random::new(!seed)) {
+            actions.insert(random.between(0, actions.len() as u64) as usize, control);
+        }
         if random.chance(20) {
             actions.push(Action::Cancel);
         }
@@ -92,6 +102,10 @@ impl Schedule {
         };
         let steps = actions.into_iter().enumerate().map(step).collect();
         Self { task_durations, starts_detached, disks, steps }
+    }
+
+    pub(super) fn adds_worker(&self) -> bool {
+        self.steps.iter().any(|step| matches!(step.action, Action::AddHost))
     }
 
     pub(super) fn tasks(&self) -> usize {
@@ -133,6 +147,14 @@ fn fault(random: &mut Random, disks: Disks) -> Action {
         _ => millis(random, 100, 1_500),
     };
     Action::Inject(fault, target, duration)
+}
+
+fn controls(random: &mut Random) -> Vec<Action> {
+    let (host, duration) = (random.pick(&MANAGERS), millis(random, 1_500, 3_000));
+    let slots = Action::Slots(random.pick(&MANAGERS), random.pick(&[2, 3]));
+    let all =
+        [Action::Hold(None, duration), Action::Hold(Some(host), duration), slots, Action::CancelTask, Action::AddHost];
+    all.into_iter().filter(|_| random.chance(40)).collect()
 }
 
 fn observation(random: &mut Random) -> Action {

@@ -12,6 +12,7 @@ mod files;
 mod harness;
 mod homes;
 mod hosts;
+mod live_control;
 mod locale;
 mod login_node;
 mod logins;

@@ -1,0 +1,54 @@
+//! The user's changes to a running batch.
+
+use std::collections::BTreeSet;
+
+use titan_config::Error;
+use titan_control::client::{Client, Delivery};
+use titan_engine::request::Action;
+
+use crate::scenario::{Control, Hold};
+use crate::workload;
+use crate::world::World;
+
+/// Returns a word for the result.
+pub(crate) async fn send(world: &World, client: &Client, control: Control) -> Result<&'static str, Error> {
+    let World { oracle, scenario, .. } = world;
+    let request = async |action: Action| client.request(&action.into(), &BTreeSet::new()).await;
+    let delivery = match control {
+        Control::Hold(hold) => {
+            oracle.hold_requested(hold);
+            let delivery = request(match hold {
+                Hold::Pause => Action::Pause,
+                Hold::Drain(machine) => Action::Drain(vec![machine.name()]),
+                Hold::Cancel(task) => Action::CancelTasks(vec![format!("job{}:{}", task.job.0, task.index + 1)]),
+            });
+            delivery.await.inspect(|delivery| {
+                if *delivery == Delivery::Committed {
+                    oracle.hold_acknowledged(hold);
+                }
+            })?
+        }
+        Control::Release => {
+            let Some(drained) = oracle.release_requested() else { return Ok("not needed") };
+            for machine in drained {
+                // The spare host may not have been added.
+                let _ = request(Action::Undrain(vec![machine.name()])).await;
+            }
+            request(Action::Unpause).await?
+        }
+        Control::Retry => {
+            oracle.retry_requested();
+            request(Action::Retry(Vec::new())).await?
+        }
+        Control::Slots(machine, slots) => request(Action::Slots { hosts: vec![machine.name()], slots }).await?,
+        Control::AddHost(machine) => client.add_host(&workload::host(scenario, machine), None).await?,
+        Control::Down => {
+            let Some(machine) = scenario.machines().find(|machine| !world.is_up(*machine)) else {
+                return Ok("not needed");
+            };
+            oracle.down_requested(machine);
+            request(Action::Down(vec![machine.name()])).await?
+        }
+    };
+    Ok(if delivery == Delivery::Committed { "ok" } else { "no manager" })
+}
