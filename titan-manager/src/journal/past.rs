@@ -1,7 +1,8 @@
 //! State of a batch, rebuilt from its journal: the progress of each task, and what remains to be reported.
 
+mod mark;
+
 use std::collections::{BTreeMap, BTreeSet};
-use std::hash::{DefaultHasher, Hash, Hasher};
 
 use titan_proto::files::BlobId;
 use titan_proto::id::{AttemptId, Epoch, JobId, TaskId};
@@ -13,6 +14,7 @@ use crate::effect::{End, Kept, Record, TaskEnd, Verdict};
 use crate::event::HostId;
 use crate::manager::Counts;
 use crate::task::Lifecycle;
+pub use mark::ValuesMark;
 
 /// First of the exit codes that say which signal has ended titan.
 const SIGNAL: u8 = 128;
@@ -132,19 +134,6 @@ pub(crate) struct PastTaskEnd {
     pub(crate) is_told: bool,
     /// The attempt whose result was kept before the task ended.
     kept: Option<Kept>,
-}
-
-/// Hash that tells values from others. It holds only as long as this program runs.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct ValuesMark(u64);
-
-impl ValuesMark {
-    /// Makes the mark of these values.
-    pub fn of(values: &[Vec<u8>]) -> Self {
-        let mut hasher = DefaultHasher::new();
-        values.hash(&mut hasher);
-        Self(hasher.finish())
-    }
 }
 
 /// Number of a batch's tasks in each final state. None of them is SCHEDULED or RUNNING.
