@@ -21,6 +21,7 @@ pub(crate) fn memberships<const N: usize>(batch: &str) -> [Membership; N] {
 fn issued_by<const N: usize>(authority: &Authority, batch: &str) -> [Membership; N] {
     let identities: [Identity; N] = std::array::from_fn(|index| authority.issue(index as NodeId + 1).unwrap());
     let nodes = (1..).zip(&identities).map(|(id, identity)| Node {
+        own_authority: None,
         host: format!("host{id}"),
         daemon: format!("daemon{id}"),
         addresses: Vec::new(),
@@ -83,6 +84,16 @@ async fn a_certificate_of_another_authority_is_refused() {
     let outsider = tls(Membership { authority: first.authority.clone(), ..other_second });
     assert_eq!(exchange(&outsider, &tls(first)).await, (None, None));
     assert_eq!(exchange(&outsider, &tls(other_first)).await, (None, None));
+}
+
+#[tokio::test]
+async fn an_added_daemon_is_accepted_only_by_those_that_know_its_authority() {
+    let ([first], [_, other]) = (memberships("k3f9"), memberships("k3f9"));
+    let node = Node { own_authority: Some(other.authority.clone()), ..other.nodes[1].clone() };
+    let informed = Membership { nodes: vec![first.nodes[0].clone(), node], ..first.clone() };
+    let added = tls(Membership { id: 2, key: other.key, ..informed.clone() });
+    assert_eq!(exchange(&added, &tls(informed)).await, (Some(MESSAGE), Some(2)));
+    assert_eq!(exchange(&added, &tls(first)).await, (None, None));
 }
 
 #[tokio::test]

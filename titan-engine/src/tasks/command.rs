@@ -132,6 +132,12 @@ impl JobTasks for CommandTasks {
         }
     }
 
+    fn reopen(&self, index: u32, values: Vec<Vec<u8>>) {
+        if let TaskValues::Table(table) = &self.values {
+            table.put_back(index, values);
+        }
+    }
+
     fn part(&self, index: u32) -> Part {
         self.stop_waiting(index);
         let (filled, number) = (self.filled(index), self.number(index));
