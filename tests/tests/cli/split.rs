@@ -79,6 +79,20 @@ fn a_failed_chunk_of_a_pipe_is_retried_with_the_same_input() {
 }
 
 #[test]
+fn a_failed_chunk_can_be_retried_while_the_pipe_is_open() {
+    let desk = Desk::new();
+    let (reader, mut writer) = pipe().unwrap();
+    writer.write_all(b"1\n").unwrap();
+    let mut running = Running::start(line(&desk, "$titan map -v --pipe -N1 -s 'test -e fixed && cat'").stdin(reader));
+    wait_until(PATIENCE, "the chunk has failed", || desk.run("status --json").text().contains(r#""failed":1"#));
+    desk.write("fixed", "");
+    desk.run("retry map").expect(0);
+    running.wait_for(" on localhost: done");
+    drop(writer);
+    assert_eq!(running.wait().expect(0).text(), "1\n");
+}
+
+#[test]
 fn a_pipe_is_read_only_as_fast_as_tasks_run_and_processed_data_is_freed() {
     const MIB: u64 = 1 << 20;
     let desk = Desk::new();

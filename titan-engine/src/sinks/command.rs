@@ -150,12 +150,12 @@ impl CommandSink {
         let index = end.task.index;
         let host = end.host.map(|host| self.hosts[host.0 as usize].clone());
         let committed = self.in_place.remove(&index).unwrap_or_default();
+        // Tasks without a reason have completed, or were cancelled with the whole batch.
+        if end.reason.is_some() {
+            self.retryable.keep(index, self.tasks.logged_values(index));
+        }
         let record = &TaskRecord { end, host, asked: self.tasks.conclude(index), committed, ended: at };
         reporter.ended(record, &self.spool)?;
-        // Tasks without a reason have completed, or were cancelled with the whole batch.
-        if record.end.reason.is_some() {
-            self.retryable.keep(index, record.asked.values.clone());
-        }
         if record.end.state != Lifecycle::Cancelled {
             let noted = self.journal.write([Entry::Told { task: record.end.task }], None);
             let (&TaskEnd { task, attempt, .. }, has_files) = (&record.end, !record.committed.is_empty());

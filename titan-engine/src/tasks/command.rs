@@ -132,6 +132,10 @@ impl JobTasks for CommandTasks {
         }
     }
 
+    fn logged_values(&self, index: u32) -> Vec<Vec<u8>> {
+        self.filled(index).unwrap_or_default()
+    }
+
     fn reopen(&self, index: u32, values: Vec<Vec<u8>>) {
         if let TaskValues::Table(table) = &self.values {
             table.put_back(index, values);
