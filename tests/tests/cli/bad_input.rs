@@ -44,7 +44,7 @@ const FILES: [(&str, &str); 15] = [
     ("two words", "x"),
 ];
 
-const CASES: [&str; 76] = [
+const CASES: [&str; 78] = [
     // Arguments of map.
     "map",
     "map 'echo {} | wc' ::: 1",
@@ -93,6 +93,8 @@ const CASES: [&str; 76] = [
     "map --pipe --round-robin cat",
     "map --block 1M cat",
     "map -L2 echo ::: a",
+    "map -n2 ::: a b",
+    "map -X --joblog log --resume echo ::: a",
     "map -X echo {1} ::: a",
     "map --plus echo {uniq} ::: a",
     "map --tmux echo ::: 1",

@@ -129,6 +129,28 @@ fn a_killed_pipepart_resumes_unless_the_file_has_changed() {
 }
 
 #[test]
+fn ordered_output_stays_in_order_across_an_interruption() {
+    let desk = Desk::new();
+    desk.write("input", numbers(8));
+    let script = "test {#} != 2 || while ! test -e go; do sleep 0.02; done; cat";
+    let mut running = start(&desk, &format!("$titan map -v -k -j2 --pipepart -a input -N2 -s '{script}'"));
+    running.wait_for_times(3, " on localhost: done");
+    running.signal(Signal::TERM);
+    running.wait().expect(143);
+    assert_eq!(stdout(&desk), numbers(2));
+    desk.write("go", "");
+    start(&desk, "$titan resume").wait().expect(0);
+    assert_eq!(stdout(&desk), numbers(8));
+}
+
+#[test]
+fn one_slot_runs_the_chunks_in_order() {
+    let desk = Desk::new();
+    desk.sh("seq 200 | $titan map -j1 --pipe -N1 -s 'cat >> all'").expect(0);
+    assert_eq!(desk.text("all"), numbers(200));
+}
+
+#[test]
 fn a_file_that_changes_while_it_is_processed_fails_the_remaining_tasks() {
     let desk = Desk::new();
     desk.write("input", numbers(3));

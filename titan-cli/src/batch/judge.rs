@@ -19,7 +19,7 @@ use titan_config::text::{counted, printable};
 use titan_engine::batch::Kind;
 use titan_engine::driver::Ended;
 use titan_engine::ending::Ending;
-use titan_engine::intake::Missing;
+use titan_engine::intake::{Intake, Missing};
 use titan_engine::state::dir::Conclusion;
 use titan_engine::state::ended::BatchState;
 use titan_engine::tally::HostTally;
@@ -106,9 +106,11 @@ impl Judged {
             text.iter().for_each(|text| progress.say(text));
         }
         if let Some(reason) = ended.feed_error.as_ref().filter(|_| !is_interrupted) {
-            let Missing { problem, remedy } = missing(running).unwrap_or_else(|| {
+            let is_unsplittable = running.directory.intake().is_some_and(Intake::is_unsplittable);
+            let Missing { problem, remedy } = missing(running).filter(|_| !is_unsplittable).unwrap_or_else(|| {
                 // Nobody can mend what a pipe has given.
                 let mend = match running.directory.intake() {
+                    Some(_) if is_unsplittable => "correct the input, and pass it to a new 'titan map'".to_owned(),
                     Some(_) => "pass the remaining values to a new 'titan map'".to_owned(),
                     None => format!("fix the problem, then run: {}", to_batch(running, "resume")),
                 };

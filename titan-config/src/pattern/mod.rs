@@ -4,12 +4,14 @@
 //! - this file: a word that is parsed already.
 //! - [`language`]: the replacement strings of `titan map`: `{}`, `{.}`, `{2/}`, `{#}` …
 //! - [`edit`]: the additional ones of `--plus`.
+//! - [`packing`]: passes as many values to a task as fit.
 //! - [`shell`]: quotes a value for its place in a line of `sh`.
 
 pub mod edit;
 #[cfg(test)]
 mod fuzz;
 pub mod language;
+pub mod packing;
 pub mod shell;
 
 use std::ops::Range;
@@ -304,6 +306,14 @@ impl Pattern {
         match self.has_glob() {
             true => self.word(values, number, |_, values| escape_glob(&values.join(&b' '))).text,
             false => self.text(values, number),
+        }
+    }
+
+    /// Returns one path, or one for each value if the pattern is repeated.
+    pub fn paths(&self, values: &[Vec<u8>], number: u64) -> Vec<Vec<u8>> {
+        match self.choices().next() {
+            Some(Which::Repeated) => values.chunks(1).map(|value| self.path(value, number)).collect(),
+            _ => vec![self.path(values, number)],
         }
     }
 

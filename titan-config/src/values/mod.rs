@@ -4,14 +4,12 @@
 //! - [`combine`]: makes the values of each task from the sources.
 //! - [`lines`], `table`: read a file or a pipe, one value or one row after the other.
 //! - [`columns`], `quoted`, [`header`]: split a row into cells, and name them.
-//! - [`packing`]: passes as many values to a task as fit.
 //! - [`split`], [`records`]: divide a stream into chunks of whole records.
 
 pub mod columns;
 pub mod combine;
 pub mod header;
 pub mod lines;
-pub mod packing;
 mod quoted;
 pub mod records;
 pub mod split;

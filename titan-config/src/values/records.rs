@@ -15,6 +15,8 @@ const READ_BYTES: usize = 256 << 10;
 /// Size of the first read after a skip, where the next boundary is usually near.
 const FIRST_READ_BYTES: usize = 4 << 10;
 const MIN_READ_BYTES: usize = 64;
+/// Number of bytes at the start of a stream that are needed again when splitting resumes.
+pub const MAX_DETECTED_BYTES: usize = 64 << 10;
 const UTF8_MARK: &[u8] = b"\xef\xbb\xbf";
 
 /// How records are delimited.
@@ -30,9 +32,8 @@ pub enum Records {
     },
     /// A record ends at a line ending outside double quotes. A quote is special only at the start of a field.
     Csv {
-        /// The bytes that may separate fields.
-        #[serde(with = "as_text")]
-        separators: Vec<u8>,
+        /// `None`: detected from the first row.
+        separator: Option<u8>,
     },
 }
 
@@ -58,9 +59,8 @@ impl Records {
         Self::Delimited { end: b"\n".to_vec(), start: Vec::new() }
     }
 
-    /// Returns CSV with the given separator, or with any of the usual ones.
     pub fn csv(separator: Option<u8>) -> Self {
-        Self::Csv { separators: separator.map_or_else(|| b",;\t|".to_vec(), |separator| vec![separator]) }
+        Self::Csv { separator }
     }
 
     /// Returns how many bytes before a boundary identify it. `None` if that depends on the whole stream.
@@ -101,6 +101,21 @@ impl<R: Skip> Scanner<R> {
         Ok(&self.unscanned()[..bytes.min(self.unscanned().len())])
     }
 
+    /// Returns the usual CSV separator that the next row has most often outside quotes. A comma wins a tie.
+    pub(super) fn detect_separator(&mut self) -> io::Result<u8> {
+        let mut counts = [(b'|', 0), (b'\t', 0), (b';', 0), (b',', 0)];
+        let mut is_quoted = false;
+        for at in 0..MAX_DETECTED_BYTES {
+            match self.peek(at + 1)?.get(at) {
+                Some(b'"') => is_quoted = !is_quoted,
+                Some(_) if is_quoted => {}
+                None | Some(b'\n' | b'\r') => break,
+                Some(byte) => counts.iter_mut().filter(|(separator, _)| separator == byte).for_each(|it| it.1 += 1),
+            }
+        }
+        Ok(counts.into_iter().max_by_key(|(_, count)| *count).map_or(b',', |(separator, _)| separator))
+    }
+
     /// Moves forward to an offset, or to the end of the stream.
     pub(super) fn skip_to(&mut self, offset: u64) -> io::Result<()> {
         let buffer_end = self.buffer_offset + self.buffer.len() as u64;
@@ -118,7 +133,7 @@ impl<R: Skip> Scanner<R> {
     pub(super) fn next_boundary(&mut self, records: &Records, min_offset: u64) -> io::Result<bool> {
         match records {
             Records::Delimited { end, start } => self.next_delimiter(end, start, min_offset),
-            Records::Csv { separators } => self.next_row(separators),
+            Records::Csv { separator } => self.next_row(separator.unwrap_or(b',')),
         }
     }
 
@@ -156,7 +171,7 @@ impl<R: Skip> Scanner<R> {
         }
     }
 
-    fn next_row(&mut self, separators: &[u8]) -> io::Result<bool> {
+    fn next_row(&mut self, separator: u8) -> io::Result<bool> {
         let from = self.offset();
         if from == 0 && self.peek(1)? == &UTF8_MARK[..1] && self.peek(UTF8_MARK.len())? == UTF8_MARK {
             self.scanned += UTF8_MARK.len();
@@ -166,8 +181,8 @@ impl<R: Skip> Scanner<R> {
             let text = self.unscanned();
             let found = memchr3(b'"', b'\n', b'\r', text);
             let before = &text[..found.unwrap_or(text.len())];
-            if let Some(last) = before.iter().rfind(|byte| **byte != b' ' || separators.contains(&b' ')) {
-                is_field_start = separators.contains(last);
+            if let Some(last) = before.iter().rfind(|byte| **byte != b' ' || separator == b' ') {
+                is_field_start = *last == separator;
             }
             let Some(at) = found else {
                 self.scanned = self.buffer.len();

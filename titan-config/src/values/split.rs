@@ -99,33 +99,55 @@ impl Splitting {
 }
 
 impl Chunk {
-    /// Returns the values that stand for the chunk in a batch's log.
+    /// Returns the task's only value, which lists the bytes that it gets: `bytes 1-20,501-900`.
     pub fn to_values(&self) -> Vec<Vec<u8>> {
-        [self.header_bytes, self.body.start, self.body.end].map(|number| number.to_string().into_bytes()).into()
+        let header = if self.header_bytes > 0 { shown_range(&(0..self.header_bytes)) + "," } else { String::new() };
+        vec![format!("bytes {header}{}", shown_range(&self.body)).into_bytes()]
     }
 
     pub fn from_values(values: &[Vec<u8>]) -> Option<Self> {
-        let number = |value: &[u8]| std::str::from_utf8(value).ok()?.parse::<u64>().ok();
-        let [header_bytes, start, end] = values else { return None };
-        Some(Self { header_bytes: number(header_bytes)?, body: number(start)?..number(end)? })
+        let parse = |range: &str| {
+            let (first, last) = range.split_once('-')?;
+            Some(first.parse::<u64>().ok()?.checked_sub(1)?..last.parse().ok()?)
+        };
+        let ranges = std::str::from_utf8(values.first()?).ok()?.strip_prefix("bytes ")?;
+        let (header, body) = ranges.split_once(',').unwrap_or(("1-0", ranges));
+        Some(Self { header_bytes: parse(header)?.end, body: parse(body)? })
     }
 }
 
 /// Formats a byte range as `cut -b` does: counted from 1, and including its end.
 pub fn shown_range(range: &Range<u64>) -> String {
-    if range.is_empty() { "none".to_owned() } else { format!("{}-{}", range.start + 1, range.end) }
+    format!("{}-{}", range.start + 1, range.end)
 }
 
 impl<R: Skip> Chunks<R> {
+    /// Completes the rules. The stream must be at its start.
+    fn detect_separator(&mut self) -> io::Result<()> {
+        if let Records::Csv { separator: separator @ None } = &mut self.rules.records {
+            *separator = Some(self.scanner.detect_separator()?);
+        }
+        Ok(())
+    }
+
     fn read_header(&mut self) -> io::Result<u64> {
         let is_text = self.rules.records == Records::lines() || self.rules.records.context_bytes().is_none();
         let may_be_marked = is_text && matches!(self.scanner.peek(1)?, [0xfe | 0xff]);
         if may_be_marked && matches!(self.scanner.peek(2)?, [0xff, 0xfe] | [0xfe, 0xff]) {
             return Err(io::Error::other("UTF-16 text cannot be split; convert it with: iconv -f UTF-16 -t UTF-8"));
         }
+        self.detect_separator()?;
         match &self.rules.header {
             HeaderRule::Lines(count) => {
-                let lines = if is_text { self.rules.records.clone() } else { Records::lines() };
+                let lines = match &self.rules.records {
+                    // These records are not what ends a line.
+                    Records::Delimited { end, start }
+                        if !start.is_empty() || end.is_empty() || end.contains(&b'\n') =>
+                    {
+                        Records::lines()
+                    }
+                    records => records.clone(),
+                };
                 for _ in 0..*count {
                     if !self.scanner.next_boundary(&lines, self.scanner.offset() + 1)? {
                         break;
@@ -172,6 +194,7 @@ impl<R: Skip> Chunks<R> {
             State::After(Chunk { header_bytes, body }) => (header_bytes, body.end, false),
             State::Done => return Ok(None),
         };
+        self.detect_separator()?;
         self.scanner.skip_to(start)?;
         let end = self.find_end(start.saturating_add(self.rules.min_bytes.max(1)))?;
         // A stream with only a header has one chunk, so that the command sees the header, as it would without splitting.

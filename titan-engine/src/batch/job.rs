@@ -206,6 +206,7 @@ pub enum Target {
 /// Values that tasks are made of.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[expect(clippy::large_enum_variant, reason = "there is one per job")]
 pub enum Values {
     /// A task for each element of an array.
     Array(Array),

@@ -8,11 +8,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::files::contents::cannot;
 use crate::intake::{Framing, Intake};
+use titan_config::pattern::packing::Packing;
 use titan_config::text::printable;
 use titan_config::values::Warn;
 use titan_config::values::columns::Columns;
 use titan_config::values::combine::{Opened, Reading, Rows, Tasks, Values, combine};
-use titan_config::values::packing::Packing;
 use titan_config::values::records::Skip;
 use titan_config::values::split::{Chunk, Splitting};
 use titan_config::{Error, as_text, saved};

@@ -52,6 +52,8 @@ struct Shared {
     committed: Committed,
     /// Limits how many threads read files at once.
     readers: Semaphore,
+    /// Chunks are read one at a time, so that they reach their workers in order.
+    chunk_reader: Semaphore,
     /// Inputs shared by all tasks of a job, listed once for local agents and once for remote ones.
     shared_inputs: Mutex<BTreeMap<(JobId, bool), Arc<Listing>>>,
 }
@@ -109,6 +111,7 @@ impl Staging {
             checkpoints,
             committed,
             readers: Semaphore::new(titan_agent::machine::cores().max(1) as usize),
+            chunk_reader: Semaphore::new(1),
             shared_inputs: Mutex::default(),
         };
         Self { shared: Arc::new(shared), pending: BTreeMap::new(), staged, done }
@@ -230,7 +233,7 @@ impl Shared {
 
     async fn read_chunk(self: Arc<Self>, chunk: TaskChunk, purpose: Purpose) -> Result<Listing, String> {
         let shared = Arc::clone(&self);
-        let _permit = shared.readers.acquire().await;
+        let _permit = shared.chunk_reader.acquire().await;
         let read = spawn_blocking(move || chunk.describe(&self.root, &self.divisions, purpose));
         read.await.unwrap_or_else(|error| Err(format!("cannot read the task's chunk: {error}")))
     }

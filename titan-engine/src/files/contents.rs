@@ -136,13 +136,13 @@ impl ListingBuilder {
 
 /// Hashes a file, which must still be as it was listed.
 pub(crate) fn hash_unchanged(path: &Path, stamp: Stamp) -> Result<BlobId, String> {
-    let (blob, bytes) = digest(open(path, Some(stamp))?).map_err(|error| cannot(path, &error))?;
+    let (blob, bytes) = digest(&open(path, Some(stamp))?).map_err(|error| cannot(path, &error))?;
     if bytes == stamp.bytes { Ok(blob) } else { Err(changed(path)) }
 }
 
 /// Returns the hash of a file's present content.
 pub(crate) fn hash_of(path: &Path) -> io::Result<BlobId> {
-    digest(File::open(path)?).map(|(blob, _)| blob)
+    digest(&File::open(path)?).map(|(blob, _)| blob)
 }
 
 /// Returns the hash of a range of a file. This moves the file's position.
@@ -154,8 +154,8 @@ pub(crate) fn hash_range(mut file: &File, range: Range<u64>) -> io::Result<BlobI
 }
 
 /// Returns the hash of a file's content, and its length in bytes.
-fn digest(file: File) -> io::Result<(BlobId, u64)> {
-    digest_of(&file, file.metadata()?.len())
+fn digest(file: &File) -> io::Result<(BlobId, u64)> {
+    digest_of(file, file.metadata()?.len())
 }
 
 fn digest_of(mut file: impl Read, expected_bytes: u64) -> io::Result<(BlobId, u64)> {

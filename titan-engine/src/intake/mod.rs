@@ -293,6 +293,11 @@ impl Intake {
         }
     }
 
+    /// After an error, returns true if more input would not help, because the saved input cannot be split.
+    pub fn is_unsplittable(&self) -> bool {
+        matches!(self.0.framing, Framing::Chunks { .. }) && !matches!(self.lock().end, Some(End::Gone))
+    }
+
     /// Tells what may be missing. `resume` is the command that resumes the batch.
     pub fn missing(&self, resume: &str) -> Option<Missing> {
         let Copied { directory, file } = self.lock().kept.clone()?;

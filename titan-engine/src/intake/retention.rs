@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::ops::Range;
 
+use titan_config::values::records::MAX_DETECTED_BYTES;
 use titan_config::values::split::{Chunk, shown_range};
 
 /// Space is freed in aligned units of this size. A smaller unit could be zeroed without becoming a detectable hole.
@@ -47,7 +48,7 @@ impl Retention {
         let free_from = self.needed.range(..body.start).next_back().map_or(self.header_bytes, |(_, end)| *end);
         let free_to = self.needed.range(body.start..).next().map_or(self.split_bytes, |(start, _)| *start);
         let round_down = |offset: u64| offset - offset % UNIT_BYTES;
-        let start = free_from.next_multiple_of(UNIT_BYTES).max(round_down(body.start));
+        let start = free_from.max(MAX_DETECTED_BYTES as u64).next_multiple_of(UNIT_BYTES).max(round_down(body.start));
         start..round_down(free_to).min(body.end.next_multiple_of(UNIT_BYTES)).max(start)
     }
 

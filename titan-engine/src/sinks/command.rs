@@ -18,6 +18,7 @@ use super::conflicts::Conflicts;
 use super::record::TaskRecord;
 use super::retryable::Retryable;
 use super::{JobSink, Reporter};
+use crate::ending::signal_came;
 use crate::files::{Committed, Output};
 use crate::intake::Intake;
 use crate::reuse::Reuse;
@@ -75,6 +76,10 @@ pub(crate) struct CommandSink {
     retryable: Retryable,
     reuse: Reuse,
     intake: Option<Intake>,
+    /// True if the tasks process chunks, so that their output in order is one stream.
+    is_stream: bool,
+    /// True once an interruption has left out a chunk. The output of later ones waits for the resumed batch.
+    has_gap: bool,
 }
 
 /// A task that has ended and isn't reported yet.
@@ -132,6 +137,8 @@ impl CommandSink {
             kept,
             reuse: outlet.reuse.clone(),
             intake: outlet.directory.intake().cloned(),
+            is_stream: false,
+            has_gap: false,
         })
     }
 
@@ -148,11 +155,15 @@ impl CommandSink {
     /// Reports the end of a task, and makes room for another one.
     fn report(&mut self, Held { end, at }: Held, reporter: &mut dyn Reporter) -> io::Result<()> {
         let index = end.task.index;
+        self.has_gap |= self.is_stream && end.state == Lifecycle::Cancelled && end.reason.is_none() && signal_came();
+        if self.has_gap && end.state == Lifecycle::Completed {
+            return Ok(());
+        }
         let host = end.host.map(|host| self.hosts[host.0 as usize].clone());
         let committed = self.in_place.remove(&index).unwrap_or_default();
         // Tasks without a reason have completed, or were cancelled with the whole batch.
         if end.reason.is_some() {
-            self.retryable.keep(index, self.tasks.logged_values(index));
+            self.retryable.keep(index, self.tasks.values(index));
         }
         let record = &TaskRecord { end, host, asked: self.tasks.conclude(index), committed, ended: at };
         reporter.ended(record, &self.spool)?;
@@ -222,7 +233,9 @@ impl JobSink for CommandSink {
 
     fn ended(&mut self, end: TaskEnd, at_ms: u64, reporter: &mut dyn Reporter) -> io::Result<()> {
         let index = end.task.index;
-        if let (Some(chunk), Some(intake)) = (self.tasks.finish_chunk(index), &self.intake)
+        let chunk = self.tasks.finish_chunk(index);
+        self.is_stream = self.keeps_order && chunk.is_some();
+        if let (Some(chunk), Some(intake)) = (chunk, &self.intake)
             && end.state != Lifecycle::Cancelled
         {
             intake.release(&chunk, end.state == Lifecycle::Failed);
@@ -256,7 +269,8 @@ impl JobSink for CommandSink {
         self.tasks.values(index)
     }
 
-    fn finish(&mut self, _complete: bool, reporter: &mut dyn Reporter) -> io::Result<Option<SinkReport>> {
+    fn finish(&mut self, complete: bool, reporter: &mut dyn Reporter) -> io::Result<Option<SinkReport>> {
+        self.has_gap |= self.is_stream && (!complete || signal_came());
         for held in std::mem::take(&mut self.held).into_values() {
             self.report(held, reporter)?;
         }

@@ -17,7 +17,7 @@ use crate::files::chunk::{Position, TaskChunk};
 use crate::files::{Input, Output, TaskFiles};
 use crate::intake;
 use titan_config::pattern::shell;
-use titan_config::values::split::{Chunk, shown_range};
+use titan_config::values::split::Chunk;
 
 /// Empty stdin. It exists on every host, and tasks read it by default.
 const NOTHING: &[u8] = b"/dev/null";
@@ -110,14 +110,6 @@ impl CommandTasks {
         Ok(files)
     }
 
-    /// Returns values as people and programs see them: a chunk is shown as its byte range.
-    fn shown(&self, values: Vec<Vec<u8>>) -> Vec<Vec<u8>> {
-        match self.job.stdin.is_chunk().then(|| Chunk::from_values(&values)).flatten() {
-            Some(chunk) => vec![format!("bytes {}", shown_range(&chunk.body)).into_bytes()],
-            None => values,
-        }
-    }
-
     /// Returns the variables that differ from task to task, or all of them.
     fn env(&self, values: &[Vec<u8>], number: u64, all: bool) -> Vec<(Vec<u8>, Secret<Word>)> {
         let wanted = self.job.env.iter().filter(|variable| all || variable.value.has_holes());
@@ -130,10 +122,6 @@ impl JobTasks for CommandTasks {
         if let TaskValues::Table(table) = &self.values {
             table.set_unbounded(is_unbounded);
         }
-    }
-
-    fn logged_values(&self, index: u32) -> Vec<Vec<u8>> {
-        self.filled(index).unwrap_or_default()
     }
 
     fn reopen(&self, index: u32, values: Vec<Vec<u8>>) {
@@ -193,7 +181,7 @@ impl JobTasks for CommandTasks {
     fn values(&self, index: u32) -> Vec<Vec<u8>> {
         match &self.values {
             TaskValues::OnHost(host) => vec![host.clone().into_bytes()],
-            _ => self.shown(self.filled(index).unwrap_or_default()),
+            _ => self.filled(index).unwrap_or_default(),
         }
     }
 
@@ -212,7 +200,7 @@ impl JobTasks for CommandTasks {
             return Asked { values: self.values(index), command: self.command(index).unwrap_or_default() };
         };
         let values = table.take(index);
-        Asked { command: self.command_line(&values, index), values: self.shown(values) }
+        Asked { command: self.command_line(&values, index), values }
     }
 }
 
@@ -232,7 +220,7 @@ pub fn command_line(job: &Job, values: &[Vec<u8>], number: u64) -> Vec<u8> {
         (Stdin::FileChunk { path, .. }, Some(chunk)) => {
             [&chunk_command(path, &chunk)[..], b" | ", &shell::for_paste(&words)].concat()
         }
-        (_, Some(chunk)) => [line(), format!(" # stdin: bytes {}", shown_range(&chunk.body)).into_bytes()].concat(),
+        (_, Some(_)) => [line(), b" # stdin: ".to_vec(), values.concat()].concat(),
         (_, None) => line(),
     }
 }
@@ -256,7 +244,11 @@ pub fn files(job: &Job, values: &[Vec<u8>], number: u64, in_scratch: bool) -> Re
     for input in &job.inputs {
         match input {
             InputSpec::OfJob(other) => files.of_jobs.push(*other),
-            InputSpec::Path(path) => files.inputs.push(Input::new(&path.path(values, number), path.has_glob())?),
+            InputSpec::Path(pattern) => {
+                for path in pattern.paths(values, number) {
+                    files.inputs.push(Input::new(&path, pattern.has_glob())?);
+                }
+            }
             InputSpec::Mapped { from, to } => {
                 let to = Input::new(&to.text(values, number), false)?.text;
                 let from = Input::from_anywhere(&from.text(values, number))?;
@@ -277,7 +269,9 @@ pub fn files(job: &Job, values: &[Vec<u8>], number: u64, in_scratch: bool) -> Re
         return Err("the position of the task's chunk is unknown".to_owned());
     }
     for output in &job.outputs {
-        files.outputs.push(Output::new(&output.path(values, number), output.has_glob())?);
+        for path in output.paths(values, number) {
+            files.outputs.push(Output::new(&path, output.has_glob())?);
+        }
     }
     if files.is_synced && files.outputs.is_empty() {
         files.outputs.push(Output::everything());

@@ -74,11 +74,6 @@ pub trait JobTasks: Send + Sync {
         None
     }
 
-    /// Returns the values of a task as the log has them, for [`JobTasks::reopen`].
-    fn logged_values(&self, index: u32) -> Vec<Vec<u8>> {
-        self.values(index)
-    }
-
     /// Undoes [`JobTasks::conclude`], because the task is retried.
     fn reopen(&self, _index: u32, _values: Vec<Vec<u8>>) {}
 

@@ -24,6 +24,11 @@ pub(super) fn check(args: &MapArgs) -> Result<(), Failure> {
             Failure::hinted(exit::USAGE, format!("--results: {problem}"), "specify a new or empty directory")
         })?;
     }
+    if goes_on && (args.values.is_packed() || args.split.is_active()) {
+        let problem = "--resume cannot be used with -X, -m, --xargs, --pipe or --pipepart: a task's number does not \
+             identify its input";
+        return Err(Failure::hinted(exit::USAGE, problem, "continue the earlier batch with 'titan resume'"));
+    }
     if args.values.max_chars.is_some() && !args.values.is_packed() {
         return Err(Failure::hinted(exit::USAGE, "--max-chars requires -X, -m or --xargs", "add --xargs"));
     }

@@ -223,7 +223,8 @@ pub(super) fn check_command(
     batch: &Batch,
 ) -> Result<(), Failure> {
     let has_lines = has_sources || !args.values.arg_files.is_empty() || is_stdin_redirected();
-    let runs_values = has_lines && !args.split.is_active() && !args.values.is_packed() && !args.process.each_host;
+    let is_grouped = args.values.is_packed() || args.values.max_args.is_some();
+    let runs_values = has_lines && !args.split.is_active() && !is_grouped && !args.process.each_host;
     match (command, &args.values.script) {
         ([], Some(_)) => Ok(()),
         ([], None) if runs_values => Ok(()),

@@ -24,7 +24,7 @@ pub(super) fn of(args: &MapArgs, sources: Vec<Source>) -> Result<(Lists, Option<
     let options = &args.values;
     let reading = reading(options)?;
     check(&sources, args)?;
-    let splitting = args.split.rules(Shared {
+    let splitting = args.split.rules(&Shared {
         records_per_task: options.max_args,
         header: options.header.as_deref(),
         is_csv: options.csv,

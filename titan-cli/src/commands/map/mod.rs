@@ -73,7 +73,7 @@ pub(crate) fn run(args: &MapArgs) -> Result<u8, Failure> {
     batch.printing.tag_pattern = args.printing.tagstring.as_ref().map(|text| job::tag(text, &language)).transpose()?;
     let env = checks::variables(&args.process.env)?;
     let mut job = job::job(args, &batch, &command, &language, env, Values::Given)?;
-    lists.packing = packing::apply(options, &batch, &mut job.run)?;
+    lists.packing = packing::apply(options, &batch, &mut job)?;
     tasks = lists.packed(tasks);
     job.values = Values::Lists(lists);
     job.stdin = chunk.unwrap_or(job.stdin);

@@ -1,17 +1,25 @@
 //! `-X`, `-m` and `--xargs`: how several values are placed in a command, and how many fit.
 
+use titan_config::pattern::packing::Packing;
 use titan_config::pattern::{Pattern, Which};
-use titan_config::values::packing::Packing;
-use titan_engine::batch::{Batch, Run};
+use titan_engine::batch::{Batch, InputSpec, Job, Run};
 
 use super::args::{MAX_COMMAND_BYTES, ValueOptions};
 use crate::exit::{self, Failure};
 
 /// Adapts a command to taking many values, and returns the limits for them. `None` without these options.
-pub(super) fn apply(options: &ValueOptions, batch: &Batch, run: &mut Run) -> Result<Option<Packing>, Failure> {
+pub(super) fn apply(options: &ValueOptions, batch: &Batch, job: &mut Job) -> Result<Option<Packing>, Failure> {
     if !options.is_packed() {
         return Ok(None);
     }
+    // Each value has its own input and output files.
+    let inputs =
+        job.inputs.iter_mut().filter_map(|input| if let InputSpec::Path(path) = input { Some(path) } else { None });
+    inputs
+        .chain(&mut job.outputs)
+        .filter(|path| !path.has_position())
+        .for_each(|path| path.replace_all_with(Which::Repeated));
+    let run = &mut job.run;
     let patterns: Vec<&Pattern> = match &*run {
         Run::Command(words) => words.iter().collect(),
         Run::Shell(line) if options.context_replace && !line.has_only_whole_words() => {

@@ -71,7 +71,7 @@ impl SplitOptions {
     }
 
     /// Returns the rules for splitting, or `None` if the input is a list of values.
-    pub(super) fn rules(&self, shared: Shared<'_>) -> Result<Option<Splitting>, Failure> {
+    pub(super) fn rules(&self, shared: &Shared<'_>) -> Result<Option<Splitting>, Failure> {
         if !self.is_active() {
             if self.max_lines.is_some() {
                 return Err(usage("-L requires --pipe or --pipepart", "use -n N to pass N values to each task"));
@@ -94,7 +94,7 @@ impl SplitOptions {
             (None, block) => block.unwrap_or(DEFAULT_BLOCK_BYTES),
         };
         let multiple = u64::from(shared.records_per_task.unwrap_or(1)) * u64::from(self.max_lines.unwrap_or(1));
-        Ok(Some(Splitting { records: self.records(&shared)?, header, min_bytes, multiple }))
+        Ok(Some(Splitting { records: self.records(shared)?, header, min_bytes, multiple }))
     }
 
     fn records(&self, shared: &Shared<'_>) -> Result<Records, Failure> {

@@ -84,15 +84,23 @@ fn each_chunk_gets_the_header() {
     assert_eq!(split("h\ni\n1\n", &with("2")), ["h\ni\n1\n"]);
     assert_eq!(split("%a\n%b\n1\n2\n", &with("(%.*\n)*")), ["%a\n%b\n1\n", "%a\n%b\n2\n"]);
     assert_eq!(split("h\n", &with(":")), ["h\n"]);
+    assert_eq!(split("h\r1\r2\r", &Splitting { records: delimited("\r", ""), ..with(":") }), ["h\r1\r", "h\r2\r"]);
     assert_eq!(error_of(&b"1\n"[..], &with("#")), "the input does not start with '#'");
     assert!(HeaderRule::parse("(").is_err());
 }
 
 #[test]
 fn a_csv_row_ends_only_outside_quoted_fields() {
-    let rows = ["\u{feff}\"a\nb\",c\r\n", "12\" pipe,x\n", "1; \"say \"\"\n\"\"\"\r", "\"\",\"\n\"\n", "\n", "last"];
+    let rows = ["\u{feff}\"a\nb\",c\r\n", "12\" pipe,x\n", "1, \"say \"\"\n\"\"\"\r", "\"\",\"\n\"\n", "\n", "last"];
     assert_eq!(split(&rows.concat(), &rules(Records::csv(None), 0, 1)), rows);
     assert_eq!(split("a;\"b\nc\n", &rules(Records::csv(Some(b',')), 0, 1)), ["a;\"b\n", "c\n"]);
+}
+
+#[test]
+fn the_csv_separator_is_that_of_the_first_row() {
+    for rows in [["a,b\n", "1,x;\"y\n", "2,\"\n\"\n"], ["\"a,,\";b\n", "1,5;x,\"y\n", "2;\"\n\"\n"]] {
+        assert_eq!(split(&rows.concat(), &rules(Records::csv(None), 0, 1)), rows);
+    }
 }
 
 #[test]

@@ -5,8 +5,8 @@ use std::iter::Peekable;
 
 use serde::{Deserialize, Serialize};
 
-use super::combine::{Rows, Values};
-use crate::pattern::shell::{ShellPlace, quote};
+use super::shell::{ShellPlace, quote};
+use crate::values::combine::{Rows, Values};
 
 /// Limits for the values of one task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
