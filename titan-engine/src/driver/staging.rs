@@ -13,7 +13,7 @@ use titan_proto::command::{CHECKPOINT_ARCHIVE, CommandTask};
 use titan_proto::files::{BlobId, FileSet};
 use titan_proto::id::{AttemptId, Epoch, JobId, TaskId};
 use titan_proto::message::{Part, ToAgent};
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::task::spawn_blocking;
 
 use crate::faults::lock;
@@ -38,6 +38,8 @@ pub(crate) struct Staging {
     pending: BTreeMap<AttemptId, WorkerId>,
     staged: mpsc::UnboundedReceiver<StagedStart>,
     done: mpsc::UnboundedSender<StagedStart>,
+    /// Closes when the latest start with a chunk is staged. The next one waits for that, so that chunks start in order.
+    last_chunk: Option<oneshot::Receiver<()>>,
 }
 
 struct Shared {
@@ -52,8 +54,6 @@ struct Shared {
     committed: Committed,
     /// Limits how many threads read files at once.
     readers: Semaphore,
-    /// Chunks are read one at a time, so that they reach their workers in order.
-    chunk_reader: Semaphore,
     /// Inputs shared by all tasks of a job, listed once for local agents and once for remote ones.
     shared_inputs: Mutex<BTreeMap<(JobId, bool), Arc<Listing>>>,
 }
@@ -111,10 +111,9 @@ impl Staging {
             checkpoints,
             committed,
             readers: Semaphore::new(titan_agent::machine::cores().max(1) as usize),
-            chunk_reader: Semaphore::new(1),
             shared_inputs: Mutex::default(),
         };
-        Self { shared: Arc::new(shared), pending: BTreeMap::new(), staged, done }
+        Self { shared: Arc::new(shared), pending: BTreeMap::new(), staged, done, last_chunk: None }
     }
 
     /// Starts staging. Returns the result immediately if no files have to be read.
@@ -138,6 +137,8 @@ impl Staging {
         }
         self.pending.insert(attempt, worker);
         let (shared, done) = (Arc::clone(&self.shared), self.done.clone());
+        let (in_progress, closed) = files.chunk.is_some().then(oneshot::channel).unzip();
+        let previous = closed.and_then(|closed| self.last_chunk.replace(closed));
         tokio::spawn(async move {
             let others = shared.committed.of(&files.of_jobs);
             let inputs = files.inputs.into_iter().chain(others).collect();
@@ -156,9 +157,13 @@ impl Staging {
                     command.inputs = sets.iter().map(|(set, _)| *set).collect();
                     full(command, sets)
                 });
+            if let Some(previous) = previous {
+                let _ = previous.await;
+            }
             // Sending fails only when the batch is over.
             let identity = identity.map(|of_task| BlobId(given.chain_update(of_task.0).finalize().into()));
             let _ = done.send(staged(identity, start));
+            drop(in_progress);
         });
         None
     }
@@ -233,7 +238,7 @@ impl Shared {
 
     async fn read_chunk(self: Arc<Self>, chunk: TaskChunk, purpose: Purpose) -> Result<Listing, String> {
         let shared = Arc::clone(&self);
-        let _permit = shared.chunk_reader.acquire().await;
+        let _permit = shared.readers.acquire().await;
         let read = spawn_blocking(move || chunk.describe(&self.root, &self.divisions, purpose));
         read.await.unwrap_or_else(|error| Err(format!("cannot read the task's chunk: {error}")))
     }
