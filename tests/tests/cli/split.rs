@@ -39,6 +39,14 @@ fn chunks_in_order_are_the_input() {
 }
 
 #[test]
+fn a_file_has_ten_chunks_per_slot_by_default() {
+    let desk = Desk::new();
+    fs::File::create(desk.path("input")).unwrap().set_len(100 << 20).unwrap();
+    let chunks = |slots| desk.sh(&format!("$titan map -j{slots} --pipepart -a input --recend '' --dry-run wc")).text();
+    assert_eq!([2, 50].map(|slots| chunks(slots).lines().count()), [20, 100]);
+}
+
+#[test]
 fn each_csv_chunk_has_the_header_and_whole_rows() {
     let desk = Desk::new();
     desk.write("table.csv", HEADER.to_owned() + &rows(5));

@@ -20,16 +20,21 @@ use crate::exit::{self, Failure};
 
 /// Makes the lists of a new batch. A pipe can be read only once. If it is the only source, it is read while the batch runs, and returned here;
 /// otherwise the text of each pipe becomes a part of the lists.
-pub(super) fn of(args: &MapArgs, sources: Vec<Source>) -> Result<(Lists, Option<Intake>), Failure> {
+pub(super) fn of(args: &MapArgs, sources: Vec<Source>, slots: usize) -> Result<(Lists, Option<Intake>), Failure> {
     let options = &args.values;
     let reading = reading(options)?;
     check(&sources, args)?;
+    let file_bytes = match sources.first().map(|source| &source.kind) {
+        Some(SourceKind::File(path)) if path != "-" => fs::metadata(path).map_or(0, |metadata| metadata.len()),
+        _ => 0,
+    };
     let splitting = args.split.rules(&Shared {
         records_per_task: options.max_args,
         header: options.header.as_deref(),
         is_csv: options.csv,
         separator: options.colsep.as_ref(),
         end: reading.end.clone(),
+        bytes_per_slot: file_bytes / slots.max(1) as u64,
     })?;
     let shuffle = options.shuf.then(seed);
     let mut lists = Lists { sources, reading, shuffle, earlier: None, splitting, packing: None };

@@ -55,7 +55,8 @@ pub(crate) fn run(args: &MapArgs) -> Result<u8, Failure> {
     gnu::warn_of_shell_syntax(&command, args);
     let sources = all_sources(args, after_command)?;
     let chunk = args.split.stdin(&sources)?;
-    let (mut lists, intake) = lists::of(args, sources)?;
+    let slots = batch.cluster.hosts.iter().map(|host| host.guessed_slots() as usize).sum();
+    let (mut lists, intake) = lists::of(args, sources, slots)?;
     if let Some(intake) = intake.as_ref().filter(|_| args.printing.dry_run) {
         intake.set_dry_run();
     }
@@ -73,7 +74,7 @@ pub(crate) fn run(args: &MapArgs) -> Result<u8, Failure> {
     batch.printing.tag_pattern = args.printing.tagstring.as_ref().map(|text| job::tag(text, &language)).transpose()?;
     let env = checks::variables(&args.process.env)?;
     let mut job = job::job(args, &batch, &command, &language, env, Values::Given)?;
-    lists.packing = packing::apply(options, &batch, &mut job)?;
+    lists.packing = packing::apply(options, slots, &mut job)?;
     tasks = lists.packed(tasks);
     job.values = Values::Lists(lists);
     job.stdin = chunk.unwrap_or(job.stdin);

@@ -2,13 +2,13 @@
 
 use titan_config::pattern::packing::Packing;
 use titan_config::pattern::{Pattern, Which};
-use titan_engine::batch::{Batch, InputSpec, Job, Run};
+use titan_engine::batch::{InputSpec, Job, Run};
 
 use super::args::{MAX_COMMAND_BYTES, ValueOptions};
 use crate::exit::{self, Failure};
 
 /// Adapts a command to taking many values, and returns the limits for them. `None` without these options.
-pub(super) fn apply(options: &ValueOptions, batch: &Batch, job: &mut Job) -> Result<Option<Packing>, Failure> {
+pub(super) fn apply(options: &ValueOptions, slots: usize, job: &mut Job) -> Result<Option<Packing>, Failure> {
     if !options.is_packed() {
         return Ok(None);
     }
@@ -41,7 +41,6 @@ pub(super) fn apply(options: &ValueOptions, batch: &Batch, job: &mut Job) -> Res
         |pattern: &&&Pattern| options.context_replace && matches!(run, Run::Command(_)) && pattern.value_count() > 0;
     let text_bytes = |pattern: &&Pattern| pattern.text(&[], 1).len();
     let fixed_bytes: usize = patterns.iter().filter(|it| !repeats(it)).map(|it| text_bytes(it) + 1).sum();
-    let slots = batch.cluster.hosts.iter().map(|host| host.guessed_slots() as usize).sum();
     let packing = Packing {
         max_bytes: (options.max_chars.unwrap_or(MAX_COMMAND_BYTES) as usize).saturating_sub(fixed_bytes),
         max_rows: options.max_args.map(|count| count.max(1) as usize),

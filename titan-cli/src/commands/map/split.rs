@@ -2,6 +2,7 @@
 
 use std::ffi::OsString;
 use std::fs;
+use std::ops::RangeInclusive;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
@@ -16,7 +17,10 @@ use titan_engine::files::chunk::FileVersion;
 
 use crate::exit::{self, Failure};
 
-const DEFAULT_BLOCK_BYTES: u64 = 1 << 20;
+/// The default size of a chunk is in this range. Large ones start fewer tasks, but are repeated whole after a failure.
+const DEFAULT_BLOCK_BYTES: RangeInclusive<u64> = (1 << 20)..=(64 << 20);
+/// Default number of chunks of a file for each slot: enough to balance hosts of different speeds.
+const CHUNKS_PER_SLOT: u64 = 10;
 
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Splitting input")]
@@ -30,7 +34,8 @@ pub(crate) struct SplitOptions {
     /// Like --pipe, but split the file given with -a; this is faster and needs no temporary copy
     #[arg(long, alias = "pipe-part", group = "split")]
     pipepart: bool,
-    /// Size of a chunk, extended to the end of its last record; -N sets a number of records instead [default: 1M]
+    /// Size of a chunk, extended to the end of its last record; -N sets a number of records instead [default: 1M; with
+    /// --pipepart, up to 64M, for ten chunks per slot]
     #[arg(long, aliases = ["block-size", "blocksize"], value_name = "SIZE", requires = "split")]
     #[arg(value_parser = parse_block, allow_hyphen_values = true)]
     block: Option<u64>,
@@ -53,6 +58,8 @@ pub(super) struct Shared<'a> {
     pub(super) is_csv: bool,
     pub(super) separator: Option<&'a OsString>,
     pub(super) end: End,
+    /// Size of the input for each slot, or 0 if it is not known.
+    pub(super) bytes_per_slot: u64,
 }
 
 fn parse_block(text: &str) -> Result<u64, String> {
@@ -91,7 +98,9 @@ impl SplitOptions {
         let min_bytes = match (shared.records_per_task, self.block) {
             (Some(0), _) => return Err(usage("-N must be at least 1 when splitting input", "use -N1")),
             (Some(_), _) => 0,
-            (None, block) => block.unwrap_or(DEFAULT_BLOCK_BYTES),
+            (None, Some(block)) => block,
+            (None, None) => (shared.bytes_per_slot / CHUNKS_PER_SLOT)
+                .clamp(*DEFAULT_BLOCK_BYTES.start(), *DEFAULT_BLOCK_BYTES.end()),
         };
         let multiple = u64::from(shared.records_per_task.unwrap_or(1)) * u64::from(self.max_lines.unwrap_or(1));
         Ok(Some(Splitting { records: self.records(shared)?, header, min_bytes, multiple }))
