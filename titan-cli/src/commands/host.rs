@@ -27,7 +27,7 @@ enum HostCommand {
     Add {
         #[command(flatten)]
         target: Target,
-        /// Hosts, written as for --hosts: [SLOTS/][USER@]HOST[:PORT], or names from the cluster file
+        /// Hosts, written as for --hosts, or names from the cluster file
         #[arg(value_name = "HOST", required = true)]
         hosts: Vec<String>,
         /// Cluster file that defines the hosts [default: the batch's cluster file]
