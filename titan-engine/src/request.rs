@@ -8,6 +8,7 @@ use std::hash::{BuildHasher, RandomState};
 use serde::{Deserialize, Serialize};
 use titan_config::Error;
 use titan_config::cluster::Host;
+use titan_config::values::combine::Values;
 use titan_manager::RequestId;
 use tokio::sync::{mpsc, oneshot};
 
@@ -15,6 +16,14 @@ use crate::batch::change::Change;
 
 /// Maximum number of requests that wait for the driver.
 const MAX_QUEUED: usize = 16;
+/// Maximum sum of [`added_bytes`] in one request, which must fit into one record of the log.
+pub const MAX_REQUEST_BYTES: usize = 768 << 10;
+
+/// Returns how much of a request the values of one added task take.
+pub fn added_bytes(values: &Values) -> usize {
+    const LENGTH_BYTES: usize = size_of::<u64>();
+    LENGTH_BYTES + values.iter().map(|value| LENGTH_BYTES + value.len()).sum::<usize>()
+}
 
 /// A request to the manager. Clients repeat a request whose reply was lost, so each one must be idempotent.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -55,6 +64,8 @@ pub enum Action {
         host: Box<Host>,
         daemon: Vec<u8>,
     },
+    /// Adds one task for each item to a map.
+    AddValues(Vec<Values>),
 }
 
 /// The reason why the manager did not carry out a request.

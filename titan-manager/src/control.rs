@@ -35,7 +35,12 @@ pub enum Control {
     Undrain(Vec<HostId>),
     /// Sets the number of slots of these hosts.
     Slots(Vec<HostId>, u32),
+    /// Adds tasks with these values to the batch's only job. They are numbered once it has all of its own tasks.
+    Add(Vec<Values>),
 }
+
+/// The values of one task.
+pub type Values = Vec<Vec<u8>>;
 
 /// The lasting effect of all controls so far.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -49,6 +54,8 @@ pub struct Controls {
     /// Slots that replace the configured ones.
     pub slots: BTreeMap<HostId, u32>,
     pub(crate) cancelled: BTreeSet<TaskId>,
+    /// Added values that are not tasks yet, by request.
+    pub(crate) added: VecDeque<(RequestId, Vec<Values>)>,
     applied: VecDeque<RequestId>,
 }
 
@@ -58,7 +65,18 @@ impl Controls {
         self.applied.contains(&request)
     }
 
+    /// Returns the added values that are not tasks yet.
+    pub fn added_values(&self) -> impl Iterator<Item = &Values> {
+        self.added.iter().flat_map(|(_, values)| values)
+    }
+
+    pub(crate) fn note_appended(&mut self, request: RequestId) {
+        self.added.retain(|(other, _)| *other != request);
+    }
+
     pub(crate) fn apply(&mut self, request: RequestId, control: &Control) {
+        // An interrupted download replays its last records.
+        let is_repeated = self.has_applied(request);
         if self.applied.len() == MAX_REMEMBERED {
             self.applied.pop_front();
         }
@@ -78,6 +96,8 @@ impl Controls {
                 self.down.retain(|host| !hosts.contains(host));
             }
             Control::Slots(hosts, slots) => self.slots.extend(hosts.iter().map(|host| (*host, *slots))),
+            Control::Add(_) if is_repeated => {}
+            Control::Add(values) => self.added.push_back((request, values.clone())),
         }
     }
 }

@@ -9,7 +9,7 @@ use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::message::{ResultSummary, ToAgent};
 use titan_proto::service::Endpoint;
 
-use crate::control::{Control, RequestId};
+use crate::control::{Control, RequestId, Values};
 use crate::event::{HostId, WorkerId};
 use crate::task::Lifecycle;
 
@@ -90,6 +90,8 @@ pub enum Record {
     HostFault { host: HostId },
     /// The user has changed the batch.
     Control { request: RequestId, control: Control },
+    /// The values that this request added are the tasks from `first` on.
+    Appended { request: RequestId, first: TaskId, values: Vec<Values> },
 }
 
 impl Record {
@@ -103,7 +105,8 @@ impl Record {
             | Self::Closed { .. }
             | Self::Given { .. }
             | Self::HostFault { .. }
-            | Self::Control { .. } => None,
+            | Self::Control { .. }
+            | Self::Appended { .. } => None,
         }
     }
 }

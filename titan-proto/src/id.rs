@@ -57,6 +57,11 @@ pub struct TaskId {
 }
 
 impl TaskId {
+    /// Returns this task and the later ones of its job.
+    pub fn onwards(self) -> impl Iterator<Item = Self> {
+        (self.index..=u32::MAX).map(move |index| Self { index, ..self })
+    }
+
     /// Parses the form in which a task is displayed.
     pub fn parse(text: &str) -> Option<Self> {
         let (job, index) = text.split_once('.')?;

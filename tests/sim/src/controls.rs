@@ -42,6 +42,13 @@ pub(crate) async fn send(world: &World, client: &Client, control: Control) -> Re
         }
         Control::Slots(machine, slots) => request(Action::Slots { hosts: vec![machine.name()], slots }).await?,
         Control::AddHost(machine) => client.add_host(&workload::host(scenario, machine), None).await?,
+        Control::AddValues => {
+            let delivery = request(Action::AddValues(workload::added_values(&scenario.jobs[0]))).await?;
+            if delivery == Delivery::Committed {
+                oracle.addition_acknowledged();
+            }
+            delivery
+        }
         Control::Down => {
             let Some(machine) = scenario.machines().find(|machine| !world.is_up(*machine)) else {
                 return Ok("not needed");

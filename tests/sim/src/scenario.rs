@@ -59,6 +59,8 @@ pub(crate) struct JobPlan {
     /// The job that must finish first, or the service that must be ready.
     pub(crate) after: Option<usize>,
     pub(crate) tasks: Vec<TaskPlan>,
+    /// Number of tasks at the end of `tasks` that exist only if the user adds them.
+    pub(crate) added: usize,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -119,6 +121,7 @@ pub(crate) enum Control {
     Retry,
     Slots(MachineId, u32),
     AddHost(MachineId),
+    AddValues,
     /// Declares a host dead, if one is switched off.
     Down,
 }
@@ -209,6 +212,11 @@ impl Scenario {
             job.tasks.iter_mut().take(3).for_each(|task| task.failures = (job.retries + 1) * random.pick(&[1, 1, 2]));
             controls.extend([(); 3].map(|()| (random.millis(1_000, 9_000), Control::Retry)));
         }
+        if let Some(job) = self.jobs.first_mut().filter(|job| job.source != ValueSource::Array) {
+            job.added = random.between(1, 3) as usize;
+            let latest_ms = random.pick(&[600, 8_000, 12_000]);
+            controls.push((random.millis(1, latest_ms), Control::AddValues));
+        }
         for (at, step) in &self.schedule {
             if matches!(step, Step::Fault(Fault::PowerLoss, ..)) {
                 controls.push((*at + random.millis(1, 2_500), Control::Down));
@@ -253,7 +261,7 @@ fn service(random: &mut Random) -> JobPlan {
     let replicas = random.between(1, 3);
     let replica = |_| TaskPlan { duration: random.millis(10, 800), output_bytes: 0, writes: 0, failures: 0 };
     let tasks = (0..replicas).map(replica).collect();
-    JobPlan { kind: JobKind::Service, source: ValueSource::Array, retries: 0, after: None, tasks }
+    JobPlan { kind: JobKind::Service, source: ValueSource::Array, retries: 0, after: None, tasks, added: 0 }
 }
 
 fn jobs(random: &mut Random, slots: u32) -> Vec<JobPlan> {
@@ -274,6 +282,7 @@ fn jobs(random: &mut Random, slots: u32) -> Vec<JobPlan> {
             retries: random.pick(&[0, 1, 2]),
             after: follows.then(|| jobs.len() - 1),
             tasks,
+            added: 0,
         });
     }
     jobs
@@ -366,7 +375,7 @@ impl fmt::Display for Scenario {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { slots, lease, max_latency_ms, delays, .. } = self;
         writeln!(formatter, "  slots {slots:?}, lease {lease:?}, latency {max_latency_ms} ms, {delays:?}")?;
-        for (index, JobPlan { kind, source, retries, after, tasks }) in self.jobs.iter().enumerate() {
+        for (index, JobPlan { kind, source, retries, after, tasks, .. }) in self.jobs.iter().enumerate() {
             let tasks = tasks.len();
             writeln!(formatter, "  job {index}: {tasks} x {kind:?}, {source:?}, {retries} retries, after {after:?}")?;
         }

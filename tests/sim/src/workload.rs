@@ -105,7 +105,12 @@ pub(crate) fn jobs(scenario: &Scenario, version: u32) -> Vec<Job> {
 }
 
 fn values(plan: &JobPlan) -> Vec<Vec<u8>> {
-    (0..plan.tasks.len() as u32).map(|index| value_of(index).into_bytes()).collect()
+    (0..(plan.tasks.len() - plan.added) as u32).map(|index| value_of(index).into_bytes()).collect()
+}
+
+/// Returns the values of the tasks that the user adds.
+pub(crate) fn added_values(JobPlan { tasks, added, .. }: &JobPlan) -> Vec<Vec<Vec<u8>>> {
+    (tasks.len() - added..tasks.len()).map(|index| vec![value_of(index as u32).into_bytes()]).collect()
 }
 
 fn list(kind: SourceKind) -> Values {
@@ -119,7 +124,15 @@ fn list(kind: SourceKind) -> Values {
         links_all: false,
         filter: Filter::default(),
     };
-    Values::Lists(Lists { sources, reading, shuffle: None, earlier: None, splitting: None, packing: None })
+    Values::Lists(Lists {
+        sources,
+        reading,
+        shuffle: None,
+        earlier: None,
+        splitting: None,
+        packing: None,
+        names: Vec::new(),
+    })
 }
 
 fn service() -> Service {

@@ -166,6 +166,20 @@ fn failed_tasks_can_be_retried(mode: Mode) {
     assert_eq!(map.desk.run("logs map 3").expect(0).text().lines().last(), Some("3"));
 }
 
+fn values_can_be_added(mode: Mode) {
+    let mut map = Map::blocked(mode, 4);
+    map.desk.run("add map 5 6").expect(0).says("added 2 tasks");
+    map.replace_manager();
+    Running::start(&mut map.desk.line("seq 7 9 | $titan add map")).wait().expect(0).says("added 3 tasks");
+    wait_for_status(&map.desk, "the batch has nine tasks", |status| status["tasks"]["total"] == 9);
+    let output = map.finish(0).text();
+    assert_eq!(output, "1\n2\n3\n4\n5\n6\n7\n8\n9\n");
+    assert_each_ran_once(&map.desk, 9, &output);
+    let rows = map.desk.run("export --json map").expect(0).json();
+    assert_eq!(rows[8]["values"], serde_json::json!(["9"]));
+    assert!(map.desk.run("logs map").expect(0).text().contains("adding 3 tasks"));
+}
+
 fn the_finish_command_gets_the_summary_once(mode: Mode) {
     let mut map = Map::blocked(mode, 3);
     map.replace_manager();
@@ -204,6 +218,7 @@ in_each_mode!(
     a_paused_batch_starts_no_task,
     hosts_can_be_added_resized_and_drained,
     failed_tasks_can_be_retried,
+    values_can_be_added,
     the_finish_command_gets_the_summary_once
 );
 
@@ -212,6 +227,8 @@ fn mistakes_are_refused_with_a_hint_and_change_nothing() {
     let mut map = Map::blocked(Mode::Attached, 4);
     for (command, problem, hint) in [
         ("cancel map 1 5", "task '5' not found", "the job has 4 tasks"),
+        ("add map ::: 5 ::: 6", "the map has 1 input source, not 2", "titan add BATCH ::: VALUE"),
+        ("add map -a nowhere", "cannot read values from nowhere", "':::' before literal values"),
         ("retry map x:1", "job 'x:1' not found", "use one of these jobs"),
         ("host drain map alpha omega9", "the batch has no host", "its hosts are: alpha, beta, gamma"),
         ("host slots map gama 2", "the batch has no host 'gama'", "did you mean 'gamma'?"),

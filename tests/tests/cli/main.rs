@@ -1,5 +1,6 @@
 //! Tests of the real program on this machine, without a network.
 
+mod add;
 mod bad_input;
 mod batch;
 mod batches;

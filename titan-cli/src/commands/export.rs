@@ -89,6 +89,12 @@ impl Table {
                 self.rows.entry(kept.task).or_default().outputs.clear();
             }
             Entry::Taken { task, values } => self.rows.entry(task).or_default().values = values,
+            Entry::Manager { record: Record::Appended { first, values, .. }, .. } => {
+                first
+                    .onwards()
+                    .zip(values)
+                    .for_each(|(task, values)| self.rows.entry(task).or_default().values = values);
+            }
             Entry::Placed { task, files } => {
                 let files = files.into_iter().filter(|file| file.content != PlacedContent::Folder);
                 self.rows.entry(task).or_default().outputs.extend(files.map(|file| file.path));

@@ -113,7 +113,7 @@ fn add(target: &Target, hosts: &[String], cluster: Option<PathBuf>) -> Result<u8
     let options = HostOptions { cluster, hosts: hosts.to_vec(), jobs: choice.jobs, ..HostOptions::default() };
     for host in HostSelection::resolve(&options, &surroundings, true)?.cluster.hosts {
         let done = format!("{}: added", printable(&host.name));
-        let wording = Wording { action: "add", attempt: "add a host to", done: &done };
+        let wording = Wording { action: "add-host", attempt: "add a host to", done: &done };
         target
             .deliver(&stored, &wording, async |client| client.add_host(&host, batch.cluster.scheduler.ports).await)?;
     }

@@ -195,6 +195,7 @@ impl Recorded {
             earlier,
             splitting: None,
             packing: None,
+            names: Vec::new(),
         })
     }
 }

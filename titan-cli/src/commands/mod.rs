@@ -8,6 +8,7 @@
 //! - [`short_help`]: the options that `-h` shows.
 //! - `reference` (tests only): generates `docs/reference/cli.md`.
 
+mod add;
 pub(crate) mod agent;
 pub(crate) mod attach;
 pub(crate) mod batch;
@@ -74,6 +75,7 @@ pub(crate) enum Command {
     Fetch(fetch::FetchArgs),
     Cancel(cancel::CancelArgs),
     Retry(retry::RetryArgs),
+    Add(add::AddArgs),
     /// Stop starting new tasks in a running batch; running tasks finish
     #[command(after_help = pause::PAUSE_EXAMPLES)]
     Pause(control::Target),
@@ -165,6 +167,7 @@ impl Cli {
             Some(Command::Fetch(args)) => fetch::run(&args),
             Some(Command::Cancel(args)) => cancel::run(&args),
             Some(Command::Retry(args)) => retry::run(&args),
+            Some(Command::Add(args)) => add::run(&args),
             Some(Command::Pause(target)) => pause::pause(&target),
             Some(Command::Unpause(target)) => pause::unpause(&target),
             Some(Command::Host(args)) => host::run(&args),

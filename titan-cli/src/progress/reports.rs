@@ -12,6 +12,7 @@ pub(crate) fn describe_control(control: &Control, name: impl Fn(HostId) -> Strin
     match control {
         Control::Cancel(tasks) => format!("cancelling {}", counted(tasks.len() as u64, "task")),
         Control::Retry(tasks) => format!("retrying {}", counted(tasks.len() as u64, "failed task")),
+        Control::Add(values) => format!("adding {}", counted(values.len() as u64, "task")),
         Control::Pause => "paused; running tasks will finish".to_owned(),
         Control::Unpause => "continuing after a pause".to_owned(),
         Control::Drain(hosts) => format!("draining {}", names(hosts)),

@@ -123,11 +123,12 @@ impl Story {
         // Only these are shown with their command.
         if !story.bad.is_empty() {
             view::read(directory, |entry| {
-                if let Entry::Taken { task, values } = entry
-                    && story.bad.contains_key(&task)
-                {
-                    story.values.insert(task, values);
-                }
+                let (first, values) = match entry {
+                    Entry::Taken { task, values } => (task, vec![values]),
+                    Entry::Manager { record: Record::Appended { first, values, .. }, .. } => (first, values),
+                    _ => return,
+                };
+                story.values.extend(first.onwards().zip(values).filter(|(task, _)| story.bad.contains_key(task)));
             })?;
         }
         Ok(story)
@@ -148,7 +149,9 @@ impl Story {
             Entry::Downloaded { until, .. } => self.lives.bring(until),
             Entry::Ended { at_ms, .. } if !self.lives.is_download() => self.pass(at_ms),
             // A download records these too.
-            Entry::Manager { record: Record::Grown { .. } | Record::Closed { .. }, .. } => {}
+            Entry::Manager {
+                record: Record::Grown { .. } | Record::Closed { .. } | Record::Appended { .. }, ..
+            } => {}
             Entry::Manager { record, at_ms } => {
                 self.pass(at_ms);
                 self.add_record(record, at_ms);
@@ -217,7 +220,11 @@ impl Story {
             Record::Ended { end, summary } => {
                 self.end(end, summary.map(|summary| summary.compute_us), at_ms);
             }
-            Record::Grown { .. } | Record::Over { .. } | Record::Closed { .. } | Record::Kept(_) => {}
+            Record::Grown { .. }
+            | Record::Over { .. }
+            | Record::Closed { .. }
+            | Record::Appended { .. }
+            | Record::Kept(_) => {}
         }
     }
 

@@ -90,7 +90,7 @@ pub(super) async fn handle(daemon: &Daemon, request: Request) -> io::Result<Outc
     match request {
         Request::Cancel if is_finished => return Ok(Outcome::Responded(Ok(()))),
         _ if is_finished => return Ok(Outcome::Responded(Err(Refusal::new("the batch has finished")))),
-        Request::UpdateServices(_) if uploaded.exists() => {
+        Request::UpdateServices(_) | Request::Control { action: Action::AddValues(_), .. } if uploaded.exists() => {
             transfer::link_tree(&uploaded, &work.join(FILES_OF_OTHERS))?;
         }
         Request::Control { action: Action::AddHost { daemon: ref added, .. }, .. } => {

@@ -38,6 +38,9 @@ pub struct Lists {
     /// If set, each task gets as many values as fit on its command line.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub packing: Option<Packing>,
+    /// The column names in the headers of the sources. Added values must have the same.
+    #[serde(default, skip_serializing_if = "Vec::is_empty", with = "as_text")]
+    pub names: Vec<Vec<u8>>,
 }
 
 /// Rules of titan 0.1.0: a byte-order mark is a part of the first value, and values are cut last.

@@ -1,16 +1,21 @@
-//! Adds hosts to a running batch.
+//! Adds hosts and values to a running batch.
 
 use titan_config::Error;
 use titan_config::cluster::Host;
 use titan_config::text::printable;
+use titan_config::values::combine::Values;
 use titan_manager::journal::{AddedHost, Entry};
-use titan_manager::{Event, HostId, RequestId};
+use titan_manager::{Counts, Event, HostId, RequestId};
 
 use super::Driver;
 use super::host::HostTask;
-use crate::request::{Refusal, Response};
+use crate::request::{MAX_REQUEST_BYTES, Refusal, Response, added_bytes};
 use crate::state::journal::Recovery;
 use crate::state::lock;
+use crate::tasks::feed;
+
+/// Maximum number of unfinished tasks after an addition. Their values are all in memory.
+const MAX_UNFINISHED: u64 = 2_000_000;
 
 /// Checks that a host can run the batch, and creates its task.
 pub(crate) type NewHost<'a> = Box<dyn Fn(HostId, &Host) -> Result<HostTask, Error> + 'a>;
@@ -30,11 +35,36 @@ impl Additions<'_> {
 }
 
 impl Driver<'_> {
+    /// A handover has decided which hosts and files the next manager needs.
+    fn check_no_handover(&self) -> Response {
+        match lock::handover(self.directory.path()) {
+            Some(_) => Err(Refusal::new("the batch is being detached").with_hint("try again when it is detached")),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the values if the batch can make tasks of them.
+    pub(super) fn addable(&self, values: Vec<Values>) -> Result<Vec<Values>, Refusal> {
+        self.check_no_handover()?;
+        if !matches!(&self.sources[..], [only] if only.accepts_values()) {
+            return Err(Refusal::new("it is not a map over values"));
+        }
+        if values.iter().map(added_bytes).sum::<usize>() > MAX_REQUEST_BYTES {
+            return Err(Refusal::new("the values exceed the size of a request"));
+        }
+        let manager = &self.recorder.manager;
+        let Counts { total, completed, failed, cancelled, .. } = manager.counts();
+        let added = (manager.controls().added_values().count() + values.len()) as u64;
+        if total - completed - failed - cancelled + added > MAX_UNFINISHED || total + added > feed::MAX_TASKS.into() {
+            let refusal = Refusal::new(format!("more than {MAX_UNFINISHED} tasks would be waiting"));
+            return Err(refusal.with_hint("add them when more tasks have finished, or start another batch"));
+        }
+        Ok(values)
+    }
+
     pub(super) fn add_host(&mut self, request: RequestId, host: &Host, daemon: Vec<u8>) -> Response {
         let new_host = self.additions.new_host.as_ref().ok_or_else(|| Refusal::new("the batch is stopping"))?;
-        if lock::handover(self.directory.path()).is_some() {
-            return Err(Refusal::new("the batch is being detached").with_hint("try again when it is detached"));
-        }
+        self.check_no_handover()?;
         let is_detached = matches!(self.recorder.journal.recovery(), Recovery::AnyReplica { .. });
         if is_detached == daemon.is_empty() {
             return Err(Refusal::new("the batch has moved meanwhile").with_hint("run the command again"));

@@ -41,9 +41,13 @@ impl Driver<'_> {
                 self.append_asides(hosts.iter().map(|&host| Aside::Slots { host, slots }).collect());
                 Control::Slots(hosts, slots)
             }
+            Action::AddValues(values) => Control::Add(self.addable(values)?),
             Action::AddHost { host, daemon } => return self.add_host(request, &host, daemon),
         };
-        tracing::info!(?control, "the user has changed the batch");
+        match &control {
+            Control::Add(values) => tracing::info!(tasks = values.len(), "the user has added values"),
+            _ => tracing::info!(?control, "the user has changed the batch"),
+        }
         self.handle(Event::Control { request, control });
         Ok(())
     }

@@ -27,6 +27,9 @@ impl Driver<'_> {
             // The job stays open in the log, so that `titan resume` looks for the tasks that could not be created.
             Effect::Record(Record::Closed { .. }) if self.recorder.ended.feed_error.is_some() => {}
             effect => {
+                if let Effect::Record(Record::Appended { first, values, .. }) = &effect {
+                    self.sources[first.job.0 as usize].append(values);
+                }
                 if let Effect::Deliver(TaskEnd { task, state: Lifecycle::Completed, has_result: true, .. }) = effect {
                     self.unstored = 0;
                     if self.settings.has_checkpoints {

@@ -3,6 +3,7 @@
 //! A follower owns nothing: it has no agents, takes no requests, and can be stopped at any time.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use titan_manager::journal::{AddedHost, Aside, Entry};
 use titan_manager::{Effect, End, Event, Kept, Record, Report, TaskEnd};
@@ -14,6 +15,7 @@ use super::notification::Notification;
 use super::recorder::Recorder;
 use super::{Ended, REFRESH_INTERVAL};
 use crate::ending::Endings;
+use crate::tasks::JobTasks;
 
 /// Something that a download has received.
 #[derive(Debug)]
@@ -39,6 +41,7 @@ pub struct Cursor {
 
 pub(crate) struct Follower<'a> {
     recorder: Recorder<'a>,
+    sources: Vec<Arc<dyn JobTasks>>,
     /// When each task ended on its host, until the end is delivered.
     ended_at_ms: BTreeMap<TaskId, u64>,
     /// When the record that is being replayed was written.
@@ -48,8 +51,8 @@ pub(crate) struct Follower<'a> {
 }
 
 impl<'a> Follower<'a> {
-    pub(crate) fn new(recorder: Recorder<'a>) -> Self {
-        Self { recorder, ended_at_ms: BTreeMap::new(), record_at_ms: None, has_leader_finished: false }
+    pub(crate) fn new(recorder: Recorder<'a>, sources: Vec<Arc<dyn JobTasks>>) -> Self {
+        Self { recorder, sources, ended_at_ms: BTreeMap::new(), record_at_ms: None, has_leader_finished: false }
     }
 
     /// Runs until all results are delivered, or a signal arrives. `setup` tells the manager of hosts and jobs.
@@ -172,6 +175,9 @@ impl<'a> Follower<'a> {
     }
 
     fn apply(&mut self, effect: Effect) {
+        if let Effect::Record(Record::Appended { first, values, .. }) = &effect {
+            self.sources[first.job.0 as usize].append(values);
+        }
         let at_ms = match &effect {
             Effect::Record(Record::Kept(Kept { task, .. }) | Record::Ended { end: TaskEnd { task, .. }, .. }) => {
                 self.ended_at_ms.get(task).copied()

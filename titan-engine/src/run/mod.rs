@@ -144,7 +144,7 @@ impl<'a> Ready<'a> {
                 ready.sources.push((id, Remaining::Closed));
                 // Names that depend on the total must not differ from those of an attached run.
                 let is_known = matches!(&job.values, Values::Lists(lists) if !lists.is_read_slowly());
-                ready.total = ready.total.filter(|_| is_known).map(|total| total + u64::from(ready.past.tasks_of(id)));
+                ready.total = ready.total.filter(|_| is_known).map(|total| total + ready.past.marks(id).len() as u64);
             }
         }
         Ok(ready)
@@ -262,13 +262,18 @@ impl<'a> Ready<'a> {
             let (sink, outputs) = self.delivering_sinks(&committed, reporter)?;
             self.restore_tasks();
             let config = Config { follows: true, ..self.manager_config() };
-            let recorder =
-                Recorder::new(Manager::resumed(config, self.past), &self.hosts, self.directory, sink, observer);
+            let sources = self.jobs.iter().map(|job| job.tasks.for_driver()).collect();
+            let manager = Manager::resumed(config, self.past);
+            let recorder = Recorder::new(manager, &self.hosts, self.directory, sink, observer);
             let mut setup: Vec<Event> =
                 (0..self.hosts.len() as u32).map(|id| Event::HostStarting { host: HostId(id) }).collect();
             setup.push(Event::Submit(self.jobs.into_iter().map(|job| job.spec).collect()));
             setup.extend(self.sources.iter().map(|(job, _)| Event::Close { job: *job }));
-            Ok(commit_outputs(Follower::new(recorder).run(setup, download, endings).await, outputs, &committed))
+            Ok(commit_outputs(
+                Follower::new(recorder, sources).run(setup, download, endings).await,
+                outputs,
+                &committed,
+            ))
         })
     }
 
@@ -277,7 +282,7 @@ impl<'a> Ready<'a> {
         self.begin().await?;
         let journal = self.directory.journal();
         for (job, source) in self.sources {
-            let mut tasks = self.past.marks(job).len() as u32;
+            let mut tasks = self.past.taken(job);
             for values in source.after(self.past.marks(job)).map_err(Error::asked)? {
                 let values = values.map_err(Error::asked)?;
                 feed::check(tasks, &values).map_err(Error::asked)?;

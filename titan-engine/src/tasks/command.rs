@@ -124,6 +124,16 @@ impl JobTasks for CommandTasks {
         }
     }
 
+    fn accepts_values(&self) -> bool {
+        matches!(self.values, TaskValues::Table(_)) && !self.job.stdin.is_chunk()
+    }
+
+    fn append(&self, values: &[Vec<Vec<u8>>]) {
+        if let TaskValues::Table(table) = &self.values {
+            values.iter().for_each(|values| table.add(Some(values.clone())));
+        }
+    }
+
     fn reopen(&self, index: u32, values: Vec<Vec<u8>>) {
         if let TaskValues::Table(table) = &self.values {
             table.put_back(index, values);

@@ -17,7 +17,7 @@ use titan_config::text::cut;
 use titan_config::values::combine::Rows;
 
 /// Most tasks of a job: a task is numbered in 32 bits.
-const MAX_TASKS: u32 = u32::MAX - 1;
+pub(crate) const MAX_TASKS: u32 = u32::MAX - 1;
 /// Most bytes of all values of one task: four times the longest single argument that Linux accepts.
 const MAX_TASK_BYTES: usize = 512 << 10;
 /// Most characters of a value that an error shows.
@@ -50,7 +50,7 @@ pub(crate) enum Remaining {
 ///
 /// This is synchronous because the manager must know these tasks before any agent connects: it stops attempts of unknown tasks.
 pub(crate) fn restore(job: JobId, tasks: &CommandTasks, past: &mut Past) -> u32 {
-    let restored = past.marks(job).len() as u32;
+    let restored = past.taken(job);
     for task in (0..restored).map(|index| TaskId { job, index }) {
         table_of(tasks).add(if past.is_told(task) { None } else { past.values(task) });
     }

@@ -23,13 +23,22 @@ pub fn of_unfinished(batch: &Batch, past: &mut Past) -> Inputs {
     let made = Committed::of_past(past);
     let mut needed = Needed::new(&batch.root, &made);
     for (job, id) in batch.jobs.iter().zip((0..).map(JobId)) {
-        for task in (0..past.marks(id).len() as u32).map(|index| TaskId { job: id, index }) {
+        for task in (0..past.taken(id)).map(|index| TaskId { job: id, index }) {
             if let Some(values) = past.values(task).filter(|_| !past.is_told(task)) {
                 needed.add(job, &values, task.index);
             }
         }
+        past.controls.added_values().zip(past.taken(id)..).for_each(|(values, index)| needed.add(job, values, index));
         needed.add_array(job);
     }
+    needed.inputs
+}
+
+/// Returns the files that the tasks of added values need. `first` is the index of the first task.
+pub fn of_added(batch: &Batch, job: &Job, added: &[Vec<Vec<u8>>], first: u32) -> Inputs {
+    let made = Committed::default();
+    let mut needed = Needed::new(&batch.root, &made);
+    added.iter().zip(first..).for_each(|(values, index)| needed.add(job, values, index));
     needed.inputs
 }
 

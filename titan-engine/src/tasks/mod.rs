@@ -69,6 +69,14 @@ pub trait JobTasks: Send + Sync {
     /// Lifts or restores the limit on how far values are read ahead of the running tasks.
     fn set_unbounded(&self, _is_unbounded: bool) {}
 
+    /// Returns true if the user can add values.
+    fn accepts_values(&self) -> bool {
+        false
+    }
+
+    /// Adds tasks with these values after the existing ones.
+    fn append(&self, _values: &[Vec<Vec<u8>>]) {}
+
     /// Notes that a task has finished. Returns its chunk, if its values are one.
     fn finish_chunk(&self, _index: u32) -> Option<Chunk> {
         None

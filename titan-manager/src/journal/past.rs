@@ -1,6 +1,7 @@
 //! State of a batch, rebuilt from its journal: the progress of each task, and what remains to be reported.
 
 mod mark;
+mod values;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,12 +10,13 @@ use titan_proto::id::{AttemptId, Epoch, JobId, TaskId};
 use titan_proto::message::ResultSummary;
 
 use super::entry::{AddedHost, Aside, Boot, Entry, JobName, PlacedFile};
-use crate::control::{Control, Controls};
+use crate::control::{Control, Controls, Values};
 use crate::effect::{End, Kept, Record, TaskEnd, Verdict};
 use crate::event::HostId;
 use crate::manager::Counts;
 use crate::task::Lifecycle;
 pub use mark::ValuesMark;
+use values::Taken;
 
 /// First of the exit codes that say which signal has ended titan.
 const SIGNAL: u8 = 128;
@@ -66,11 +68,8 @@ pub struct Past {
     /// Attempts that have failed, or whose end says nothing of their tasks. Their agents may tell of them again.
     pub(crate) noted: BTreeSet<AttemptId>,
     /// Values of tasks whose end isn't told yet.
-    values: BTreeMap<TaskId, Vec<Vec<u8>>>,
-    /// The values that were taken last, for each job.
-    last_values: BTreeMap<JobId, Vec<Vec<u8>>>,
-    /// Marks of all values that the tasks of each job were made of.
-    marks: BTreeMap<JobId, Vec<ValuesMark>>,
+    values: BTreeMap<TaskId, Values>,
+    taken: BTreeMap<JobId, Taken>,
     placed: BTreeMap<TaskId, Vec<PlacedFile>>,
 }
 
@@ -184,14 +183,7 @@ impl Past {
                 self.may_have_agents = !is_first && (!has_parted || may_run);
             }
             Entry::Manager { record, .. } => self.add_record(record, is_sure),
-            Entry::Taken { task, values } => {
-                let marks = self.marks.entry(task.job).or_default();
-                // A task's values are noted in order, once.
-                marks.truncate(task.index as usize);
-                marks.push(ValuesMark::of(&values));
-                self.last_values.entry(task.job).or_default().clone_from(&values);
-                self.values.insert(task, values);
-            }
+            Entry::Taken { task, values } => self.add_taken(task, values),
             Entry::Downloaded { from, until } => self.downloaded = (from, until),
             Entry::Changed { job, service } => {
                 self.changed.insert(job, service);
@@ -225,7 +217,7 @@ impl Past {
                 self.ended = Some(PastEnd { verdict, exit_code, is_final, at_ms });
                 if verdict.end == End::Done && !is_final && exit_code < SIGNAL {
                     // Not all values could be read. Older versions of titan have closed the job all the same.
-                    let of_values = self.jobs.iter_mut().filter(|(job, _)| self.marks.contains_key(job));
+                    let of_values = self.jobs.iter_mut().filter(|(job, _)| self.taken.contains_key(job));
                     of_values.for_each(|(_, job)| job.is_closed = false);
                 }
             }
@@ -252,6 +244,7 @@ impl Past {
                     _ => {}
                 }
             }
+            Record::Appended { request, first, values } => self.add_appended(request, first, values),
             Record::Over { attempt } => drop(self.noted.insert(attempt)),
             Record::Kept(kept) => {
                 self.placed.remove(&kept.task);
@@ -353,32 +346,6 @@ impl Past {
     pub fn told(&self, job: JobId) -> BTreeSet<u32> {
         let of_job = self.tasks.range(TaskId { job, index: 0 }..=TaskId { job, index: u32::MAX });
         of_job.filter(|(_, task)| task.is_told()).map(|(task, _)| task.index).collect()
-    }
-
-    /// Returns the marks of all values that tasks of a job were made of, in order.
-    pub fn marks(&self, job: JobId) -> &[ValuesMark] {
-        self.marks.get(&job).map_or(&[], Vec::as_slice)
-    }
-
-    /// Returns the values that were taken last for a job.
-    pub fn last_values(&self, job: JobId) -> Option<&[Vec<u8>]> {
-        self.last_values.get(&job).map(Vec::as_slice)
-    }
-
-    /// Returns the values of the tasks that have not completed.
-    pub fn unfinished_values(&self, job: JobId) -> impl Iterator<Item = &[Vec<u8>]> {
-        self.values.iter().filter(move |(task, _)| task.job == job).map(|(_, values)| &values[..])
-    }
-
-    /// Takes the values of a task whose end isn't told yet.
-    pub fn values(&mut self, task: TaskId) -> Option<Vec<Vec<u8>>> {
-        self.values.remove(&task)
-    }
-
-    /// Returns the values of those FAILED tasks of a job whose end is told, by index.
-    pub fn failed_values(&self, job: JobId) -> BTreeMap<u32, Vec<Vec<u8>>> {
-        let of_job = self.values.range(TaskId { job, index: 0 }..=TaskId { job, index: u32::MAX });
-        of_job.filter(|(task, _)| self.is_told(**task)).map(|(task, values)| (task.index, values.clone())).collect()
     }
 
     /// Returns the files that are in their places, for each task that has left some.

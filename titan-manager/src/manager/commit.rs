@@ -30,6 +30,10 @@ impl Manager {
     }
 
     pub(super) fn on_abandon(&mut self) {
+        // A follower that has every result keeps them, even if it never hears of the end.
+        if self.config.follows && self.all_ended() && self.ended.cancelled == 0 {
+            self.followed = self.followed.or(Some(self.end()));
+        }
         self.on_cancel();
         for worker in self.workers.which(|_| true) {
             self.on_session_lost(worker, true);

@@ -4,12 +4,14 @@ use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::message::ToAgent;
 
 use super::Manager;
-use crate::control::{Control, Controls, RequestId};
+use crate::control::{Control, Controls, RequestId, Values};
 use crate::effect::{Effect, Record, Report};
 use crate::event::{HostId, JobSpec, WorkerId};
 use crate::task::TaskState;
 
 const CANCELLED_BY_USER: &str = "cancelled by 'titan cancel'";
+/// Values can be added only to a batch with one job.
+const ONLY_JOB: JobId = JobId(0);
 
 impl Manager {
     /// Returns the user's changes so far, including those made under earlier managers.
@@ -38,6 +40,8 @@ impl Manager {
             Control::Cancel(tasks) => tasks.into_iter().for_each(|task| self.cancel_for_user(task)),
             Control::Pause => self.recall_queued(|_, _| true),
             Control::Unpause => {}
+            Control::Add(_) if self.job(ONLY_JOB).spec.closed => self.append_added(),
+            Control::Add(_) => {}
             Control::Drain(_) | Control::Undrain(_) => self.review_drain(),
             Control::Down(hosts) => {
                 hosts.into_iter().for_each(|host| self.declare_dead(host));
@@ -48,6 +52,31 @@ impl Manager {
                 self.recall_queued(|_, host| hosts.contains(&host));
             }
         }
+    }
+
+    /// Makes tasks of the values that the user has added.
+    pub(super) fn append_added(&mut self) {
+        while !self.config.follows
+            && let Some((request, values)) = self.controls.added.pop_front()
+        {
+            let first = TaskId { job: ONLY_JOB, index: self.job(ONLY_JOB).tasks.len() as u32 };
+            self.append(request, first, values);
+        }
+    }
+
+    /// Grows a job by added values, even if it is closed. Does nothing if it has these tasks already.
+    pub(super) fn append(&mut self, request: RequestId, first: TaskId, values: Vec<Values>) {
+        if self.jobs.get(first.job.0 as usize).is_none_or(|job| job.tasks.len() != first.index as usize) {
+            return;
+        }
+        if self.job(first.job).is_over() && !values.is_empty() {
+            self.note_job_reopened(first.job);
+            self.over = 0;
+        }
+        let tasks = values.len() as u32;
+        self.controls.note_appended(request);
+        self.effects.push(Effect::Record(Record::Appended { request, first, values }));
+        self.grow(first.job, tasks);
     }
 
     /// Cancels the tasks in this range that the user cancelled under an earlier manager.

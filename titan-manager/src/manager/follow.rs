@@ -19,6 +19,7 @@ impl Manager {
                 (end.task, PastState::Ended(Box::new(past)), end.attempts)
             }
             Record::Control { request, control } => return self.on_control(*request, control.clone()),
+            Record::Appended { request, first, values } => return self.append(*request, *first, values.clone()),
             _ => return self.effects.push(Effect::Record(record)),
         };
         if !self.is_open(task) {

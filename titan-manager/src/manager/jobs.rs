@@ -40,6 +40,7 @@ impl Manager {
     }
 
     pub(super) fn on_close(&mut self, job: JobId) {
+        self.append_added();
         self.open_jobs -= u64::from(!std::mem::replace(&mut self.jobs[job.0 as usize].spec.closed, true));
         self.effects.push(Effect::Record(Record::Closed { job }));
         if self.job(job).is_over() {
@@ -74,8 +75,12 @@ impl Manager {
     }
 
     pub(super) fn on_grow(&mut self, job: JobId, tasks: u32) {
+        assert!(!self.job(job).spec.closed, "a closed job grows");
+        self.grow(job, tasks);
+    }
+
+    pub(super) fn grow(&mut self, job: JobId, tasks: u32) {
         let grown = &mut self.jobs[job.0 as usize];
-        assert!(!grown.spec.closed, "a closed job grows");
         let before = grown.tasks.len() as u32;
         let all = before + tasks;
         grown.tasks.grow(tasks);

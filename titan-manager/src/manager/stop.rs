@@ -130,8 +130,8 @@ impl Manager {
         // Files can be put in their places without a worker.
         let may_give_up = !self.is_stopping() && self.commits.is_empty() && self.followed.is_none();
         let end = match self.all_ended() {
-            // The other manager says why it has cancelled them.
-            true if self.config.follows && self.ended.cancelled > 0 && self.followed.is_none() => return,
+            // The other manager says why tasks were cancelled, and may still have retried or added some.
+            true if self.config.follows && self.followed.is_none() => return,
             true => self.followed.unwrap_or_else(|| self.end()),
             false if self.followed.is_some() => match self.end_followed() {
                 Some(end) => end,
@@ -160,7 +160,7 @@ impl Manager {
         self.effects.push(Effect::Finished(verdict));
     }
 
-    fn end(&self) -> End {
+    pub(super) fn end(&self) -> End {
         let halted = self.config.halt.filter(|halt| self.config.follows && self.is_due(halt.why));
         match self.stop.or(halted.map(|halt| Stop::Halted(halt.why))) {
             None => End::Done,
@@ -172,7 +172,7 @@ impl Manager {
         }
     }
 
-    fn all_ended(&self) -> bool {
+    pub(super) fn all_ended(&self) -> bool {
         let Ended { completed, failed, cancelled } = self.ended;
         !self.jobs.is_empty()
             && (self.is_stopping() || self.open_jobs == 0)

@@ -21,6 +21,8 @@ pub(super) struct Controls {
     is_released: bool,
     /// Number of retry requests. Each gives a failed task all of its attempts again, once.
     pub(super) retries: u32,
+    /// True once the added values must run. Before that, they may.
+    pub(super) has_added_values: bool,
     /// Hosts that were declared dead, with the number of agents that had started by then.
     declared_dead: BTreeMap<MachineId, usize>,
 }
@@ -64,6 +66,10 @@ impl Oracle {
 
     pub(crate) fn retry_requested(&self) {
         lock(&self.history).controls.retries += 1;
+    }
+
+    pub(crate) fn addition_acknowledged(&self) {
+        lock(&self.history).controls.has_added_values = true;
     }
 
     pub(crate) fn down_requested(&self, machine: MachineId) {

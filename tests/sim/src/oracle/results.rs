@@ -104,7 +104,11 @@ impl Oracle {
                 self.scenario.jobs[after].kind != JobKind::Service
                     && self.tasks_of(after).any(|task| state(task) != Some(Lifecycle::Completed))
             });
-            for task in self.tasks_of(index) {
+            // An addition is all or nothing.
+            let own = job.tasks.len() - job.added;
+            let is_added =
+                history.controls.has_added_values || self.tasks_of(index).skip(own).any(|task| state(task).is_some());
+            for task in self.tasks_of(index).take(if is_added { job.tasks.len() } else { own }) {
                 let is_kept = match (state(task), cancel_requested) {
                     (Some(Lifecycle::Completed | Lifecycle::Failed), _) => true,
                     (Some(Lifecycle::Cancelled), _) if history.controls.may_be_cancelled(task) => true,

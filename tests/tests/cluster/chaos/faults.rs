@@ -49,6 +49,11 @@ impl<'scope, 'env> Faults<'scope, 'env> {
         self.active.insert(host.name(), healer);
     }
 
+    /// Records a fault that the caller has injected and healed.
+    pub(super) fn record(&mut self, outage: Outage) {
+        self.healed.push(outage);
+    }
+
     pub(super) fn are_healed(&self) -> bool {
         self.active.values().all(ScopedJoinHandle::is_finished)
     }

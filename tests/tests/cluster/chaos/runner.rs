@@ -12,7 +12,7 @@ use titan_tests::scene::{ClusterText, KILLED_CLEAN_SPAN, Scene};
 
 use super::agent_cache::AgentCache;
 use super::faults::Faults;
-use super::oracle::{self, Cancel, History, Hold, LEASE};
+use super::oracle::{self, Cancel, History, Hold, LEASE, Outage};
 use super::schedule::{Action, Disks, Fault, MANAGERS, Schedule, Target, WORKER};
 use super::tasks;
 use super::user::User;
@@ -130,9 +130,13 @@ impl<'scope, 'env, 'user, 'scene> Runner<'scope, 'env, 'user, 'scene> {
             .scheduler(&format!("lease = '{}s'", LEASE.as_secs()));
         let cluster = self.scene.write_cluster(&cluster);
         let (script, managers) = (tasks::script(&self.schedule.task_durations), MANAGERS.join(","));
-        let values: Vec<String> = (1..=self.schedule.tasks()).map(|value| value.to_string()).collect();
+        if !self.schedule.has(Action::Retry) {
+            tasks::fix(&self.scene.rig);
+        }
+        let count = self.schedule.tasks() - usize::from(self.schedule.has(Action::AddValue));
+        let values: Vec<String> = (1..=count).map(|value| value.to_string()).collect();
         let mut arguments = vec!["map", "--cluster", cluster.to_str().unwrap(), "-j1"];
-        if self.schedule.adds_worker() {
+        if self.schedule.has(Action::AddHost) {
             arguments.extend(["--hosts", &managers]);
         }
         if self.schedule.starts_detached {
@@ -198,6 +202,16 @@ impl<'scope, 'env, 'user, 'scene> Runner<'scope, 'env, 'user, 'scene> {
                 self.cancelled_task = Some(task);
             }
             Action::AddHost => self.control(&["host", "add", "map", WORKER], Some("is already a host")),
+            Action::AddValue => self.add_value(),
+            Action::Retry => {
+                wait_until(PATIENCE, "the first task has failed", || {
+                    self.poll();
+                    self.scene.status()["tasks"]["failed"] == 1
+                });
+                tasks::fix(&self.scene.rig);
+                self.control(&["retry", "map"], Some("no task has failed"));
+            }
+            Action::DeclareDead => self.declare_dead(),
         }
     }
 
@@ -230,6 +244,42 @@ impl<'scope, 'env, 'user, 'scene> Runner<'scope, 'env, 'user, 'scene> {
         if self.user.run(arguments).code == 0 {
             return;
         }
+        self.wait_for_manager();
+        let outcome = self.user.run(arguments);
+        if !repeated.is_some_and(|refusal| outcome.stderr.contains(refusal)) {
+            outcome.expect(0);
+        }
+    }
+
+    /// A command that failed may have added the value all the same, and repeating it would add another task.
+    fn add_value(&mut self) {
+        let last = self.schedule.tasks();
+        let arguments = ["add", "map", &last.to_string()];
+        if self.user.run(&arguments).code != 0 {
+            self.wait_for_manager();
+            if self.scene.status()["tasks"]["total"] != last {
+                self.user.run(&arguments).expect(0);
+            }
+        }
+    }
+
+    /// Keeps the worker off until Titan accepts that it is dead.
+    fn declare_dead(&mut self) {
+        self.wait_for_manager();
+        let (host, from) = (self.scene.rig.host(WORKER), tasks::now());
+        host.power_off();
+        wait_until(PATIENCE, "the worker is declared dead", || {
+            self.poll();
+            self.user.run(&["host", "down", "map", WORKER]).code == 0
+        });
+        host.power_on();
+        self.faults.record(Outage { host: WORKER.to_owned(), fault: Fault::PowerOff, from, until: tasks::now() });
+        self.needs_attach = true;
+        self.control(&["host", "undrain", "map", WORKER], None);
+    }
+
+    /// Waits until nothing is going on that could make a request fail.
+    fn wait_for_manager(&mut self) {
         self.faults.wait_until_healed();
         self.user.wait_for_detach(DISTURBED_DETACH_TIMEOUT);
         self.poll();
@@ -241,10 +291,6 @@ impl<'scope, 'env, 'user, 'scene> Runner<'scope, 'env, 'user, 'scene> {
             let status = self.scene.status();
             status["leader"].is_string() || status["pid"].is_number()
         });
-        let outcome = self.user.run(arguments);
-        if !repeated.is_some_and(|refusal| outcome.stderr.contains(refusal)) {
-            outcome.expect(0);
-        }
     }
 
     /// Pauses the batch or drains a host. The duration is the subject: no task may start during it.

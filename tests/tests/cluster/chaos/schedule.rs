@@ -33,7 +33,7 @@ pub(super) struct Step {
     pub(super) action: Action,
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Action {
     /// The next steps do not wait until the fault is healed.
     Inject(Fault, Target, Duration),
@@ -57,6 +57,12 @@ pub(super) enum Action {
     CancelTask,
     /// Adds the worker, which the batch was started without.
     AddHost,
+    /// Adds the last task, which the batch was started without.
+    AddValue,
+    /// Retries the first task, which has failed.
+    Retry,
+    /// Switches the worker off, and declares it dead.
+    DeclareDead,
     Cancel,
 }
 
@@ -104,8 +110,8 @@ impl Schedule {
         Self { task_durations, starts_detached, disks, steps }
     }
 
-    pub(super) fn adds_worker(&self) -> bool {
-        self.steps.iter().any(|step| matches!(step.action, Action::AddHost))
+    pub(super) fn has(&self, action: Action) -> bool {
+        self.steps.iter().any(|step| step.action == action)
     }
 
     pub(super) fn tasks(&self) -> usize {
@@ -152,9 +158,10 @@ fn fault(random: &mut Random, disks: Disks) -> Action {
 fn controls(random: &mut Random) -> Vec<Action> {
     let (host, duration) = (random.pick(&MANAGERS), millis(random, 1_500, 3_000));
     let slots = Action::Slots(random.pick(&MANAGERS), random.pick(&[2, 3]));
-    let all =
-        [Action::Hold(None, duration), Action::Hold(Some(host), duration), slots, Action::CancelTask, Action::AddHost];
-    all.into_iter().filter(|_| random.chance(40)).collect()
+    let of_worker = random.pick(&[Action::AddHost, Action::DeclareDead]);
+    let holds = [None, Some(host)].map(|host| Action::Hold(host, duration));
+    let others = [slots, Action::CancelTask, of_worker, Action::AddValue, Action::Retry];
+    holds.into_iter().chain(others).filter(|_| random.chance(40)).collect()
 }
 
 fn observation(random: &mut Random) -> Action {

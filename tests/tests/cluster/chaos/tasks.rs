@@ -14,6 +14,8 @@ use super::oracle::{Record, parse_uptime};
 const RECORDS: &str = "chaos-records";
 /// The file with the highest value whose task may end. It keeps the batch from outrunning the schedule.
 const LIMIT: &str = "chaos-limit";
+/// The file without which the first task fails.
+const FIXED: &str = "chaos-fixed";
 /// Width of the padding in each task's output. Results must take up space, or a full disk would go unnoticed.
 const PADDING: usize = 2_000;
 
@@ -32,7 +34,8 @@ pub(super) fn script(durations: &[Duration]) -> String {
     let record =
         |event: &str| format!("read now idle </proc/uptime; echo {event} {{}} $host $$ $now >>/etc/ssh/{RECORDS}");
     format!(
-        "read host </proc/sys/kernel/hostname; {}; set -- 0 {}; shift {{}}; sleep $1; \
+        "test {{}} != 1 || test -e /etc/ssh/{FIXED} || exit 1; \
+         read host </proc/sys/kernel/hostname; {}; set -- 0 {}; shift {{}}; sleep $1; \
          until read limit </etc/ssh/{LIMIT} && test {{}} -le $limit; do sleep 0.1; done; \
          printf 'task %s %0{PADDING}d\\n' {{}} 0; {}",
         record("start"),
@@ -44,6 +47,11 @@ pub(super) fn script(durations: &[Duration]) -> String {
 /// Lets the tasks up to that value end.
 pub(super) fn set_limit(rig: &Rig, limit: usize) {
     rig.hosts().iter().for_each(|host| fs::write(host.etc_ssh().join(LIMIT), format!("{limit}\n")).unwrap());
+}
+
+/// Lets the first task succeed.
+pub(super) fn fix(rig: &Rig) {
+    rig.hosts().iter().for_each(|host| fs::write(host.etc_ssh().join(FIXED), "").unwrap());
 }
 
 /// The records of all hosts, in order of time.

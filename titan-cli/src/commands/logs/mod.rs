@@ -289,7 +289,11 @@ impl Names {
                 let what = describe_control(control, |host| self.host(host.0).unwrap_or_default());
                 Some(Event { at_ms, kind: "CONTROL", reason: Some(what.clone()), what, ..Event::default() })
             }
-            Record::Grown { .. } | Record::Closed { .. } | Record::Kept(_) | Record::HostFault { .. } => None,
+            Record::Grown { .. }
+            | Record::Closed { .. }
+            | Record::Appended { .. }
+            | Record::Kept(_)
+            | Record::HostFault { .. } => None,
         }
     }
 }

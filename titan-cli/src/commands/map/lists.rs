@@ -18,8 +18,7 @@ use super::args::{MapArgs, ValueOptions};
 use super::split::Shared;
 use crate::exit::{self, Failure};
 
-/// Makes the lists of a new batch. A pipe can be read only once. If it is the only source, it is read while the batch runs, and returned here;
-/// otherwise the text of each pipe becomes a part of the lists.
+/// Makes the lists of a new batch, and returns the pipe that is read while it runs.
 pub(super) fn of(args: &MapArgs, sources: Vec<Source>, slots: usize) -> Result<(Lists, Option<Intake>), Failure> {
     let options = &args.values;
     let reading = reading(options)?;
@@ -37,7 +36,12 @@ pub(super) fn of(args: &MapArgs, sources: Vec<Source>, slots: usize) -> Result<(
         bytes_per_slot: file_bytes / slots.max(1) as u64,
     })?;
     let shuffle = options.shuf.then(seed);
-    let mut lists = Lists { sources, reading, shuffle, earlier: None, splitting, packing: None };
+    open_pipes(Lists { sources, reading, shuffle, earlier: None, splitting, packing: None, names: Vec::new() })
+}
+
+/// Opens the pipes among the sources. If a pipe is the only source, it is returned unread. Otherwise the text of each pipe
+/// becomes a part of the lists.
+pub(crate) fn open_pipes(mut lists: Lists) -> Result<(Lists, Option<Intake>), Failure> {
     while let Some(name) = read_once(&lists.sources) {
         let (shown, mut pipe) = open_pipe(&name)?;
         if lists.sources.len() == 1 && lists.shuffle.is_none() {

@@ -30,7 +30,7 @@ use std::path::PathBuf;
 use titan_config::pattern::language::{Language, Plus};
 use titan_config::values::combine::Tasks;
 use titan_config::values::header::Header;
-use titan_engine::batch::{Batch, Job, Kind, Printing, Rules, Source, SourceKind, Stdin, Values};
+use titan_engine::batch::{Batch, Job, Kind, Lists, Printing, Rules, Source, SourceKind, Stdin, Values};
 use titan_engine::state::dir::BatchDir;
 use titan_engine::tasks::command::words;
 use titan_engine::tasks::spec::workdir;
@@ -76,7 +76,7 @@ pub(crate) fn run(args: &MapArgs) -> Result<u8, Failure> {
     let mut job = job::job(args, &batch, &command, &language, env, Values::Given)?;
     lists.packing = packing::apply(options, slots, &mut job)?;
     tasks = lists.packed(tasks);
-    job.values = Values::Lists(lists);
+    job.values = Values::Lists(Lists { names: names.clone(), ..lists });
     job.stdin = chunk.unwrap_or(job.stdin);
     job::check_chunk_placeholders(&job)?;
     if let Some(problem) = tasks.problem.take() {
@@ -162,11 +162,7 @@ pub(crate) fn all_sources(args: &MapArgs, after_command: Vec<Source>) -> Result<
         sources.push(file("-".into()));
     }
     if args.values.no_run_if_empty {
-        for source in &mut sources {
-            if let SourceKind::Values(values) = &mut source.kind {
-                values.retain(|value| !value.is_empty());
-            }
-        }
+        sources::remove_empty(&mut sources);
     }
     Ok(sources)
 }

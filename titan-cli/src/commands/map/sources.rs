@@ -36,6 +36,15 @@ pub(crate) fn split(
     (command, sources)
 }
 
+/// Removes the empty values among the arguments.
+pub(crate) fn remove_empty(sources: &mut [Source]) {
+    for source in sources {
+        if let SourceKind::Values(values) = &mut source.kind {
+            values.retain(|value| !value.is_empty());
+        }
+    }
+}
+
 #[derive(Debug, Clone, Copy)]
 struct Separator {
     is_files: bool,

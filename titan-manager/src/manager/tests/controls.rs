@@ -3,6 +3,7 @@
 use super::*;
 use crate::config::{Halt, HaltWhy};
 use crate::control::{Control, RequestId};
+use crate::journal::Past;
 
 impl Cluster {
     fn controls(&mut self, control: Control) -> &mut Self {
@@ -131,6 +132,49 @@ fn a_task_that_a_growing_job_has_forgotten_can_be_retried() {
     assert_eq!(cluster.tasks_started(), [(0, 1)]);
     assert_eq!(cluster.manager.failed_tasks().collect::<Vec<_>>(), [task(2)]);
     assert_eq!(cluster.manager.lifecycle(task(0)), Lifecycle::Completed);
+}
+
+fn add(values: &[&str]) -> Control {
+    Control::Add(values.iter().map(|value| vec![value.as_bytes().to_vec()]).collect())
+}
+
+#[test]
+fn added_values_become_tasks_of_a_closed_job_at_once() {
+    let mut cluster = Cluster::new();
+    cluster.join(1, 3).submits(&[once(1)]);
+    assert_eq!(cluster.controls(add(&["a", "b"])).tasks_started(), [(0, 1), (0, 2)]);
+    cluster.ends(1, 1, completed()).ends(1, 2, completed()).ends(1, 3, completed());
+    assert_eq!(cluster.verdict(), verdict(End::Done, 3, 0, 0));
+}
+
+#[test]
+fn added_values_follow_all_of_the_jobs_own_and_survive_a_crash() {
+    let open = |tasks| JobSpec { closed: false, ..once(tasks) };
+    let mut cluster = Cluster::new();
+    assert_eq!(cluster.submits(&[open(1)]).controls(add(&["a"])).manager.counts().total, 1);
+    let mut cluster = cluster.dies(false);
+    cluster.submits(&[open(1)]).on(Event::Grow { job: JobId(0), tasks: 1 }).on(Event::Close { job: JobId(0) });
+    assert_eq!(cluster.manager.counts().total, 3);
+    let mut past = Past::of(cluster.journal.clone());
+    assert_eq!((past.values(task(2)), past.controls.added_values().count()), (Some(vec![b"a".to_vec()]), 0));
+}
+
+#[test]
+fn a_follower_takes_added_values_once_even_after_its_last_task_has_ended() {
+    let mut leader = Cluster::new();
+    leader.join(1, 2).submits(&[once(1)]).controls(add(&["a"])).ends(1, 1, completed());
+    let records = leader.journal.into_iter().filter_map(|entry| match entry {
+        Entry::Manager { record, .. } => Some(record),
+        _ => None,
+    });
+    let (ends, others): (Vec<_>, Vec<_>) = records.partition(|record| matches!(record, Record::Ended { .. }));
+    let mut follower = Cluster::with(Config { follows: true, ..config() });
+    follower.submits(&[once(1)]);
+    for record in ends.iter().chain(&others).chain(&others) {
+        follower.on(Event::Noted(record.clone()));
+    }
+    assert_eq!((follower.manager.counts().total, follower.manager.counts().completed), (2, 1));
+    assert_eq!(Past::of(follower.journal).controls.added_values().count(), 0);
 }
 
 #[test]
