@@ -52,10 +52,18 @@ fn several_sources_are_combined() {
 }
 
 #[test]
+fn sources_are_linked_as_those_of_the_map_are() {
+    let desk = Desk::new();
+    let running = start(&desk, "", "echo {1} {2}", "::: a :::+ 1");
+    desk.run("add map ::: b c ::: 2 3").expect(0);
+    assert_eq!(finish(&desk, running), "a 1\nb 2\nc 3\n");
+}
+
+#[test]
 fn values_that_need_several_requests_keep_their_order() {
     let desk = Desk::new();
     let values: Vec<String> = (0..30).map(|number| format!("{number:02}").repeat(50_000)).collect();
-    desk.write("values", &values.join("\n"));
+    desk.write("values", values.join("\n"));
     let running = start(&desk, "", "echo {}", "::: first");
     desk.run("add map -a values").expect(0).says("added 30 tasks");
     assert!(finish(&desk, running) == format!("first\n{}\n", values.join("\n")));
@@ -86,12 +94,12 @@ fn added_values_wait_for_an_open_pipe_even_across_a_resume() {
 fn a_file_that_was_fixed_continues_after_added_values() {
     let desk = Desk::new();
     let lines = |last: &str| format!("a\n{last}\n");
-    desk.write("values", &lines("b\0"));
+    desk.write("values", lines("b\0"));
     let running = start(&desk, "", "echo {}", ":::: values");
     desk.run("add map z").expect(0);
     desk.write("go", "");
     assert_eq!(running.wait().text(), "a\nz\n");
-    desk.write("values", &lines("b"));
+    desk.write("values", lines("b"));
     assert_eq!(desk.run("resume").expect(0).text(), "b\n");
 }
 
@@ -103,6 +111,8 @@ fn a_detached_map_gets_the_input_files_of_added_values() {
     let script = format!("{}; tr a-z A-Z <{{}} >{{}}.out", wait_for_go(&desk));
     shell(&desk, &format!("$titan map --detach --cluster c.toml -i {{}} -o {{}}.out -s '{script}' ::: a")).expect(0);
     desk.run("add map b").expect(2).says("does not exist");
+    desk.run("add map ../b").expect(2).says("outside the current directory");
+    desk.run("add map -a /dev/null").expect(2).says("the input has no values");
     desk.write("b", "second\n");
     desk.run("add map b").expect(0);
     std::fs::remove_file(desk.path("b")).unwrap();

@@ -133,6 +133,7 @@ fn hosts_can_be_added_resized_and_drained(mode: Mode) {
     let output = map.finish(0).text();
     assert_each_ran_once(&map.desk, 12, &output);
     assert!(map.desk.run("export map").expect(0).text().contains("delta"));
+    assert!(map.desk.run("logs map").expect(0).text().contains("added host delta"));
 }
 
 fn failed_tasks_can_be_retried(mode: Mode) {
@@ -169,6 +170,7 @@ fn failed_tasks_can_be_retried(mode: Mode) {
 fn values_can_be_added(mode: Mode) {
     let mut map = Map::blocked(mode, 4);
     map.desk.run("add map 5 6").expect(0).says("added 2 tasks");
+    assert_eq!(map.desk.run("status map --json").expect(0).one_object()["tasks"]["total"], 6);
     map.replace_manager();
     Running::start(&mut map.desk.line("seq 7 9 | $titan add map")).wait().expect(0).says("added 3 tasks");
     wait_for_status(&map.desk, "the batch has nine tasks", |status| status["tasks"]["total"] == 9);
@@ -255,13 +257,15 @@ fn draining_every_host_is_reported_without_a_terminal_and_can_be_undone() {
 }
 
 #[test]
-fn a_wait_for_memory_is_reported_without_a_terminal() {
+fn a_wait_for_memory_is_reported_without_a_terminal_and_a_whole_job_can_be_cancelled() {
     let desk = Desk::new();
-    let mut running = Running::start(&mut desk.titan("map --memfree 1000T echo ::: 1"));
+    let mut running = Running::start(&mut desk.titan("map --memfree 1000T echo ::: 1 2 3"));
     running.wait_for("every host is low on memory (--memfree)");
     wait_for_reason(&desk, "low on memory");
     desk.run("cancel map 1").expect(0);
-    running.wait().expect(1);
+    desk.run("retry map 1").expect(2).says("resume --retry-failed");
+    desk.run("cancel map map").expect(0);
+    running.wait().expect(1).says("3 tasks CANCELLED");
 }
 
 #[test]

@@ -5,7 +5,9 @@ use std::io::{Write as _, pipe};
 use std::os::unix::fs::MetadataExt;
 
 use rustix::process::Signal;
+use titan_tests::budget::Permit;
 use titan_tests::cli::batches::{count, kill, line, newest, start, stdout};
+use titan_tests::cli::hosts::{THREE_HOSTS, write_cluster};
 use titan_tests::cli::{Desk, PATIENCE, Running};
 use titan_tests::rig::wait::wait_until;
 
@@ -194,8 +196,8 @@ fn input_that_cannot_be_split_is_an_error_that_names_the_cause() {
     desk.sh("$titan map --pipe cat < /dev/zero").expect(2).says("exceeds the limit of 256");
 }
 
-#[test]
-fn a_batch_file_splits_the_output_of_one_job_for_the_next() {
+/// A batch file whose second job splits what the first one creates.
+fn desk_with_pipeline() -> Desk {
     let desk = Desk::new();
     desk.write("source.csv", HEADER.to_owned() + &rows(100));
     desk.write(
@@ -222,6 +224,22 @@ fn a_batch_file_splits_the_output_of_one_job_for_the_next() {
         outputs = ["merged"]
         "#,
     );
+    desk
+}
+
+#[test]
+fn a_detached_batch_file_splits_a_file_among_its_hosts() {
+    let (_permit, desk) = (Permit::acquire(4), desk_with_pipeline());
+    write_cluster(&desk, &THREE_HOSTS, 1);
+    desk.run("batch --detach --cluster c.toml b.toml").expect(0);
+    desk.run("attach").expect(0);
+    assert_eq!(desk.text("merged"), rows(100));
+    desk.wait_until_tidy();
+}
+
+#[test]
+fn a_batch_file_splits_the_output_of_one_job_for_the_next() {
+    let desk = desk_with_pipeline();
     desk.run("batch b.toml").expect(0);
     assert_eq!(desk.text("merged"), rows(100));
     assert!(desk.text("parts/12").ends_with("\n100,c\"\n") && !desk.text("parts/01").is_empty());

@@ -1,7 +1,7 @@
 //! Writes a task's chunk of a split file to its stdin.
 
 use std::fs::File;
-use std::io::{self, Write};
+use std::io::{self, Seek, SeekFrom, Write};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::FileExt;
 use std::sync::{Arc, OnceLock};
@@ -16,6 +16,7 @@ use crate::files::{Staged, blobs, place};
 use crate::room;
 
 const COPY_BYTES: usize = 128 << 10;
+const PIPE_BYTES: usize = 2 * COPY_BYTES;
 const STACK_BYTES: usize = 64 << 10;
 
 /// The thread that writes a chunk. It exits when the chunk is written or the task has closed its stdin.
@@ -44,10 +45,11 @@ impl ChunkWriter {
             false => Outcome::inputs_moved(unreadable(&error)).into(),
         })?;
         let (stdin, pipe) = io::pipe().map_err(Unspawned::NoRoom)?;
-        titan_platform::fs::enlarge_pipe(pipe.as_fd(), 2 * COPY_BYTES);
+        titan_platform::fs::enlarge_pipe(pipe.as_fd(), PIPE_BYTES);
+        let pipe = File::from(OwnedFd::from(pipe));
         let problem = Arc::new(OnceLock::new());
         let writer = Self { problem: Arc::clone(&problem) };
-        let write = move || match pieces.iter().try_for_each(|piece| piece.write_to(&pipe)) {
+        let write = move || match pieces.into_iter().try_for_each(|piece| piece.write_to(&pipe)) {
             // A task need not read all of its input.
             Err(error) if error.kind() != io::ErrorKind::BrokenPipe => drop(problem.set(unreadable(&error))),
             _ => {}
@@ -80,9 +82,16 @@ fn open(staged: &Staged) -> io::Result<Vec<Piece>> {
 }
 
 impl Piece {
-    fn write_to(&self, mut pipe: impl Write) -> io::Result<()> {
-        let mut buffer = vec![0; self.bytes.min(COPY_BYTES as u64) as usize];
-        for done in (0..self.bytes).step_by(COPY_BYTES) {
+    fn write_to(mut self, mut pipe: &File) -> io::Result<()> {
+        // The pipe refers to the file's pages instead of copying them, so a change could still reach the task. The end is
+        // therefore copied: by the last check of the file, the task has read all shared pages.
+        let copied_bytes = if self.modified.is_some() { 2 * PIPE_BYTES as u64 } else { 1 };
+        self.file.seek(SeekFrom::Start(self.offset))?;
+        let shared_bytes = usize::try_from(self.bytes.saturating_sub(copied_bytes)).unwrap_or(usize::MAX);
+        titan_platform::fs::copy_to_pipe(&mut self.file, pipe, shared_bytes)?;
+        let sent = self.file.stream_position()? - self.offset;
+        let mut buffer = vec![0; (self.bytes - sent).min(COPY_BYTES as u64) as usize];
+        for done in (sent..self.bytes).step_by(COPY_BYTES) {
             let part = &mut buffer[..(self.bytes - done).min(COPY_BYTES as u64) as usize];
             let read = self.file.read_exact_at(part, self.offset.saturating_add(done));
             if self.modified.is_some() && self.file.metadata()?.modified().ok() != self.modified {
@@ -116,6 +125,22 @@ mod tests {
         let staged = Staged { chunk: ranges.iter().map(entry).collect(), ..Staged::default() };
         let Ok(Some((writer, stdin))) = ChunkWriter::start(&staged) else { panic!("no writer") };
         (io::read_to_string(stdin).unwrap(), writer.problem())
+    }
+
+    #[test]
+    fn a_change_to_data_that_waits_in_the_pipe_is_noticed() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let bytes = 4 * PIPE_BYTES;
+        std::fs::write(&file, vec![b'a'; bytes]).unwrap();
+        let modified = SystemTime::UNIX_EPOCH + std::time::Duration::from_secs(1);
+        file.as_file().set_modified(modified).unwrap();
+        let piece = Piece { file: file.reopen().unwrap(), offset: 0, bytes: bytes as u64, modified: Some(modified) };
+        let (mut stdin, pipe) = io::pipe().unwrap();
+        let writer = thread::spawn(move || piece.write_to(&OwnedFd::from(pipe).into()));
+        io::Read::read_exact(&mut stdin, &mut [0]).unwrap();
+        file.as_file().write_all_at(b"b", 1).unwrap();
+        io::copy(&mut stdin, &mut io::sink()).unwrap();
+        assert!(writer.join().unwrap().unwrap_err().to_string().contains("has changed"));
     }
 
     #[test]

@@ -59,6 +59,9 @@ pub(super) fn run(args: &AddArgs) -> Result<u8, Failure> {
     let sources = sources(args, original).map_err(in_context)?;
     let (lists, intake) = lists::open_pipes(Lists { sources, ..original.clone() })?;
     let values = read(&lists, intake.as_ref()).map_err(in_context)?;
+    if values.is_empty() {
+        return Err(in_context(Error::asked("the input has no values")).into());
+    }
     let done = format!("added {}", counted(values.len() as u64, "task"));
     let wording = Wording { action: "add", attempt: ATTEMPT, done: &done };
     args.target.deliver(&stored, &wording, async |client| {
@@ -98,6 +101,7 @@ fn sources(args: &AddArgs, original: &Lists) -> Result<Vec<Source>, Error> {
         let hint = format!("pass the values of each source: titan add BATCH{}", " ::: VALUE…".repeat(wanted));
         return Err(Error::asked(format!("the map has {has}, not {given}")).with_remedy(hint));
     }
+    all.iter_mut().zip(&original.sources).for_each(|(source, own)| source.is_linked |= own.is_linked);
     Ok(all)
 }
 
@@ -141,7 +145,7 @@ async fn input_files(client: &Client, batch: &Batch, job: &Job, values: &[Values
         return Ok(BTreeSet::new());
     }
     let first = client.status().await?.live.total as u32;
-    let Inputs { files, missing } = inputs::of_added(batch, job, values, first);
+    let Inputs { files, missing } = inputs::of_added(batch, job, values, first).map_err(Error::asked)?;
     missing.first().map_or(Ok(files), |path| {
         let error = Error::asked(format!("input '{}' does not exist", printable(&path.to_string_lossy())));
         Err(error.with_remedy("paths are relative to the directory in which the map was started"))

@@ -320,6 +320,11 @@ impl Observer for Progress {
         self.verbose > 1
     }
 
+    fn publish(&mut self, manager: &Manager) {
+        self.next_live = Instant::now();
+        self.tick(manager);
+    }
+
     fn tick(&mut self, manager: &Manager) {
         self.tally.observe(manager.controls());
         let tally = &self.tally;

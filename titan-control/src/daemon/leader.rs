@@ -266,6 +266,11 @@ impl Observer for Publisher<'_> {
         false
     }
 
+    fn publish(&mut self, manager: &Manager) {
+        self.next_report = Instant::now();
+        self.tick(manager);
+    }
+
     fn tick(&mut self, manager: &Manager) {
         if Instant::now() >= self.next_report {
             self.next_report = Instant::now() + REPORT_INTERVAL;

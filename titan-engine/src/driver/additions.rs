@@ -11,7 +11,7 @@ use super::Driver;
 use super::host::HostTask;
 use crate::request::{MAX_REQUEST_BYTES, Refusal, Response, added_bytes};
 use crate::state::journal::Recovery;
-use crate::state::lock;
+use crate::state::{lock, now_ms};
 use crate::tasks::feed;
 
 /// Maximum number of unfinished tasks after an addition. Their values are all in memory.
@@ -70,7 +70,7 @@ impl Driver<'_> {
             return Err(Refusal::new("the batch has moved meanwhile").with_hint("run the command again"));
         }
         let settings = serde_json::to_vec(host).map_err(|error| Refusal::new(error.to_string()))?;
-        let added = AddedHost { request, name: host.name.clone(), settings, daemon };
+        let added = AddedHost { request, name: host.name.clone(), settings, daemon, at_ms: now_ms() };
         if titan_proto::codec::encode(&[Entry::HostAdded(added.clone())]).is_err() {
             return Err(Refusal::new("the host's settings exceed 1 MiB"));
         }

@@ -80,7 +80,12 @@ impl Driver<'_> {
         if tasks.is_empty() {
             return Err(Refusal::new("no task has failed"));
         }
-        self.select(&tasks, |task| manager.lifecycle(task) == Lifecycle::Failed, "has not failed")
+        let selected = self.select(&tasks, |task| manager.lifecycle(task) == Lifecycle::Failed, "has not failed");
+        selected.map_err(|refusal| match manager.lifecycle(tasks[0]) {
+            Lifecycle::Cancelled if refusal.hint.is_none() => refusal
+                .with_hint("to run cancelled tasks, use 'titan resume --retry-failed' when the batch has finished"),
+            _ => refusal,
+        })
     }
 
     /// Returns the tasks that an action applies to. Others may have changed since the user looked, so only none at all is an error.
@@ -115,7 +120,9 @@ impl Driver<'_> {
         let mut tasks = BTreeSet::new();
         for name in names {
             let TaskId { job, index } = find_task(&jobs, tasks_of, name)?;
-            let end = index.saturating_add(jobs[job.0 as usize].group).min(tasks_of(job));
+            let JobName { name: job_name, group } = &jobs[job.0 as usize];
+            let is_whole_job = name == job_name && name.parse::<u32>().is_err();
+            let end = if is_whole_job { tasks_of(job) } else { index.saturating_add(*group).min(tasks_of(job)) };
             tasks.extend((index..end).map(|index| TaskId { job, index }));
         }
         Ok(tasks.into_iter().collect())

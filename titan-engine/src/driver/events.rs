@@ -36,8 +36,8 @@ impl Driver<'_> {
     pub(super) fn on_progress(&mut self, progress: Progress) {
         let is_full = matches!(progress, Progress::Sink(SinkEvent::Committed { is_full: true, .. }));
         self.recorder.on_progress(progress);
-        self.acknowledge_committed();
         self.apply_due(self.recorder.clock.now());
+        self.acknowledge_committed();
         if is_full {
             self.count_unstored();
         }

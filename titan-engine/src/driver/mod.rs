@@ -83,6 +83,9 @@ pub trait Observer {
 
     /// Shows the manager's current state. Called ten times a second.
     fn tick(&mut self, manager: &Manager);
+
+    /// Updates the status that other processes read, because a client is about to hear that it has changed.
+    fn publish(&mut self, _manager: &Manager) {}
 }
 
 pub(crate) struct Settings {

@@ -51,6 +51,9 @@ impl Driver<'_> {
 
     pub(super) fn acknowledge_committed(&mut self) {
         let committed = self.recorder.journal.committed_now();
+        if self.uncommitted.front().is_some_and(|request| request.position <= committed) {
+            self.recorder.observer.publish(&self.recorder.manager);
+        }
         while let Some(request) = self.uncommitted.pop_front_if(|request| request.position <= committed) {
             let _ = request.reply.send(Ok(()));
         }

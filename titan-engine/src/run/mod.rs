@@ -226,10 +226,8 @@ impl<'a> Ready<'a> {
             let (directory, committed) = (self.directory, Committed::of_past(&self.past));
             let (sink, outputs) = self.delivering_sinks(&committed, reporter)?;
             let (requester, requests) = Requester::channel();
-            let ended = tokio::select! {
-                ended = self.drive(observer, sink, committed.clone(), requests, endings) => ended?,
-                never = mailbox::serve(directory.path(), requester) => match never {},
-            };
+            let run = self.drive(observer, sink, committed.clone(), requests, endings);
+            let ended = mailbox::serve_during(directory.path(), requester, run).await?;
             Ok(commit_outputs(ended, outputs, &committed))
         })
     }

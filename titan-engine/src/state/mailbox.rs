@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::{lock, make_folders, replace_file};
 use crate::request::{Refusal, Request, Requester, Response};
@@ -23,6 +23,8 @@ const REQUEST: &str = "request";
 const RESPONSE: &str = "response";
 const SERVER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const CLIENT_POLL_INTERVAL: Duration = Duration::from_millis(25);
+/// Maximum time that a finished batch waits for clients, which may have been killed.
+const COLLECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of requests in progress. Further ones stay in the directory until there is room.
 const MAX_IN_PROGRESS: usize = 16;
 
@@ -39,6 +41,24 @@ pub(super) fn remove(batch: &Path) {
 /// Returns false if no process runs the batch, or if it is a release that has no mailbox.
 pub fn exists(batch: &Path) -> bool {
     batch.join(DIRECTORY).is_dir()
+}
+
+/// Serves requests while a driver runs, and then until their clients have read the responses: a request may have ended the
+/// batch, whose mailbox is removed next.
+pub(crate) async fn serve_during<T>(batch: &Path, driver: Requester, run: impl Future<Output = T>) -> T {
+    let finished = async {
+        let outcome = run.await;
+        let is_in_use = || fs::read_dir(batch.join(DIRECTORY)).is_ok_and(|mut files| files.next().is_some());
+        let deadline = Instant::now() + COLLECT_TIMEOUT;
+        while is_in_use() && Instant::now() < deadline {
+            sleep(CLIENT_POLL_INTERVAL).await;
+        }
+        outcome
+    };
+    tokio::select! {
+        outcome = finished => outcome,
+        never = serve(batch, driver) => match never {},
+    }
 }
 
 /// Passes requests to the driver until the future is dropped.
@@ -153,6 +173,18 @@ mod tests {
             assert_eq!(call_driver(batch.path(), response.clone()).await, response);
             assert_eq!(fs::read_dir(batch.path().join(DIRECTORY)).unwrap().count(), 0);
         }
+    }
+
+    #[tokio::test]
+    async fn a_client_gets_the_response_to_a_request_that_ends_the_batch() {
+        let (batch, _lock) = running_batch();
+        let (requester, mut calls) = Requester::channel();
+        let server = async {
+            serve_during(batch.path(), requester, async { calls.recv().await.unwrap().reply.send(Ok(())).unwrap() })
+                .await;
+            remove(batch.path());
+        };
+        assert_eq!(tokio::join!(call(batch.path(), &Request::Cancel), server).0.unwrap(), Some(Ok(())));
     }
 
     #[tokio::test]

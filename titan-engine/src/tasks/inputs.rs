@@ -34,12 +34,16 @@ pub fn of_unfinished(batch: &Batch, past: &mut Past) -> Inputs {
     needed.inputs
 }
 
-/// Returns the files that the tasks of added values need. `first` is the index of the first task.
-pub fn of_added(batch: &Batch, job: &Job, added: &[Vec<Vec<u8>>], first: u32) -> Inputs {
+/// Returns the files that the tasks of added values need. `first` is the index of the first task. Fails if a value
+/// makes an invalid path.
+pub fn of_added(batch: &Batch, job: &Job, added: &[Vec<Vec<u8>>], first: u32) -> Result<Inputs, String> {
     let made = Committed::default();
     let mut needed = Needed::new(&batch.root, &made);
-    added.iter().zip(first..).for_each(|(values, index)| needed.add(job, values, index));
-    needed.inputs
+    for (values, index) in added.iter().zip(first..) {
+        command::files(job, values, u64::from(index) + 1, job.has_files())?;
+        needed.add(job, values, index);
+    }
+    Ok(needed.inputs)
 }
 
 /// Returns the files that the services of a batch are given.

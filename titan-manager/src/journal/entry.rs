@@ -80,6 +80,8 @@ pub struct AddedHost {
     pub settings: Vec<u8>,
     /// How the manager replicas reach its daemon. Empty unless the batch is detached.
     pub daemon: Vec<u8>,
+    /// When it was added.
+    pub at_ms: u64,
 }
 
 impl AddedHost {

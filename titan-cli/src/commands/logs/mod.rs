@@ -226,6 +226,10 @@ impl Names {
                 );
                 Some(of_batch(*at_ms, "ENDED", what))
             }
+            Entry::HostAdded(host) => {
+                let what = format!("added host {}", printable(&host.name));
+                Some(Event { reason: Some(what.clone()), ..of_batch(host.at_ms, "CONTROL", what) })
+            }
             Entry::Taken { .. }
             | Entry::Identified { .. }
             | Entry::Reopened { .. }
@@ -235,7 +239,6 @@ impl Names {
             | Entry::Jobs(_)
             | Entry::Changed { .. }
             | Entry::CancelRequested
-            | Entry::HostAdded(_)
             | Entry::ServiceFiles { .. }
             | Entry::Aside { .. } => None,
         }
