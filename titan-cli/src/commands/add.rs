@@ -5,15 +5,16 @@ use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use titan_config::Error;
 use titan_config::text::{counted, printable};
 use titan_config::units::human_size;
 use titan_config::values::combine::Values;
 use titan_config::values::header::Header;
+use titan_config::{Error, ErrorKind};
 use titan_control::client::{Client, Delivery};
 use titan_engine::batch::{Batch, Job, Lists, Source, SourceKind, Values as JobValues};
 use titan_engine::intake::Intake;
 use titan_engine::request::{Action, MAX_REQUEST_BYTES, added_bytes};
+use titan_engine::state::owner::Owner;
 use titan_engine::tasks::inputs::{self, Inputs};
 
 use super::control::{Target, Wording};
@@ -26,6 +27,7 @@ use crate::tell::warnings;
 const MAX_TASKS: usize = 1_000_000;
 const MAX_BYTES: usize = 256 << 20;
 const ATTEMPT: &str = "add values to";
+const IF_UNANSWERED: &str = "the values may have been added: check 'titan logs' before you repeat the command";
 
 /// Add values to a running map
 #[derive(Debug, Args)]
@@ -154,6 +156,9 @@ async fn input_files(client: &Client, batch: &Batch, job: &Job, values: &[Values
 
 /// Sends the values in as many requests as they need.
 async fn send(client: &Client, values: &[Values], mut files: BTreeSet<PathBuf>) -> Result<Delivery, Error> {
+    if matches!(client.owner(), Owner::Nobody) {
+        return Ok(Delivery::NoManager);
+    }
     let mut sent = 0;
     loop {
         let mut bytes = 0;
@@ -168,10 +173,12 @@ async fn send(client: &Client, values: &[Values], mut files: BTreeSet<PathBuf>) 
                 sent += count;
                 continue;
             }
-            Ok(Delivery::NoManager) if sent > 0 => Error::asked("it is no longer running"),
-            Err(error) if sent > 0 => error,
-            delivery => return delivery,
+            Ok(Delivery::Committed) => return Ok(Delivery::Committed),
+            Ok(Delivery::NoManager) => Error::asked("it stopped before it responded").with_remedy(IF_UNANSWERED),
+            Err(error) if error.kind == ErrorKind::Hosts => error.with_remedy(IF_UNANSWERED),
+            Err(error) => error,
         };
-        return Err(Error { problem: format!("{} (after adding the first {sent} tasks)", error.problem), ..error });
+        let progress = if sent > 0 { format!(" (after adding the first {sent} tasks)") } else { String::new() };
+        return Err(Error { problem: error.problem + &progress, ..error });
     }
 }

@@ -104,10 +104,10 @@ impl Oracle {
                 self.scenario.jobs[after].kind != JobKind::Service
                     && self.tasks_of(after).any(|task| state(task) != Some(Lifecycle::Completed))
             });
-            // An addition is all or nothing.
+            // An addition is all or nothing. A manager that cannot commit it reports its tasks as cancelled.
             let own = job.tasks.len() - job.added;
-            let is_added =
-                history.controls.has_added_values || self.tasks_of(index).skip(own).any(|task| state(task).is_some());
+            let has_run = |task| state(task).is_some_and(|state| state != Lifecycle::Cancelled);
+            let is_added = history.controls.has_added_values || self.tasks_of(index).skip(own).any(has_run);
             for task in self.tasks_of(index).take(if is_added { job.tasks.len() } else { own }) {
                 let is_kept = match (state(task), cancel_requested) {
                     (Some(Lifecycle::Completed | Lifecycle::Failed), _) => true,
