@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use titan_config::Error;
+use titan_config::{Error, ErrorKind};
 use titan_control::client::{Client, Delivery};
 use titan_engine::request::Action;
 
@@ -38,7 +38,11 @@ pub(crate) async fn send(world: &World, client: &Client, control: Control) -> Re
         }
         Control::Retry => {
             oracle.retry_requested();
-            request(Action::Retry(Vec::new())).await?
+            let delivery = request(Action::Retry(Vec::new())).await;
+            if matches!(delivery, Ok(Delivery::Committed) | Err(Error { kind: ErrorKind::Asked, .. })) {
+                oracle.retry_answered();
+            }
+            delivery?
         }
         Control::Slots(machine, slots) => request(Action::Slots { hosts: vec![machine.name()], slots }).await?,
         Control::AddHost(machine) => client.add_host(&workload::host(scenario, machine), None).await?,

@@ -2,7 +2,8 @@
 
 use std::process::Command;
 
-const CONTROLS: [&str; 6] = ["Pause: ok", "Drain: ok", "CancelTask: ok", "Slots: ok", "AddHost: ok", "Retry: ok"];
+const CONTROLS: [&str; 7] =
+    ["AddValues: ok", "Pause: ok", "Drain: ok", "CancelTask: ok", "Slots: ok", "AddHost: ok", "Retry: ok"];
 
 /// Returns the output of a run without violations.
 fn simulate(arguments: &[&str]) -> String {
@@ -35,6 +36,18 @@ fn a_host_that_reconnects_just_before_its_lease_expires_keeps_its_tasks() {
     let trace = simulate(&["seed", "97761"]);
     assert!(trace.contains("Unhealthy { host: HostId(2)") && trace.contains("admission=GoesOn"), "{trace}");
     assert!(!trace.contains("heartbeat timed out"), "{trace}");
+}
+
+#[test]
+fn a_change_that_races_with_the_end_of_the_batch_is_refused_or_takes_effect() {
+    assert!(simulate(&["seed", "6159"]).contains("the batch is stopping"));
+}
+
+#[test]
+fn a_download_also_removes_the_daemon_of_a_host_that_was_added_meanwhile() {
+    for (seed, event) in [("8413", "AddHost: ok"), ("7858", "AddHost: no manager")] {
+        assert!(simulate(&["seed", seed]).contains(event), "seed {seed} no longer covers '{event}'");
+    }
 }
 
 #[test]

@@ -204,8 +204,17 @@ impl Client {
 
     /// Removes a batch from its hosts, and makes it local again. Returns the hosts that may still have a copy.
     pub async fn release(&self, detached: &Detached) -> Vec<String> {
-        // The hosts keep a batch for the machine that started it.
-        let unreachable = if detached.adopted.is_some() { Vec::new() } else { self.remove(detached).await };
+        let (mut detached, mut unreachable) = (detached.clone(), None);
+        // Another process may have added a host since the record was read, or do so meanwhile.
+        let unreachable = loop {
+            let has_more = |now: &Detached| now.secret == detached.secret && now.workers.len() > detached.workers.len();
+            match (Detached::of(&self.batch.path).filter(has_more), unreachable) {
+                (None, Some(unreachable)) => break unreachable,
+                (now, _) => detached = now.unwrap_or(detached),
+            }
+            // The hosts keep a batch for the machine that started it.
+            unreachable = Some(if detached.adopted.is_some() { Vec::new() } else { self.remove(&detached).await });
+        };
         detached.release(&self.batch.path, &unreachable);
         unreachable
     }

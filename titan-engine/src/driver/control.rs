@@ -22,7 +22,7 @@ impl Driver<'_> {
         if self.recorder.manager.controls().has_applied(request) || self.additions.has_applied(request) {
             return Ok(());
         }
-        if self.recorder.manager.is_stopping() || self.is_over() {
+        if self.recorder.manager.is_stopping() || self.recorder.manager.has_finished() || self.is_over() {
             return Err(Refusal::new("the batch is stopping"));
         }
         let control = match action {

@@ -27,6 +27,11 @@ impl Manager {
         self.stop.is_some()
     }
 
+    /// Returns true once the batch has ended and ignores events, even if [`Effect::Finished`] still waits for the log.
+    pub fn has_finished(&self) -> bool {
+        self.verdict.is_some()
+    }
+
     pub(super) fn on_cancel(&mut self) {
         self.stop = Some(Stop::Cancelled);
         self.cancel_pending();

@@ -21,6 +21,8 @@ pub(super) struct Controls {
     is_released: bool,
     /// Number of retry requests. Each gives a failed task all of its attempts again, once.
     pub(super) retries: u32,
+    /// Number of these requests that were committed or refused.
+    pub(super) answered_retries: u32,
     /// True once the added values must run. Before that, they may.
     pub(super) has_added_values: bool,
     /// Hosts that were declared dead, with the number of agents that had started by then.
@@ -66,6 +68,10 @@ impl Oracle {
 
     pub(crate) fn retry_requested(&self) {
         lock(&self.history).controls.retries += 1;
+    }
+
+    pub(crate) fn retry_answered(&self) {
+        lock(&self.history).controls.answered_retries += 1;
     }
 
     pub(crate) fn addition_acknowledged(&self) {

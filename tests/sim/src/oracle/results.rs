@@ -32,7 +32,14 @@ impl Oracle {
         if let Err((rule, problem)) = self.check_report(&history, task, report, output) {
             self.fail(rule, format!("task {task} was reported as {:?} ({:?}), but {problem}", end.state, end.reason));
         }
-        history.delivered.insert(task, report);
+        // A manager that cannot commit a retry reports its tasks as cancelled, and the next one finds them failed.
+        let stays_failed = end.state == Lifecycle::Cancelled
+            && end.reason.is_none()
+            && history.controls.answered_retries < history.controls.retries
+            && history.delivered.get(&task).is_some_and(|earlier| earlier.state == Lifecycle::Failed);
+        if !stays_failed {
+            history.delivered.insert(task, report);
+        }
     }
 
     fn check_report(
