@@ -46,7 +46,7 @@ fn main() -> io::Result<()> {
 
 fn map(titan: &Path, state: &Path) -> Command {
     let mut command = Command::new(titan);
-    command.args(["map", "--local", PROGRAM]).env("XDG_STATE_HOME", state);
+    command.args(["map", "--local", "--", PROGRAM]).env("XDG_STATE_HOME", state);
     command
 }
 
