@@ -45,7 +45,7 @@ fn a_change_that_races_with_the_end_of_the_batch_is_refused_or_takes_effect() {
 
 #[test]
 fn a_download_also_removes_the_daemon_of_a_host_that_was_added_meanwhile() {
-    for (seed, event) in [("8413", "AddHost: ok"), ("7858", "AddHost: no manager")] {
+    for (seed, event) in [("8413", "AddHost: ok"), ("7858", "AddHost: failed")] {
         assert!(simulate(&["seed", seed]).contains(event), "seed {seed} no longer covers '{event}'");
     }
 }
