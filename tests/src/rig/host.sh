@@ -8,10 +8,7 @@ read -r pid _ </proc/self/stat
 echo "$pid"
 
 # The cable: eth0 here, a port of the bridge on the laptop's side.
-ip link add eth0 address "$MAC" type veth peer name "$PORT" netns "$LAPTOP_NET" || {
-    echo "cannot create the veth pair $PORT" >&2
-    exit 1
-}
+ip link add eth0 address "$MAC" type veth peer name "$PORT" netns "$LAPTOP_NET"
 nsenter --net="$LAPTOP_NET" ip link set "$PORT" master br0 up
 ip -batch "$HOST_DIR/network"
 echo "$HOST" >/proc/sys/kernel/hostname

@@ -42,7 +42,8 @@ pub(super) fn host_batch(place: usize, hosts: usize) -> String {
 fn interface_batch(device: &str, place: usize, hosts: usize) -> String {
     let mut batch = format!("link set lo up\nlink set {device} up\naddr add {}/16 dev {device}\n", address(place));
     for other in (LAPTOP..=hosts).filter(|other| *other != place) {
-        let _ = writeln!(batch, "neigh add {} lladdr {} dev {device} nud permanent", address(other), mac(other));
+        // Not `add`: the reply to a packet that arrives during a reboot may have created the entry already.
+        let _ = writeln!(batch, "neigh replace {} lladdr {} dev {device} nud permanent", address(other), mac(other));
     }
     batch
 }
