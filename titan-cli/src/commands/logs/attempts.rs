@@ -10,7 +10,8 @@ use titan_manager::{HostId, Record};
 use titan_proto::capture::Splitter;
 use titan_proto::id::{AttemptId, TaskId};
 
-use super::{Names, Source, Tail};
+use super::events::Names;
+use super::{Source, Tail};
 use crate::exit::Failure;
 
 /// Prints the output of the last attempts that were retried, interrupted or lost. Returns false if there is none.
