@@ -41,10 +41,10 @@ impl HostTally {
     /// Returns its state as JSON and stored files spell it.
     pub fn word(&self) -> &'static str {
         match self.state {
+            _ if self.is_declared_dead => "down",
             HostState::Healthy if self.is_drained && self.running > 0 => "draining",
             HostState::Healthy if self.is_drained => "drained",
             HostState::Healthy if self.is_quarantined => "quarantined",
-            _ if self.is_declared_dead => "down",
             state => state.word(),
         }
     }
@@ -121,5 +121,17 @@ impl HostState {
             Self::Down => "down",
             Self::LeftOut => "left out",
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_host_that_was_declared_dead_stays_down_when_it_returns() {
+        let drained = HostTally { state: HostState::Healthy, is_drained: true, ..HostTally::default() };
+        assert_eq!(drained.word(), "drained");
+        assert_eq!(HostTally { is_declared_dead: true, ..drained }.word(), "down");
     }
 }

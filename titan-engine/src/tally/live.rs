@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use titan_config::text::counted;
 use titan_config::units::human_duration;
-use titan_manager::{HostId, LeaseWait, Lifecycle, Manager, ReplicaView};
+use titan_manager::{Controls, HostId, LeaseWait, Lifecycle, Manager, ReplicaView};
 use titan_proto::id::TaskId;
 
 use super::{HostState, Tally};
@@ -66,14 +66,16 @@ pub fn describe_gpu_wait(tally: &Tally, manager: &Manager) -> Option<String> {
     (!hosts.is_empty()).then(|| format!("tasks are waiting for a free GPU: {}", hosts.join("; ")))
 }
 
-/// Names the hosts that are up but get no tasks while tasks wait, with the reason.
+/// Names the hosts that get no tasks while tasks wait, with the reason.
 pub fn describe_idle_hosts(tally: &Tally, manager: &Manager) -> Vec<String> {
     if manager.wanting().0 == 0 || manager.obstacle().is_some() {
         return Vec::new();
     }
     let quarantined = manager.workers().filter(|worker| worker.is_quarantined).map(|worker| worker.host);
+    let Controls { drained, down, .. } = manager.controls();
     let reasons = [
-        (manager.controls().drained.iter().copied().collect(), "drained (undo with 'titan host undrain')"),
+        (drained.difference(down).copied().collect(), "drained (undo with 'titan host undrain')"),
+        (down.iter().copied().collect(), "declared dead (undo with 'titan host undrain')"),
         (manager.throttled_hosts(), "overloaded or low on memory (--load, --memfree)"),
         (quarantined.collect(), "quarantined (--quarantine)"),
     ];

@@ -36,6 +36,7 @@ fn one_host_dies_one_is_drained_and_one_is_added(is_detached: bool) {
     scene.rig.host(dead).power_off();
     wait_for_host(&scene, dead, &["away", "unhealthy"]);
     titan(&scene, &["host", "down", "map", dead]).expect(0);
+    wait_for_host(&scene, dead, &["down"]);
     wait_for_host(&scene, drained, &["draining"]);
     wait_for_host(&scene, "delta", &["healthy"]);
     scene.unblock(&HOSTS);
