@@ -149,7 +149,14 @@ impl Manager {
         waits.extend(self.stopped_updates().take(MOST_NAMED));
         self.add_waits_for_time(&mut waits);
         self.add_waits_for_hosts(&mut waits);
+        waits.extend(self.wait_of_added_values());
         waits
+    }
+
+    fn wait_of_added_values(&self) -> Option<String> {
+        let added: usize = self.controls.added.iter().map(|(_, values)| values.len()).sum();
+        let tasks = if added == 1 { "task is" } else { "tasks are" };
+        (added > 0).then(|| format!("{added} added {tasks} waiting until the map has read all of its own input"))
     }
 
     /// Returns the hosts on which other processes occupy GPUs that a waiting task could use, each with a description of them.

@@ -152,9 +152,12 @@ fn added_values_follow_all_of_the_jobs_own_and_survive_a_crash() {
     let open = |tasks| JobSpec { closed: false, ..once(tasks) };
     let mut cluster = Cluster::new();
     assert_eq!(cluster.submits(&[open(1)]).controls(add(&["a"])).manager.counts().total, 1);
+    let wait = "1 added task is waiting until the map has read all of its own input".to_owned();
+    assert!(cluster.manager.waits().contains(&wait));
     let mut cluster = cluster.dies(false);
     cluster.submits(&[open(1)]).on(Event::Grow { job: JobId(0), tasks: 1 }).on(Event::Close { job: JobId(0) });
     assert_eq!(cluster.manager.counts().total, 3);
+    assert!(!cluster.manager.waits().contains(&wait));
     let mut past = Past::of(cluster.journal.clone());
     assert_eq!((past.values(task(2)), past.controls.added_values().count()), (Some(vec![b"a".to_vec()]), 0));
 }
