@@ -78,6 +78,14 @@ fn endless_input_is_refused_and_adds_nothing() {
 }
 
 #[test]
+fn endless_input_is_refused_where_it_would_be_read_whole() {
+    let desk = Desk::new();
+    let running = start(&desk, "--shuf", "echo {}", "::: a");
+    shell(&desk, "yes | $titan add map").expect(2).says("the values from stdin exceed");
+    assert_eq!(finish(&desk, running), "a\n");
+}
+
+#[test]
 fn added_values_wait_for_an_open_pipe_even_across_a_resume() {
     let desk = Desk::new();
     let (pipe, mut writer) = std::io::pipe().unwrap();

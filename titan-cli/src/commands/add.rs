@@ -59,7 +59,7 @@ pub(super) fn run(args: &AddArgs) -> Result<u8, Failure> {
         |error: Error| Error { problem: format!("cannot {ATTEMPT} batch {}: {}", stored.id, error.problem), ..error };
     let (job, original) = map_of(&batch).map_err(in_context)?;
     let sources = sources(args, original).map_err(in_context)?;
-    let (lists, intake) = lists::open_pipes(Lists { sources, ..original.clone() })?;
+    let (lists, intake) = lists::open_pipes(Lists { sources, ..original.clone() }, MAX_BYTES as u64)?;
     let values = read(&lists, intake.as_ref()).map_err(in_context)?;
     if values.is_empty() {
         return Err(in_context(Error::asked("the input has no values")).into());

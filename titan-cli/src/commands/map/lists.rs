@@ -7,6 +7,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use titan_config::text::printable;
+use titan_config::units::human_size;
 use titan_config::values::columns::{Columns, NoSeparator};
 use titan_config::values::combine::{Filter, Reading};
 use titan_config::values::lines::End;
@@ -36,21 +37,26 @@ pub(super) fn of(args: &MapArgs, sources: Vec<Source>, slots: usize) -> Result<(
         bytes_per_slot: file_bytes / slots.max(1) as u64,
     })?;
     let shuffle = options.shuf.then(seed);
-    open_pipes(Lists { sources, reading, shuffle, earlier: None, splitting, packing: None, names: Vec::new() })
+    let lists = Lists { sources, reading, shuffle, earlier: None, splitting, packing: None, names: Vec::new() };
+    open_pipes(lists, u64::MAX)
 }
 
 /// Opens the pipes among the sources. If a pipe is the only source, it is returned unread. Otherwise the text of each pipe
-/// becomes a part of the lists.
-pub(crate) fn open_pipes(mut lists: Lists) -> Result<(Lists, Option<Intake>), Failure> {
+/// becomes a part of the lists, and must not exceed `max_bytes`.
+pub(crate) fn open_pipes(mut lists: Lists, max_bytes: u64) -> Result<(Lists, Option<Intake>), Failure> {
     while let Some(name) = read_once(&lists.sources) {
-        let (shown, mut pipe) = open_pipe(&name)?;
+        let (shown, pipe) = open_pipe(&name)?;
         if lists.sources.len() == 1 && lists.shuffle.is_none() {
             let intake = Intake::begin(&shown, lists.framing(), pipe);
             lists.sources[0].kind = SourceKind::Pipe { name: shown };
             return Ok((lists, Some(intake)));
         }
         let mut text = Vec::new();
-        pipe.read_to_end(&mut text).map_err(|error| unread(&shown, &error))?;
+        pipe.take(max_bytes.saturating_add(1)).read_to_end(&mut text).map_err(|error| unread(&shown, &error))?;
+        if text.len() as u64 > max_bytes {
+            let problem = format!("the values from {shown} exceed {}", human_size(max_bytes));
+            return Err(Failure::hinted(exit::USAGE, problem, "pass them in parts"));
+        }
         for source in lists.sources.iter_mut().filter(|source| source.kind == SourceKind::File(name.clone())) {
             source.kind = SourceKind::Text { name: shown.clone(), text: text.clone() };
         }
