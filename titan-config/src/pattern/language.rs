@@ -57,15 +57,6 @@ impl Language<'_> {
         let (mut pattern, mut places) = (Pattern::default(), Vec::new());
         let (mut text, mut at) = (0, 0);
         while at < word.len() {
-            if let Some(Plus { total }) = self.plus.filter(|_| word[at..].starts_with(b"{##}")) {
-                let problem = "{##} needs the number of tasks, which is not known before they run".to_owned();
-                let hint = Some("pass the values after ':::', without -X, -m or --xargs".to_owned());
-                pattern.push_text(&word[text..at]);
-                pattern.push_text(total.ok_or(NoSuchValue { at, problem, hint })?.to_string().as_bytes());
-                at += "{##}".len();
-                text = at;
-                continue;
-            }
             let found = self.hole_at(&word[at..]).map(Ok).or_else(|| self.plus_hole_at(word, at));
             let Some((hole, length)) = found.transpose()? else {
                 self.check_text(word, at)?;
@@ -131,8 +122,15 @@ impl Language<'_> {
     /// Finds a placeholder of `--plus` at a position in a word, and its length.
     fn plus_hole_at(&self, word: &[u8], at: usize) -> Option<Result<(Hole, usize), NoSuchValue>> {
         // `${#name}` belongs to the shell.
-        let inner = braced(&word[at..]).filter(|_| self.plus.is_some() && !word[..at].ends_with(b"$"))?;
-        let inner = std::str::from_utf8(inner).ok()?;
+        let Plus { total } = self.plus.filter(|_| !word[..at].ends_with(b"$"))?;
+        let inner = std::str::from_utf8(braced(&word[at..])?).ok()?;
+        if inner == "##" {
+            return Some(total.map(|total| (Hole::Total(total), inner.len() + 2)).ok_or_else(|| NoSuchValue {
+                at,
+                problem: "{##} needs the number of tasks, which is not known before they run".to_owned(),
+                hint: Some("pass the values after ':::', without -X, -m or --xargs".to_owned()),
+            }));
+        }
         if let Some((_, hint)) = UNSUPPORTED.iter().find(|(names, _)| names.contains(&inner)) {
             let problem = format!("placeholder {{{inner}}} is not supported");
             return Some(Err(NoSuchValue { at, problem, hint: Some((*hint).to_owned()) }));
@@ -256,6 +254,7 @@ mod tests {
         let plus = |total| Language { plus: Some(Plus { total }), ..language(2) };
         let pattern = plus(Some(9)).parse(b"{2..} {1+.} {#}/{##} ${#x} {1..3} {/.}").unwrap();
         assert_eq!(pattern.text(&[b"a.b".to_vec(), b"c.d.e".to_vec()], 1), b"c b 1/9 ${#x} {1..3} a c.d");
+        assert!(plus(Some(9)).parse(b"{##}").unwrap().has_holes());
         for word in ["{##}", "{uniq}", "{3..}", "{#(}"] {
             assert!(plus(None).parse(word.as_bytes()).is_err(), "{word}");
         }

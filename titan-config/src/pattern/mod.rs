@@ -75,6 +75,8 @@ pub enum Hole {
     Edited { which: Which, edit: Edit },
     /// The number of the task, from 1.
     Number,
+    /// The number of tasks that the map started with.
+    Total(u64),
     /// The slot, which is known only where the task runs.
     Slot,
     /// The address of a service's replica.
@@ -112,7 +114,7 @@ impl Hole {
     /// Returns what is inserted where the task runs, if only the agent there knows it.
     fn blank(&self) -> Option<Blank> {
         match self {
-            Self::Values { .. } | Self::Edited { .. } | Self::Number => None,
+            Self::Values { .. } | Self::Edited { .. } | Self::Number | Self::Total(_) => None,
             Self::Slot => Some(Blank::Slot),
             Self::Address => Some(Blank::Address),
             Self::Port(name) => Some(Blank::Port(name.clone())),
@@ -284,6 +286,7 @@ impl Pattern {
             };
             match hole {
                 Hole::Number => word.text.extend(quote(place, &[number.to_string().into_bytes()])),
+                Hole::Total(total) => word.text.extend(quote(place, &[total.to_string().into_bytes()])),
                 Hole::Values { .. } | Hole::Edited { .. } => word.text.extend(quote(place, &hole.texts(values))),
                 _ => {
                     // Quotes have equal halves. What the agent knows is put between them there.
