@@ -112,8 +112,10 @@ fn a_pipe_is_read_only_as_fast_as_tasks_run_and_processed_data_is_freed() {
     let map = format!("$titan map -v -j1 --pipe --recend '' --block 4M -s '{script}'");
     let mut running = Running::start(line(&desk, &map).stdin(reader));
     running.wait_for_times(39, " on localhost: done");
-    let saved = || fs::metadata(newest(&desk).join("stdin")).unwrap();
-    wait_until(PATIENCE, "the processed chunks are freed", || saved().len() - saved().blocks() * 512 > 150 * MIB);
+    wait_until(PATIENCE, "the processed chunks are freed", || {
+        let saved = fs::metadata(newest(&desk).join("stdin")).unwrap();
+        saved.blocks() * 512 + 150 * MIB < saved.len()
+    });
     kill(running);
     assert_eq!(producer.wait().code, 141, "the producer was blocked");
     desk.write("go", "");
