@@ -4,6 +4,7 @@ use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 
 use titan_tests::cli::Desk;
+use titan_tests::cli::hosts::write_cluster;
 
 fn desk() -> Desk {
     let desk = Desk::new();
@@ -23,6 +24,30 @@ fn each_task_gets_its_files_and_gives_back_what_it_declares() {
     assert_eq!((desk.text("up/one.txt"), desk.text("up/two.txt")), ("ONE".into(), "TWO".into()));
     assert!(!desk.path("extra").exists());
     desk.wait_until_tidy();
+}
+
+#[test]
+fn one_slot_runs_tasks_in_order_whatever_their_inputs() {
+    let desk = desk();
+    write_cluster(&desk, &["alpha"], 1);
+    desk.write("large", vec![b'x'; 16 << 20]);
+    desk.write("empty", "");
+    // The first input takes longest to hash and to upload. The second needs no upload.
+    let command = format!("echo {{}} >> {}", desk.path("order").display());
+    desk.sh(&format!("$titan map --cluster c.toml -i {{}} -s '{command}' ::: large empty in/one.txt")).expect(0);
+    assert_eq!(desk.text("order"), "large\nempty\nin/one.txt\n");
+}
+
+#[test]
+fn one_slot_runs_a_job_with_inputs_before_a_later_one_without() {
+    let desk = desk();
+    let order = desk.path("order");
+    let job = |name: &str, keys: &str| {
+        format!("[[job]]\nname = '{name}'\nshell = 'echo {name} >> {}'\n{keys}\n", order.display())
+    };
+    desk.write("jobs.toml", job("first", "inputs = ['in/*']") + &job("second", ""));
+    desk.run("batch -j1 jobs.toml").expect(0);
+    assert_eq!(desk.text("order"), "first\nsecond\n");
 }
 
 #[test]

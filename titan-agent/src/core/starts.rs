@@ -29,7 +29,7 @@ impl Agent {
         let together = self.together();
         self.start_replicas(effects);
         while !self.exited && self.unacknowledged_bytes < MAX_UNACKNOWLEDGED_BYTES {
-            let Some(next) = self.queue.iter().position(|queued| !queued.waits) else { return };
+            let Some(next) = self.next_in_queue() else { return };
             // Commands that already wait for slots come first.
             let has_place = self.ahead.is_empty() && self.in_slots() < self.places_for(&self.queue[next], together);
             if !has_place && !self.may_wait_for_slot(&self.queue[next]) {
@@ -43,6 +43,14 @@ impl Agent {
             }
             effects.push(Effect::Start { attempt, task, tried, part, waits: !has_place });
         }
+    }
+
+    /// Returns the position of the next attempt to start. It may overtake attempts that wait for their files, unless there is
+    /// only one slot: users choose that to run tasks in order. Replicas take no slot, so they hold nothing back.
+    fn next_in_queue(&self) -> Option<usize> {
+        let holds_back = |queued: &Queued| self.slots == 1 && !self.services.contains(&queued.task.job);
+        let next = self.queue.iter().position(|queued| !queued.waits || holds_back(queued))?;
+        (!self.queue[next].waits).then_some(next)
     }
 
     /// Starts replicas of services, which wait for their files and for nothing else.

@@ -1,6 +1,7 @@
 //! Tests of what an agent says and does, message by message.
 
-use titan_proto::command::ProcessEnd;
+use titan_proto::command::{CommandTask, ProcessEnd};
+use titan_proto::files::FileSet;
 use titan_proto::id::Epoch;
 use titan_proto::message::Work;
 
@@ -96,6 +97,18 @@ fn no_more_run_than_there_are_slots() {
     assert_eq!(computes(&host.start(2)), [2]);
     assert_eq!(computes(&host.start(3)), []);
     assert_eq!(computes(&host.ends(1, 10)), [3]);
+}
+
+#[test]
+fn a_task_overtakes_one_that_waits_for_files_only_on_a_host_with_several_slots() {
+    for (slots, before, after) in [(1, vec![], vec![1]), (2, vec![2], vec![1])] {
+        let mut host = Host::new(slots);
+        let command = CommandTask { inputs: vec![FileSet::Attempt(attempt(1))], ..CommandTask::default() };
+        let part = Part::Command(Box::new(command));
+        host.told(ToAgent::Start { attempt: attempt(1), task: task(1), tried: 1, part });
+        assert_eq!(computes(&host.start(2)), before, "{slots} slots");
+        assert_eq!(computes(&host.on(Event::Staged { attempt: attempt(1), failure: None })), after, "{slots} slots");
+    }
 }
 
 #[test]

@@ -128,15 +128,26 @@ impl Driver<'_> {
     /// Stages a task and sends its start to the worker.
     fn start(&mut self, worker: WorkerId, attempt: AttemptId, task: TaskId, tried: u32) {
         let superseded = self.services.superseded.remove(&attempt);
-        let Some(is_local) = self.connections.get(&worker).map(|connected| connected.is_local) else { return };
+        let Some(connected) = self.connections.get(&worker) else { return };
+        let (is_local, is_serial) = (connected.is_local, connected.slots == 1);
         self.recorder.sink.begun(attempt, task);
         let source = superseded.as_ref().unwrap_or(&self.sources[task.job.0 as usize]);
         let (identity, files) = (source.identity(task.index), source.files(task.index));
         match source.part(task.index) {
             Part::Command(command) => {
                 let has_shared_inputs = source.has_shared_inputs();
-                let start =
-                    Start { worker, is_local, attempt, task, tried, command, files, has_shared_inputs, identity };
+                let start = Start {
+                    worker,
+                    is_local,
+                    is_serial,
+                    attempt,
+                    task,
+                    tried,
+                    command,
+                    files,
+                    has_shared_inputs,
+                    identity,
+                };
                 if let Some(staged) = self.staging.begin(start) {
                     self.on_ready(staged);
                 }

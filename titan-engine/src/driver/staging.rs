@@ -2,6 +2,7 @@
 //! hashed off the driver's thread.
 
 use std::collections::BTreeMap;
+use std::future;
 use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -38,8 +39,8 @@ pub(crate) struct Staging {
     pending: BTreeMap<AttemptId, WorkerId>,
     staged: mpsc::UnboundedReceiver<StagedStart>,
     done: mpsc::UnboundedSender<StagedStart>,
-    /// Closes when the latest start with a chunk is staged. The next one waits for that, so that chunks start in order.
-    last_chunk: Option<oneshot::Receiver<()>>,
+    /// For each worker, closes when its latest ordered start is staged. The next ordered start waits for that.
+    last_ordered: BTreeMap<WorkerId, oneshot::Receiver<()>>,
 }
 
 struct Shared {
@@ -62,6 +63,8 @@ struct Shared {
 pub(crate) struct Start {
     pub worker: WorkerId,
     pub is_local: bool,
+    /// Whether the worker has a single slot, so that its tasks must start in order.
+    pub is_serial: bool,
     pub attempt: AttemptId,
     pub task: TaskId,
     pub tried: u32,
@@ -113,12 +116,23 @@ impl Staging {
             readers: Semaphore::new(titan_agent::machine::cores().max(1) as usize),
             shared_inputs: Mutex::default(),
         };
-        Self { shared: Arc::new(shared), pending: BTreeMap::new(), staged, done, last_chunk: None }
+        Self { shared: Arc::new(shared), pending: BTreeMap::new(), staged, done, last_ordered: BTreeMap::new() }
     }
 
-    /// Starts staging. Returns the result immediately if no files have to be read.
+    /// Starts staging. Returns the result immediately if no files have to be read and no earlier start must come first.
     pub(crate) fn begin(&mut self, start: Start) -> Option<StagedStart> {
-        let Start { worker, is_local, attempt, task, tried, mut command, files, has_shared_inputs, identity } = start;
+        let Start {
+            worker,
+            is_local,
+            is_serial,
+            attempt,
+            task,
+            tried,
+            mut command,
+            files,
+            has_shared_inputs,
+            identity,
+        } = start;
         let staged = move |identity, start| StagedStart { worker, attempt, task, identity, start };
         let files = match files.and_then(|files| self.check_collisions(files)) {
             Ok(files) => files,
@@ -133,13 +147,16 @@ impl Staging {
         };
         let has_own_inputs = !files.inputs.is_empty() || !files.of_jobs.is_empty() || files.chunk.is_some();
         if !has_own_inputs && !has_shared_inputs && checkpoint.is_none() {
-            return Some(staged(identity, Ok(full(command, Vec::new()))));
+            let staged = staged(identity, Ok(full(command, Vec::new())));
+            let must_wait = is_serial && self.pending.values().any(|of| *of == worker);
+            if !must_wait {
+                return Some(staged);
+            }
+            self.spawn(attempt, worker, true, future::ready(staged));
+            return None;
         }
-        self.pending.insert(attempt, worker);
-        let (shared, done) = (Arc::clone(&self.shared), self.done.clone());
-        let (in_progress, closed) = files.chunk.is_some().then(oneshot::channel).unzip();
-        let previous = closed.and_then(|closed| self.last_chunk.replace(closed));
-        tokio::spawn(async move {
+        let shared = Arc::clone(&self.shared);
+        self.spawn(attempt, worker, is_serial || files.chunk.is_some(), async move {
             let others = shared.committed.of(&files.of_jobs);
             let inputs = files.inputs.into_iter().chain(others).collect();
             let mut given = Sha256::new();
@@ -157,15 +174,33 @@ impl Staging {
                     command.inputs = sets.iter().map(|(set, _)| *set).collect();
                     full(command, sets)
                 });
+            staged(identity.map(|of_task| BlobId(given.chain_update(of_task.0).finalize().into())), start)
+        });
+        None
+    }
+
+    /// Prepares a start in the background. A worker's ordered starts are prepared concurrently, but become ready in
+    /// the order of these calls.
+    fn spawn(
+        &mut self,
+        attempt: AttemptId,
+        worker: WorkerId,
+        is_ordered: bool,
+        prepare: impl Future<Output = StagedStart> + Send + 'static,
+    ) {
+        self.pending.insert(attempt, worker);
+        let (in_progress, closed) = is_ordered.then(oneshot::channel).unzip();
+        let previous = closed.and_then(|closed| self.last_ordered.insert(worker, closed));
+        let done = self.done.clone();
+        tokio::spawn(async move {
+            let staged = prepare.await;
             if let Some(previous) = previous {
                 let _ = previous.await;
             }
             // Sending fails only when the batch is over.
-            let identity = identity.map(|of_task| BlobId(given.chain_update(of_task.0).finalize().into()));
-            let _ = done.send(staged(identity, start));
+            let _ = done.send(staged);
             drop(in_progress);
         });
-        None
     }
 
     /// Refuses a task whose output is a file that two other tasks have already collided on.
@@ -194,6 +229,7 @@ impl Staging {
     /// Withdraws all attempts of a worker whose session has ended.
     pub(crate) fn forget(&mut self, worker: WorkerId) {
         self.pending.retain(|_, of| *of != worker);
+        self.last_ordered.remove(&worker);
     }
 }
 
