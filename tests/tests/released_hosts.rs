@@ -91,6 +91,25 @@ fn a_batch_is_cancelled_while_a_viewer_is_attached() {
 }
 
 #[test]
+fn control_commands_are_refused_and_the_batch_completes() {
+    let desk = Desk::new();
+    let batch = detach(&desk);
+    let host = THREE_HOSTS[0];
+    for command in [
+        format!("pause {batch}"),
+        format!("cancel {batch} 3"),
+        format!("add {batch} 6"),
+        format!("host drain {batch} {host}"),
+    ] {
+        desk.run(&command).expect(2).says("it was detached by Titan 0.2.0");
+    }
+    let viewer = attach(&desk);
+    desk.unblock();
+    assert_each_ran_once(&desk, TASKS, &viewer.wait().expect(0).text());
+    assert_nothing_is_left(&desk);
+}
+
+#[test]
 fn daemons_restart_from_the_agent_cache_after_a_reboot() {
     let desk = Desk::new();
     let batch = detach(&desk);
