@@ -12,6 +12,26 @@ use titan_tests::cli::{Desk, PATIENCE, Running};
 use titan_tests::rig::wait::wait_until;
 
 #[test]
+fn hosts_are_starting_until_the_first_status_is_written() {
+    let desk = Desk::new();
+    let mut running = start(&desk, &waiting(&desk, "", 0, "::: 1"));
+    let snapshot = || newest(&desk).join("live.json");
+    wait_until(PATIENCE, "a status is written", || begun(&desk).len() == 1 && snapshot().exists());
+    running.signal(Signal::STOP);
+    // A write that was under way may still replace the file.
+    let mut status = serde_json::Value::Null;
+    wait_until(PATIENCE, "the status is read from the log", || {
+        let _ = fs::remove_file(snapshot());
+        status = desk.run("status --json").expect(0).one_object();
+        !snapshot().exists()
+    });
+    running.signal(Signal::CONT);
+    desk.write("go", "");
+    assert_eq!(status["workers"][0]["state"], "starting", "{status}");
+    running.wait().expect(0);
+}
+
+#[test]
 fn a_second_titan_on_one_batch_is_refused_with_the_first_ones_name() {
     let desk = Desk::new();
     let mut running = start(&desk, &waiting(&desk, "", 0, "::: 1 2"));

@@ -93,7 +93,12 @@ impl View {
             (None, ended) => state_of(ended, EndMark::read(&batch.path).as_ref()),
         };
         let end = history.past.ended.filter(|_| holder.is_none());
-        Ok(Self { state, holder, managers: Vec::new(), end, live: history.live() })
+        let mut live = history.live();
+        if holder.is_some() && history.past.ended.is_none() {
+            // The process has not written its first status yet.
+            live.workers.iter_mut().for_each(|worker| worker.state = "starting".to_owned());
+        }
+        Ok(Self { state, holder, managers: Vec::new(), end, live })
     }
 }
 
