@@ -266,6 +266,7 @@ fn a_wait_for_memory_is_reported_without_a_terminal_and_a_whole_job_can_be_cance
     desk.run("retry map 1").expect(2).says("resume --retry-failed");
     desk.run("cancel map map").expect(0);
     running.wait().expect(1).says("3 tasks CANCELLED");
+    desk.run("logs map 1").expect(0).says("has no output\n");
 }
 
 #[test]

@@ -57,8 +57,11 @@ const MAX_WAIT: Duration = Duration::from_secs(120);
 
 pub(super) fn run(CancelArgs { target: args, tasks }: &CancelArgs) -> Result<u8, Failure> {
     if !tasks.is_empty() {
-        let wording =
-            Wording { action: "cancel", attempt: "cancel tasks of", done: "cancelled the tasks that had not finished" };
+        let wording = Wording {
+            action: "cancel",
+            attempt: "cancel tasks of",
+            done: "cancelled those of the named tasks that had not finished",
+        };
         return args.send(Action::CancelTasks(tasks.clone()), &wording);
     }
     let store = Store::existing(args.state.batch_dir.as_deref())?;

@@ -128,7 +128,7 @@ impl Language<'_> {
             return Some(total.map(|total| (Hole::Total(total), inner.len() + 2)).ok_or_else(|| NoSuchValue {
                 at,
                 problem: "{##} needs the number of tasks, which is not known before they run".to_owned(),
-                hint: Some("pass the values after ':::', without -X, -m or --xargs".to_owned()),
+                hint: Some("pass the values after ':::', without -X, -m, --xargs, --pipe or --pipepart".to_owned()),
             }));
         }
         if let Some((_, hint)) = UNSUPPORTED.iter().find(|(names, _)| names.contains(&inner)) {

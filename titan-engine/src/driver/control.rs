@@ -165,7 +165,8 @@ impl Driver<'_> {
         match healthy.find(|worker| hosts.contains(&worker.host) && is_connected(worker.host)) {
             Some(worker) => {
                 let name = printable(&self.recorder.host_names[worker.host.0 as usize]);
-                let hint = "use 'titan host drain', or try again when 'titan status' shows that it is not responding";
+                let hint =
+                    "use 'titan host drain', or try again when 'titan status' shows it as unhealthy or disconnected";
                 Err(Refusal::new(format!("{name} is still connected")).with_hint(hint))
             }
             None => Ok(hosts),

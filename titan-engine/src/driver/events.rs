@@ -98,6 +98,8 @@ impl Driver<'_> {
             HostEvent::Lost { host, worker, reason, is_dead } => {
                 self.connections.remove(&worker);
                 self.staging.forget(worker);
+                let is_declared_dead = self.recorder.manager.controls().down.contains(&host);
+                let reason = if is_declared_dead { "declared dead".to_owned() } else { reason };
                 self.notify(&Notification::Lost { host, reason });
                 self.handle_at(now, Event::SessionLost { worker, is_dead });
                 if self.allocations.leave(host) {

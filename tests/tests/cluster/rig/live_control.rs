@@ -37,6 +37,9 @@ fn one_host_dies_one_is_drained_and_one_is_added(is_detached: bool) {
     wait_for_host(&scene, dead, &["away", "unhealthy"]);
     titan(&scene, &["host", "down", "map", dead]).expect(0);
     wait_for_host(&scene, dead, &["down"]);
+    if let Some(process) = &mut foreground {
+        process.wait_for("alpha: worker lost: declared dead");
+    }
     wait_for_host(&scene, drained, &["draining"]);
     wait_for_host(&scene, "delta", &["healthy"]);
     scene.unblock(&HOSTS);

@@ -193,6 +193,7 @@ fn explain_nothing(batch: &Stored, past: &Past, task: TaskId) {
             "has no stored output: either the task printed nothing, or its output exceeded the log size limit (use \
              --results DIR to save all output)"
         }
+        false if past.has_ended(task) => "has no output",
         false => "has no output yet",
     };
     crate::tell::to_stderr(&format!("titan: task {} of batch {} {why}", printable(&label), batch.id));
