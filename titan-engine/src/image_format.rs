@@ -5,8 +5,12 @@ use std::io::{self, BufReader, BufWriter, Read, Seek, Write};
 use std::path::Path;
 
 use image::codecs::jpeg::JpegEncoder;
-use image::{ImageError, ImageFormat, ImageReader};
+use image::{ImageBuffer, ImageError, Rgb};
+use image_webp::{EncodingError, WebPEncoder};
 use kernels::Plan;
+use tiff::TiffError;
+use tiff::encoder::TiffEncoder;
+use tiff::encoder::colortype::RGB8;
 use titan_config::Error;
 use titan_config::units::human_size;
 
@@ -19,7 +23,7 @@ const UNSUPPORTED: [&str; 7] = ["avif", "bmp", "exr", "gif", "heic", "jxl", "svg
 /// A format other than PNG.
 #[derive(Debug)]
 pub(crate) struct Format {
-    codec: ImageFormat,
+    encode: fn(&Pixels, &mut BufWriter<File>) -> io::Result<()>,
     name: &'static str,
     extensions: &'static [&'static str],
     max_side: u32,
@@ -31,7 +35,7 @@ pub(crate) struct Format {
 static FORMATS: [Format; 3] = [
     // The format allows 65535, but libjpeg does not read more than this.
     Format {
-        codec: ImageFormat::Jpeg,
+        encode: encode_jpeg,
         name: "JPEG",
         extensions: &["jpg", "jpeg"],
         max_side: 65_500,
@@ -39,7 +43,7 @@ static FORMATS: [Format; 3] = [
         bytes_per_pixel: 4,
     },
     Format {
-        codec: ImageFormat::WebP,
+        encode: encode_webp,
         name: "WebP",
         extensions: &["webp"],
         max_side: 16_383,
@@ -48,7 +52,7 @@ static FORMATS: [Format; 3] = [
     },
     // Offsets in the file have 32 bits.
     Format {
-        codec: ImageFormat::Tiff,
+        encode: encode_tiff,
         name: "TIFF",
         extensions: &["tif", "tiff"],
         max_side: u32::MAX,
@@ -75,17 +79,11 @@ impl Format {
             return Ok(());
         }
         file.rewind()?;
-        let mut reader = ImageReader::with_format(BufReader::new(&file), ImageFormat::Png);
-        reader.no_limits();
-        let pixels = reader.decode().map_err(io_error)?.into_rgb8();
+        let pixels = decode_png(&file)?;
         file.rewind()?;
         file.set_len(0)?;
         let mut file = BufWriter::new(file);
-        match self.codec {
-            ImageFormat::Jpeg => pixels.write_with_encoder(JpegEncoder::new_with_quality(&mut file, JPEG_QUALITY)),
-            codec => pixels.write_to(&mut file, codec),
-        }
-        .map_err(io_error)?;
+        (self.encode)(&pixels, &mut file)?;
         file.flush()
     }
 
@@ -106,11 +104,44 @@ impl Format {
     }
 }
 
-fn io_error(error: ImageError) -> io::Error {
-    match error {
+/// An image with three bytes per pixel.
+struct Pixels {
+    width: u32,
+    height: u32,
+    rgb: Vec<u8>,
+}
+
+fn decode_png(file: &File) -> io::Result<Pixels> {
+    let decoder = png::Decoder::new_with_limits(BufReader::new(file), png::Limits { bytes: usize::MAX });
+    let mut reader = decoder.read_info()?;
+    let is_rgb = reader.output_color_type() == (png::ColorType::Rgb, png::BitDepth::Eight);
+    let length = reader.output_buffer_size().filter(|_| is_rgb);
+    let mut rgb = vec![0; length.ok_or_else(|| io::Error::other("the kernel's image is not 8-bit RGB"))?];
+    let png::OutputInfo { width, height, .. } = reader.next_frame(&mut rgb)?;
+    Ok(Pixels { width, height, rgb })
+}
+
+fn encode_jpeg(Pixels { width, height, rgb }: &Pixels, file: &mut BufWriter<File>) -> io::Result<()> {
+    let image = ImageBuffer::<Rgb<u8>, _>::from_raw(*width, *height, rgb.as_slice()).expect("the buffer is whole");
+    JpegEncoder::new_with_quality(file, JPEG_QUALITY).encode_image(&image).map_err(|error| match error {
         ImageError::IoError(error) => error,
         other => io::Error::other(other),
-    }
+    })
+}
+
+fn encode_webp(Pixels { width, height, rgb }: &Pixels, file: &mut BufWriter<File>) -> io::Result<()> {
+    WebPEncoder::new(file).encode(rgb, *width, *height, image_webp::ColorType::Rgb8).map_err(|error| match error {
+        EncodingError::IoError(error) => error,
+        other => io::Error::other(other),
+    })
+}
+
+fn encode_tiff(Pixels { width, height, rgb }: &Pixels, file: &mut BufWriter<File>) -> io::Result<()> {
+    let written = TiffEncoder::new(file).and_then(|mut encoder| encoder.write_image::<RGB8>(*width, *height, rgb));
+    written.map_err(|error| match error {
+        TiffError::IoError(error) => error,
+        other => io::Error::other(other),
+    })
 }
 
 /// Checks that a plan's output can be written in the format that its path names.
