@@ -14,6 +14,7 @@ use titan_engine::driver::handshake::rendezvous_name;
 use titan_engine::faults::lock;
 use titan_engine::launch::prompt::Deadline;
 use titan_engine::launch::{LaunchError, LaunchErrorKind, Launching, Link, Transport};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
 
 use crate::protocol::{Call, Reply, Upload};
@@ -110,8 +111,8 @@ impl Connection {
         match error.kind() {
             io::ErrorKind::TimedOut => "the host daemon is not responding".to_owned(),
             io::ErrorKind::InvalidData => {
-                "cannot run the host daemon: the host's agent is not a full titan binary (remove the host's 'agent' key, and \
-                 install the agent with packaging/install-agent)".to_owned()
+                "cannot run the host daemon: the host was sent only the agent, not the whole titan program (remove the host's \
+                 'agent' key; for another architecture, run packaging/install-agent)".to_owned()
             }
             _ => self.link.stderr.wait_for_text().await.lines().next_back().map_or_else(|| error.to_string(), str::to_owned),
         }
@@ -119,7 +120,10 @@ impl Connection {
 }
 
 /// Performs [`Call::Upload`] on a stream.
-pub(crate) async fn upload(stream: &mut impl titan_raft::Duplex, sources: &[Source]) -> io::Result<()> {
+pub(crate) async fn upload(
+    stream: &mut (impl AsyncRead + AsyncWrite + Send + Unpin),
+    sources: &[Source],
+) -> io::Result<()> {
     wire::send(stream, &Call::Upload).await?;
     transfer::send(stream, sources).await?;
     while let Upload::InProgress =

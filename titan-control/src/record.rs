@@ -5,7 +5,6 @@
 
 use std::io;
 
-use bytes::Bytes;
 use titan_manager::Record as ManagerRecord;
 use titan_manager::journal::Entry;
 use titan_proto::codec;
@@ -46,23 +45,21 @@ impl Record {
     }
 }
 
-pub(crate) fn encode_output(attempt: AttemptId, offset: u64, bytes: &[u8]) -> titan_raft::Record {
-    let header = codec::encode_compact(&(OUTPUT, attempt, offset)).expect("three numbers fit into a message");
-    titan_raft::Record { header: header.into(), body: Bytes::copy_from_slice(bytes) }
+/// Returns the header of a record whose body is part of a result.
+pub(crate) fn encode_output(attempt: AttemptId, offset: u64) -> Vec<u8> {
+    codec::encode_compact(&(OUTPUT, attempt, offset)).expect("three numbers fit into a message")
 }
 
-/// Encodes entries as one record, or as several if they are too long for one.
-pub(crate) fn encode_entries(entries: &[Entry], records: &mut Vec<titan_raft::Record>) -> io::Result<()> {
+/// Encodes entries as one header, or as several if they are too long for one.
+pub(crate) fn encode_entries(entries: &[Entry], headers: &mut Vec<Vec<u8>>) -> io::Result<()> {
     match (codec::encode_compact(&entries), entries) {
         (_, []) => {}
-        (Ok(bytes), _) => {
-            records.push(titan_raft::Record { header: [&[ENTRIES][..], &bytes].concat().into(), body: Bytes::new() });
-        }
-        (Err(error), [entry]) => encode_entries(&entry.halves().ok_or_else(|| io::Error::other(error))?, records)?,
+        (Ok(bytes), _) => headers.push([&[ENTRIES][..], &bytes].concat()),
+        (Err(error), [entry]) => encode_entries(&entry.halves().ok_or_else(|| io::Error::other(error))?, headers)?,
         (Err(_), _) => {
             let (first, second) = entries.split_at(entries.len() / 2);
-            encode_entries(first, records)?;
-            encode_entries(second, records)?;
+            encode_entries(first, headers)?;
+            encode_entries(second, headers)?;
         }
     }
     Ok(())
@@ -95,18 +92,17 @@ mod tests {
     }
 
     fn round_trip(entries: &[Entry]) -> io::Result<Vec<Record>> {
-        let mut records = Vec::new();
-        encode_entries(entries, &mut records)?;
-        records.iter().map(|record| Record::decode(&record.header)).collect()
+        let mut headers = Vec::new();
+        encode_entries(entries, &mut headers)?;
+        headers.iter().map(|header| Record::decode(header)).collect()
     }
 
     #[test]
     fn records_decode_to_what_was_encoded() {
         let (attempt, offset) = (AttemptId { epoch: Epoch(3), number: 1 << 20 }, u64::MAX);
-        let output = encode_output(attempt, offset, b"x\0");
-        assert!(Record::is_output(&output.header));
-        assert_eq!(Record::decode(&output.header).unwrap(), Record::Output { attempt, offset });
-        assert_eq!(output.body, b"x\0"[..]);
+        let output = encode_output(attempt, offset);
+        assert!(Record::is_output(&output));
+        assert_eq!(Record::decode(&output).unwrap(), Record::Output { attempt, offset });
         let entries = vec![taken(0, 1), Entry::CancelRequested];
         assert_eq!(round_trip(&entries).unwrap(), [Record::Entries(entries)]);
         assert_eq!(round_trip(&[]).unwrap(), []);
@@ -144,9 +140,9 @@ mod fuzz {
     #[test]
     fn records() {
         let make = |chance: &mut Chance| {
-            let mut records = vec![encode_output(arbitrary::value(chance), chance.number(), b"")];
-            encode_entries(&arbitrary::value::<Vec<Entry>>(chance), &mut records).unwrap();
-            let mut header = records[chance.below(records.len())].header.to_vec();
+            let mut headers = vec![encode_output(arbitrary::value(chance), chance.number())];
+            encode_entries(&arbitrary::value::<Vec<Entry>>(chance), &mut headers).unwrap();
+            let mut header = headers[chance.below(headers.len())].clone();
             mutate::bytes(chance, &mut header);
             header
         };

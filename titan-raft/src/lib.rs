@@ -13,6 +13,8 @@
 //! - `shared`, `queue`, `signal`: what the handles and tasks share.
 //! - `log`: the files.
 
+#![cfg(target_os = "linux")]
+
 mod environment;
 mod handle;
 mod leadership;

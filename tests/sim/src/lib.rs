@@ -6,6 +6,8 @@
 //! - `agent`: the real agent core with virtual commands.
 //! - `oracle`: checks each [`Rule`]. `outcome`, `trace`: what a run reports.
 
+#![cfg(target_os = "linux")]
+
 mod agent;
 mod controls;
 mod disk;

@@ -1,5 +1,7 @@
 //! Runs the `simulate` binary. `.ci/full` runs many more seeds, and `.ci/mutations` checks that they find bugs.
 
+#![cfg(target_os = "linux")]
+
 use std::process::Command;
 
 const CONTROLS: [&str; 7] =

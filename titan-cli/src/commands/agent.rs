@@ -1,4 +1,4 @@
-//! `titan agent`, hidden: titan's own executable is the agent for titan's own target.
+//! `titan agent`, hidden: runs this executable as an agent, a gateway or a host daemon.
 
 use std::process::ExitCode;
 
@@ -15,5 +15,9 @@ pub(crate) fn run() -> ExitCode {
     if words == [gateway::NAME] {
         return gateway::main();
     }
-    titan_control::daemon::process::main(&words).unwrap_or_else(titan_agent::main)
+    #[cfg(target_os = "linux")]
+    if let Some(code) = titan_control::daemon::process::main(&words) {
+        return code;
+    }
+    titan_agent::main()
 }

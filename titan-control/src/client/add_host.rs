@@ -12,10 +12,10 @@ use titan_proto::codec;
 use super::daemons::Member;
 use super::raft_group::RaftGroup;
 use super::{Client, Delivery, can_run_detached, unavailable};
+use crate::certificates::Authority;
 use crate::connection::Connector;
 use crate::membership::{Addition, Membership, Node, NodeId};
 use crate::protocol::Call;
-use crate::tls::Authority;
 
 impl Client {
     /// `ports` are those on which the host's daemon may listen.

@@ -17,11 +17,11 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::placement::{Connectivity, Placement};
+use crate::certificates::Authority;
 use crate::connection::{Connection, Connector, daemon_name};
 use crate::daemon_hosts::{daemon_hosts, login_nodes};
 use crate::membership::{Membership, Node, NodeId};
 use crate::protocol::{Call, Listening, Reply};
-use crate::tls::Authority;
 use crate::transfer::Source;
 use crate::wire;
 

@@ -168,7 +168,7 @@ impl Root {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tls::tests::memberships;
+    use crate::daemon::tls::tests::memberships;
 
     /// Returns a root with a started daemon for each pair of a name and a batch ID.
     fn root_with(daemons: &[(&str, &str)]) -> (tempfile::TempDir, Root) {

@@ -20,14 +20,8 @@ use titan_proto::codec;
 use super::RETENTION;
 use super::directory::Root;
 use super::process::{RETRY_DELAY, START_TIMEOUT, is_running, relay};
+use crate::legacy_names::{BY_BATCH_PREFIX, NAME_PREFIX, REMOVAL_PREFIX};
 use crate::protocol::NO_BATCH;
-
-/// The prefix of a daemon's name.
-pub(crate) const NAME_PREFIX: &str = "deputy";
-/// The prefix of a name that stands for the daemon of a batch, whose ID follows.
-pub(crate) const BY_BATCH_PREFIX: &str = "deputyof";
-/// Precedes either name if the client wants to remove the batch. A daemon that is down is then not restarted.
-pub(crate) const REMOVAL_PREFIX: &str = "deputyremove";
 
 const MEMBERSHIP_FILE: &str = "appointment";
 /// The content of that file: the batch ID, this daemon's number, all daemons, the replicas, a certificate and a key.

@@ -9,7 +9,7 @@
 //!   [`replicated_log`], [`transport`]: the log and the launchers that the leader gives the driver.
 //! - [`revive`]: restarts the daemons of hosts that have rebooted. [`checkpoints`]: replicates the checkpoints of tasks.
 //! - [`additions`]: daemons that are added while the batch runs.
-//! - [`directory`]: its files. [`platform`]: its network. [`process`]: its processes.
+//! - [`directory`]: its files. [`platform`], [`tls`]: its network. [`process`]: its processes.
 //! - [`legacy`]: reaches and restarts the daemons of Titan 0.2.0.
 
 mod additions;
@@ -17,13 +17,14 @@ mod checkpoints;
 mod directory;
 mod follow;
 mod leader;
-pub(crate) mod legacy;
+mod legacy;
 mod platform;
 pub mod process;
 mod recovery;
 mod replicated_log;
 mod revive;
 mod server;
+mod tls;
 mod transport;
 
 use std::hash::{BuildHasher, RandomState};

@@ -19,9 +19,9 @@ use tokio::sync::{OnceCell, Semaphore, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
+use super::tls::Tls;
 use crate::membership::{Membership, NodeId};
 use crate::protocol::{AgentStart, Listening, NO_BATCH};
-use crate::tls::Tls;
 use crate::wire::within;
 
 /// Time in which a caller must present its certificate.
@@ -175,7 +175,7 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     use super::*;
-    use crate::tls::tests::memberships;
+    use crate::daemon::tls::tests::memberships;
 
     /// Returns daemon 1, which listens on loopback only, daemon 2, and the address of daemon 1.
     async fn two_daemons() -> (HostPlatform, HostPlatform, SocketAddr) {

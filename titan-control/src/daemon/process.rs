@@ -29,7 +29,7 @@ use super::directory::Root;
 use super::platform::HostPlatform;
 use super::{Daemon, RETENTION, legacy};
 use crate::connection::{BY_BATCH_PREFIX, DAEMON_PREFIX};
-use crate::diagnostics;
+use crate::{diagnostics, legacy_names};
 
 const SUPERVISE: &str = "supervise";
 const SERVE: &str = "serve";
@@ -43,7 +43,7 @@ const RELAY_BUFFER_BYTES: usize = 64 << 10;
 pub fn main(arguments: &[String]) -> Option<ExitCode> {
     let result = match arguments.first()? {
         name if name.starts_with(DAEMON_PREFIX) => run(name, arguments.get(1).map(String::as_str)),
-        name if name.starts_with(legacy::NAME_PREFIX) => legacy::run(name),
+        name if name.starts_with(legacy_names::NAME_PREFIX) => legacy::run(name),
         _ => return None,
     };
     Some(result.inspect_err(|error| eprintln!("titan: {error}")).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS))

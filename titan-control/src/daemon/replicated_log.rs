@@ -4,6 +4,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Mutex;
 
+use bytes::Bytes;
 use titan_engine::faults::lock;
 use titan_engine::state::journal::{Committed, Log, Recovery, copy_of};
 use titan_manager::journal::Entry;
@@ -53,7 +54,7 @@ impl Log for ReplicatedLog {
     fn append_output(&self, attempt: AttemptId, offset: u64, bytes: &[u8]) -> u64 {
         let mut buffer = lock(&self.buffer);
         let pieces = bytes.chunks(MAX_BODY_BYTES).zip((offset..).step_by(MAX_BODY_BYTES));
-        buffer.outputs.extend(pieces.map(|(piece, offset)| encode_output(attempt, offset, piece)));
+        buffer.outputs.extend(pieces.map(|(piece, offset)| record(encode_output(attempt, offset), piece)));
         buffer.position()
     }
 
@@ -61,8 +62,12 @@ impl Log for ReplicatedLog {
         let mut buffer = lock(&self.buffer);
         if buffer.position() > buffer.proposed {
             let mut records = std::mem::take(&mut buffer.outputs);
-            match encode_entries(&std::mem::take(&mut buffer.entries), &mut records) {
-                Ok(()) => buffer.proposed = self.leadership.propose(records),
+            let mut headers = Vec::new();
+            match encode_entries(&std::mem::take(&mut buffer.entries), &mut headers) {
+                Ok(()) => {
+                    records.extend(headers.into_iter().map(|header| record(header, &[])));
+                    buffer.proposed = self.leadership.propose(records);
+                }
                 Err(error) => self.leadership.resign(error),
             }
         }
@@ -90,4 +95,8 @@ impl std::fmt::Debug for ReplicatedLog {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("ReplicatedLog").finish_non_exhaustive()
     }
+}
+
+fn record(header: Vec<u8>, body: &[u8]) -> titan_raft::Record {
+    titan_raft::Record { header: header.into(), body: Bytes::copy_from_slice(body) }
 }

@@ -27,7 +27,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::replicas::{Item, ManagerLog, Origin, Replicas, Unavailable};
 use crate::connection::{Connection, Connector};
-use crate::daemon::legacy::{BY_BATCH_PREFIX, NAME_PREFIX, REMOVAL_PREFIX};
+use crate::legacy_names::{BY_BATCH_PREFIX, NAME_PREFIX, REMOVAL_PREFIX};
 use crate::protocol::{NO_BATCH, Reply};
 use crate::record::Record;
 use crate::transfer::{self, Source};

@@ -9,10 +9,10 @@ use tokio::io::{AsyncReadExt, DuplexStream, duplex};
 use tokio::sync::{Mutex, mpsc};
 
 use super::*;
+use crate::daemon::tls::tests::memberships;
 use crate::daemon::{Listening, Platform};
 use crate::membership::Membership;
 use crate::protocol::NO_BATCH;
-use crate::tls::tests::memberships;
 
 const UNAUTHORIZED: &str = "the caller is not authorized to make this request";
 const REPLICA: Caller = Caller::Peer(1);

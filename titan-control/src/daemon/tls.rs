@@ -1,14 +1,8 @@
 //! Mutual TLS between the daemons of one batch.
-//!
-//! The client that detaches the batch is the certificate authority, and discards its key once each daemon has a certificate.
-//! A daemon that is added later gets an authority of its own, which signs nothing else.
-//! Certificates never expire: they are useless once the batch's daemons are gone, a service may run for years, and a wrong
-//! clock must not partition the group.
 
 use std::io;
 use std::sync::Arc;
 
-use rcgen::{BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, date_time_ymd};
 use rustls::crypto::{CryptoProvider, ring};
 use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer, ServerName};
 use rustls::server::WebPkiClientVerifier;
@@ -16,45 +10,8 @@ use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use titan_raft::{Duplex, Stream};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
+use crate::certificates::server_name;
 use crate::membership::{Membership, NodeId};
-
-pub(crate) struct Authority {
-    issuer: Issuer<'static, KeyPair>,
-    pub(crate) certificate: Vec<u8>,
-}
-
-pub(crate) struct Identity {
-    pub(crate) certificate: Vec<u8>,
-    pub(crate) key: Vec<u8>,
-}
-
-impl Authority {
-    pub(crate) fn new() -> io::Result<Self> {
-        let key = KeyPair::generate().map_err(io::Error::other)?;
-        let mut params = params(Vec::new())?;
-        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-        let certificate = params.self_signed(&key).map_err(io::Error::other)?.der().to_vec();
-        Ok(Self { issuer: Issuer::new(params, key), certificate })
-    }
-
-    pub(crate) fn issue(&self, id: NodeId) -> io::Result<Identity> {
-        let key = KeyPair::generate().map_err(io::Error::other)?;
-        let mut params = params(vec![server_name(id)])?;
-        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-        let certificate = params.signed_by(&key, &self.issuer).map_err(io::Error::other)?.der().to_vec();
-        Ok(Identity { certificate, key: key.serialize_der() })
-    }
-}
-
-fn params(names: Vec<String>) -> io::Result<CertificateParams> {
-    let mut params = CertificateParams::new(names).map_err(io::Error::other)?;
-    (params.not_before, params.not_after) = (date_time_ymd(1970, 1, 1), date_time_ymd(9999, 12, 31));
-    Ok(params)
-}
-
-fn server_name(id: NodeId) -> String {
-    format!("node-{id}.titan")
-}
 
 /// One daemon's end of its connections.
 pub(crate) struct Tls {

@@ -8,6 +8,7 @@ use rustls::pki_types::UnixTime;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy, duplex, join, sink, split};
 
 use super::*;
+use crate::certificates::{Authority, Identity};
 use crate::membership::Node;
 
 const MESSAGE: [u8; 5] = *b"hello";
