@@ -8,6 +8,8 @@ use std::sync::{Arc, OnceLock};
 
 /// Variable that names a titan to test, instead of the one that is built from this tree.
 const VARIABLE: &str = "TITAN_BIN";
+/// File name of the separate agent.
+const AGENT: &str = "titan-agent";
 
 /// Path of titan's executable, built if it isn't up to date.
 pub fn titan() -> &'static Path {
@@ -19,9 +21,17 @@ pub fn titan() -> &'static Path {
         match std::env::var_os(VARIABLE) {
             // Tests run in other directories, so a relative path is taken from the workspace root.
             Some(path) => Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name(path),
-            None => without_symbols(built()),
+            None => {
+                without_symbols(built(), AGENT);
+                without_symbols(built(), "titan")
+            }
         }
     })
+}
+
+/// Path of the executable that titan uploads to a host of its own architecture.
+pub fn agent() -> PathBuf {
+    Some(titan().with_file_name(AGENT)).filter(|agent| agent.is_file()).unwrap_or_else(|| titan().to_owned())
 }
 
 /// Under `nohup` or `&` the tests start with signals ignored, and titan would inherit that. An empty handler has the same effect on
@@ -36,17 +46,18 @@ fn stop_passing_on_ignored_signals() {
     }
 }
 
-/// Returns a copy of the titan in this folder that is half as large: tests send it to many hosts. Without binutils it is that titan.
-fn without_symbols(folder: &Path) -> PathBuf {
-    let (titan, copies) = (folder.join("titan"), folder.join("without-symbols"));
-    let (new, copy) = (copies.join(format!("titan.{}", std::process::id())), copies.join("titan"));
-    std::fs::create_dir_all(&copies).expect("the folder of programs can be written to");
-    match Command::new("strip").arg("-o").arg(&new).arg(&titan).status() {
+/// Returns a copy of a program in this directory that is half as large: tests send it to many hosts. Without binutils, it returns the
+/// program itself.
+fn without_symbols(directory: &Path, name: &str) -> PathBuf {
+    let (program, copies) = (directory.join(name), directory.join("without-symbols"));
+    let (new, copy) = (copies.join(format!("{name}.{}", std::process::id())), copies.join(name));
+    std::fs::create_dir_all(&copies).expect("the target directory is writable");
+    match Command::new("strip").arg("-o").arg(&new).arg(&program).status() {
         Ok(status) if status.success() => {
-            std::fs::rename(&new, &copy).expect("both are in one folder");
+            std::fs::rename(&new, &copy).expect("both are in one directory");
             copy
         }
-        _ => titan,
+        _ => program,
     }
 }
 
@@ -91,7 +102,7 @@ fn build() -> PathBuf {
     let mut command = Command::new(env!("CARGO"));
     // Builds titan as tests of the workspace are built, with the features that only tests want (`--examples` adds them). With other
     // features all dependencies would be compiled again.
-    command.args(["build", "--quiet", "--workspace", "--bin", "titan", "--examples"]);
+    command.args(["build", "--quiet", "--workspace", "--bin", "titan", "--bin", AGENT, "--examples"]);
     if folder.ends_with("release") {
         command.arg("--release");
     }

@@ -1,4 +1,4 @@
-//! Library of the agent, the program on a host that runs tasks. Titan carries it as a hidden subcommand.
+//! Library of the agent, the program on a host that runs tasks. It is the executable `titan-agent`, and a hidden subcommand of `titan`.
 //!
 //! # Layout
 //! - [`admission`]: decides which manager the agent listens to.
@@ -42,6 +42,10 @@ mod suspension;
 mod venv;
 
 pub use compute::PRECOMPUTED_VARIABLE;
+
+/// The hash of the version and of the sources of the agent and the crates below it, in hexadecimal. Titan uploads a separate agent in
+/// place of itself only if the file contains this text.
+pub const SOURCE_HASH: &str = env!("AGENT_SOURCE_HASH");
 
 /// Returns the name of this build: its version and the hash of its kernels.
 pub fn build() -> String {

@@ -15,8 +15,9 @@ use crate::memory;
 use crate::runner::Runner;
 use crate::{Bench, Targets};
 use titan_config::cluster::{Cluster, Host, Reach};
+use titan_engine::launch::binaries::{self, Binary, Executable};
+use titan_engine::launch::script;
 use titan_engine::launch::ssh_options::{Destination, SSH};
-use titan_engine::launch::{binaries, script};
 
 /// Bytes that are sent to measure the speed of the link.
 const PROBE_BYTES: u64 = 4 << 20;
@@ -69,25 +70,29 @@ fn start(bench: &mut Bench, site: &Site<'_>) -> io::Result<()> {
     })
 }
 
-/// Measures how fast a missing agent is copied at the start, against copying a file of the same length.
+/// Measures the upload of a missing agent, and the first task on a host that lacks it, against copying the agent's file.
 fn copies(bench: &mut Bench, site: &Site<'_>) -> io::Result<()> {
-    let agent = bench.runner.titan_file().to_owned();
-    let bytes = fs::metadata(&agent)?.len() as f64;
-    let hashes = binaries::hashes().map_err(|error| io::Error::other(error.reason))?;
-    let forget: Vec<String> = hashes.iter().map(|hash| script::forget(hash)).collect();
+    let agents = binaries::find(Executable::Agent).map_err(|error| io::Error::other(error.reason))?;
+    let forget: Vec<String> = agents.iter().map(|agent| script::forget(&agent.hash)).collect();
     let forget = format!("exec /bin/sh -c {}", script::quote(&forget.join("; ")));
-    let (name, bound) = ("agent upload", site.named("ssh HOST 'cat > f'"));
-    let target = Target::AtLeast(0.8, 1.0);
-    bench.add(Subject::new(name, "MB/s", bound, target), |runner| {
+    let first_byte_on_new_host = |runner: &Runner| {
+        runner.drain(&mut site.ssh(site.first(), &forget))?;
+        site.first_byte(runner)
+    };
+    let agent = site.agent(&agents)?;
+    let bytes = fs::metadata(agent)?.len() as f64;
+    let baseline = site.named("ssh HOST 'cat > f'");
+    bench.add(Subject::new("agent upload", "MB/s", &baseline, Target::AtLeast(0.8, 1.0)), |runner| {
         let warm = site.first_byte(runner)?;
         let login = runner.drain(&mut site.ssh(site.first(), "true"))?.seconds;
-        let mut command = site.ssh(site.first(), "cat > .titan-bench && rm .titan-bench");
-        let theirs = runner.drain(command.stdin(File::open(&agent)?))?.seconds - login;
-        runner.drain(&mut site.ssh(site.first(), &forget))?;
-        let ours = site.first_byte(runner)? - warm;
+        let theirs = site.copy(site.first(), agent, runner)? - login;
+        let ours = first_byte_on_new_host(runner)? - warm;
         // A difference that is lost in noise counts as a millisecond.
         let rate = |seconds: f64| bytes / seconds.max(1e-3) / 1e6;
         Ok((rate(ours), rate(theirs)))
+    })?;
+    bench.add(Subject::new("time to first task, new host", "ms", &baseline, Target::AtMost(1.3, 1.0)), |runner| {
+        Ok((first_byte_on_new_host(runner)? * 1e3, site.copy(site.first(), agent, runner)? * 1e3))
     })
 }
 
@@ -130,7 +135,7 @@ fn blobs(bench: &mut Bench, site: &Site<'_>) -> io::Result<()> {
         let start = Instant::now();
         thread::scope(|scope| {
             let copies: Vec<_> = site.hosts.iter().map(|host| scope.spawn(|| site.copy(host, &file, runner))).collect();
-            copies.into_iter().try_for_each(|copy| copy.join().expect("it calls only the system"))
+            copies.into_iter().try_for_each(|copy| copy.join().expect("it calls only the system").map(drop))
         })?;
         let theirs = start.elapsed().as_secs_f64();
         let base = file.to_string_lossy();
@@ -231,9 +236,18 @@ impl<'a> Site<'a> {
             .ok_or_else(|| io::Error::other("cannot read the memory usage of the remote agent"))
     }
 
-    fn copy(&self, host: &Host, file: &Path, runner: &Runner) -> io::Result<()> {
+    /// Returns the file that the first host gets as its agent.
+    fn agent<'b>(&self, agents: &'b [Binary]) -> io::Result<&'b Path> {
+        let output = self.ssh(self.first(), "uname -sm").output()?;
+        let uname = String::from_utf8_lossy(&output.stdout);
+        let agent = agents.iter().find(|agent| uname.trim_end().ends_with(agent.uname));
+        agent.map(|agent| agent.path.as_path()).ok_or_else(|| io::Error::other("no agent is installed for the host"))
+    }
+
+    /// Uploads a file with plain ssh, and returns the seconds that it took.
+    fn copy(&self, host: &Host, file: &Path, runner: &Runner) -> io::Result<f64> {
         let mut command = self.ssh(host, "cat > .titan-bench && rm .titan-bench");
-        runner.drain(command.stdin(File::open(file)?)).map(drop)
+        runner.drain(command.stdin(File::open(file)?)).map(|drained| drained.seconds)
     }
 
     fn round_trip_ms(&self, runner: &Runner) -> io::Result<f64> {

@@ -88,7 +88,7 @@ fn any_command_that_gives_a_shell_is_a_host() {
     let first = desk.run(&words).expect(0);
     first.says("; agent uploaded, ");
     let sent = first.one_object()["hosts"][0]["sent_bytes"].as_u64().unwrap();
-    let agent = std::fs::metadata(titan_tests::program::titan()).unwrap().len();
+    let agent = std::fs::metadata(program::agent()).unwrap().len();
     // The agent is sent compressed or not, which titan finds out on the way.
     assert!((agent / 5..=agent).contains(&sent), "{sent} of {agent} bytes");
     let cached = desk.home().join(".cache/titan");
@@ -106,6 +106,29 @@ fn any_command_that_gives_a_shell_is_a_host() {
 }
 
 #[test]
+fn the_whole_program_is_uploaded_if_the_agent_is_missing_or_from_other_sources() {
+    let desk = Desk::new();
+    desk.write("c.toml", "[[host]]\nname = \"box\"\ncommand = [\"sh\"]\n");
+    let (titan, mut agent) = (std::fs::read(program::titan()).unwrap(), std::fs::read(program::agent()).unwrap());
+    program::write(&desk.path("titan"), &titan);
+    let uploaded_bytes = || {
+        let script = "rm -rf ~/.cache; ./titan map --cluster c.toml true ::: 1 && cat ~/.cache/titan/agent-* | wc -c";
+        desk.sh(script).expect(0).text().trim().parse::<usize>().unwrap()
+    };
+    assert_eq!(uploaded_bytes(), titan.len());
+    program::write(&desk.path("titan-agent"), &agent);
+    assert_eq!(uploaded_bytes(), agent.len());
+    assert!(agent.len() < titan.len() / 2);
+
+    let hash = titan_agent::SOURCE_HASH.as_bytes();
+    while let Some(offset) = agent.windows(hash.len()).position(|window| window == hash) {
+        agent[offset] = b'x';
+    }
+    program::write(&desk.path("titan-agent"), &agent);
+    assert_eq!(uploaded_bytes(), titan.len());
+}
+
+#[test]
 fn a_host_that_cannot_expand_is_sent_the_agent_as_it_is() {
     let desk = Desk::new();
     std::fs::create_dir(desk.path("bin")).unwrap();
@@ -118,7 +141,7 @@ fn a_host_that_cannot_expand_is_sent_the_agent_as_it_is() {
     desk.write("c.toml", format!("[[host]]\nname = \"box\"\ncommand = [\"env\", {path:?}, \"sh\"]\n"));
     let outcome = desk.run(&format!("{SMALL} --cluster c.toml --json -o out.png")).expect(0);
     let sent = outcome.one_object()["hosts"][0]["sent_bytes"].as_u64().unwrap();
-    assert_eq!(sent, std::fs::metadata(program::titan()).unwrap().len());
+    assert_eq!(sent, std::fs::metadata(program::agent()).unwrap().len());
     desk.wait_until_tidy();
 }
 

@@ -115,7 +115,7 @@ fn what_went_to_a_host_and_came_back_is_counted() {
     desk.write("in", noise);
     let line = "$titan map --cluster c.toml --metrics t.prom -i {} -s 'head -c 200000 {}' ::: in | wc -c";
     assert_eq!(desk.sh(line).expect(0).text().trim(), "200000");
-    let agent = fs::metadata(titan_tests::program::titan()).unwrap().len() / 5;
+    let agent = fs::metadata(titan_tests::program::agent()).unwrap().len() / 5;
     let figures = desk.text("t.prom");
     let figure = |name: &str| {
         let line = figures.lines().find(|line| line.starts_with(&format!("titan_host_{name}_bytes_total{{")));

@@ -7,7 +7,7 @@ use std::thread;
 
 use titan_tests::cli::other_user::OtherUser;
 use titan_tests::cli::{Desk, Outcome, Running};
-use titan_tests::program::titan;
+use titan_tests::program::agent;
 
 /// Runs a script of sh in which `$titan` is the program.
 fn sh(command: &mut Command, script: &str) -> Outcome {
@@ -94,7 +94,7 @@ fn inputs_that_do_not_fit_into_a_full_home_go_elsewhere() {
     desk.write("c.toml", "[[host]]\nname = \"box\"\ncommand = [\"sh\"]\n");
     let inputs = ["one", "two", "three"].map(|name| desk.write(name, name.repeat(1 << 20)));
     // The cache has room for the agent and the first input.
-    let bytes = fs::metadata(titan()).unwrap().len() + (5 << 20);
+    let bytes = fs::metadata(agent()).unwrap().len() + (5 << 20);
     let script = "$titan map -k -j 1 --cluster c.toml -i {} -s 'wc -c < {}' ::: one two three";
     let Some(outcome) = desk.sh_with_small_disk("$HOME/.cache", bytes, script) else { return };
     let outcome = outcome.expect(0);

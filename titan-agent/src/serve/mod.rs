@@ -44,6 +44,14 @@ pub const LIFELINE_VARIABLE: &str = "TITAN_AGENT_LIFELINE";
 /// The output of a successful check.
 pub const SELF_CHECK_PASSED: &str = "titan-agent-ok";
 
+/// Number of hexadecimal digits in a rendezvous name.
+const RENDEZVOUS_DIGITS: usize = 24;
+
+/// Checks whether an argument has the form of the name under which a manager finds its agent.
+pub fn is_rendezvous_name(argument: &str) -> bool {
+    argument.len() == RENDEZVOUS_DIGITS && argument.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
 /// Runs the agent as a program. After the word that makes a program an agent, the command line holds the name under which the agent is
 /// met. Without a name it serves its own streams and ends with them.
 pub fn main() -> ExitCode {

@@ -1,9 +1,17 @@
-//! Finds the agent for each target: Titan's own executable if that is a Linux program, installed files for the other targets, and the
-//! file that a host's `agent` key names.
+//! Finds the executable to upload to a host.
+//!
+//! | Executable | This program's target | Any target |
+//! |---|---|---|
+//! | [`Executable::Agent`] | `titan-agent` | `titan-agent-TARGET` |
+//! | [`Executable::Program`] | this program | `titan-TARGET` |
+//!
+//! The files are next to this program or in the data directory. The whole program contains the agent, and is sent in its place unless
+//! an agent was built from the same sources. A host's `agent` key overrides both.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use sha2::{Digest, Sha256};
@@ -13,9 +21,20 @@ use tokio::sync::OnceCell;
 use super::LaunchError;
 use super::parcel::Parcel;
 
+/// The executable that a host needs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Executable {
+    /// The agent alone, which runs tasks.
+    Agent,
+    /// All of Titan, which can also be a host daemon or a gateway.
+    Program,
+}
+
 /// An agent's executable, as it is sent.
 #[derive(Debug, Clone)]
 pub struct Binary {
+    /// The local file.
+    pub path: PathBuf,
     pub parcel: Parcel,
     /// SHA-256 in hexadecimal. The file's name on hosts is made of it.
     pub hash: String,
@@ -57,16 +76,20 @@ const MAX_LIBRARY_BYTES: u64 = 256 << 20;
 /// Agents that can be sent. They are read once, and only if one is needed.
 #[derive(Debug, Default)]
 pub struct Binaries {
-    found: OnceCell<Vec<Binary>>,
+    agents: OnceCell<Vec<Binary>>,
+    programs: OnceCell<Vec<Binary>>,
     named: tokio::sync::Mutex<BTreeMap<PathBuf, Binary>>,
 }
 
 impl Binaries {
-    /// Returns the agents for a host: the one that its `agent` key names, or all that were found.
-    pub async fn for_host(&self, named: Option<&Path>) -> Result<Vec<Binary>, LaunchError> {
+    /// Returns the executables for a host: the one that its `agent` key names, or one for each target that has any.
+    pub async fn for_host(&self, named: Option<&Path>, executable: Executable) -> Result<Vec<Binary>, LaunchError> {
         let Some(path) = named else {
-            let found = self.found.get_or_try_init(|| blocking(find_all)).await?;
-            return Ok(found.clone());
+            let found = match executable {
+                Executable::Agent => &self.agents,
+                Executable::Program => &self.programs,
+            };
+            return found.get_or_try_init(|| blocking(move || find(executable))).await.cloned();
         };
         let mut known = self.named.lock().await;
         if let Some(binary) = known.get(path) {
@@ -80,7 +103,7 @@ impl Binaries {
 
     /// Checks that there is an agent for a host where `uname -sm` prints this.
     pub async fn require(&self, named: Option<&Path>, uname: &str) -> Result<(), LaunchError> {
-        let binaries = self.for_host(named).await?;
+        let binaries = self.for_host(named, Executable::Agent).await?;
         match binaries.iter().any(|binary| binary.uname == uname) {
             true => Ok(()),
             false => Err(LaunchError::no_agent_for(uname)),
@@ -99,16 +122,77 @@ async fn blocking<T: Send + 'static>(
     }
 }
 
-fn find_all() -> Result<Vec<Binary>, LaunchError> {
-    let own = executable::linux_image().map(|path| read_binary(&path)).transpose()?;
-    let mut found = Vec::from_iter(own.map(|own| Binary { libraries: read_libraries(), ..own }));
+/// Returns the executable for each target that has one.
+pub fn find(executable: Executable) -> Result<Vec<Binary>, LaunchError> {
+    let installation = Installation::of_this_process();
+    let mut found = Vec::new();
     for target in &TARGETS {
-        let is_missing = found.iter().all(|binary| binary.uname != target.uname);
-        if is_missing && let Some(path) = places(target.name).into_iter().find(|path| path.is_file()) {
-            found.push(read_binary(&path)?);
-        }
+        let Some(binary) = installation.find(target, executable)? else { continue };
+        // An agent that was built with this program uses a subset of its libraries.
+        let libraries = if installation.own_image(target).is_some() { read_libraries() } else { Vec::new() };
+        found.push(Binary { libraries, ..binary });
     }
     Ok(found)
+}
+
+/// The locations of the executables.
+struct Installation {
+    /// This program, if it can run on Linux hosts, and its target.
+    image: Option<(PathBuf, String)>,
+    /// The directory of this program, and the data directory.
+    directories: Vec<PathBuf>,
+    /// The users whose files are trusted. Anyone can put a file next to a program that is in `/tmp`.
+    owners: Vec<u32>,
+}
+
+impl Installation {
+    fn of_this_process() -> Self {
+        let program = executable::path().ok();
+        let beside = program.as_deref().and_then(Path::parent).map(Path::to_owned);
+        let program_owner = program.and_then(|path| path.metadata().ok()).map(|metadata| metadata.uid());
+        Self {
+            image: executable::linux_image().map(|path| (path, titan_agent::machine::target())),
+            directories: beside.into_iter().chain(directories::data().map(|data| data.join("titan"))).collect(),
+            owners: [0, rustix::process::geteuid().as_raw()].into_iter().chain(program_owner).collect(),
+        }
+    }
+
+    fn find(&self, target: &Target, executable: Executable) -> Result<Option<Binary>, LaunchError> {
+        let (agent, program) = (format!("titan-agent-{}", target.name), format!("titan-{}", target.name));
+        if executable == Executable::Agent {
+            let native = self.own_image(target).into_iter().flat_map(|_| self.files("titan-agent"));
+            let mut candidates = native.chain(self.files(&agent));
+            if let Some(binary) = candidates.find_map(|path| read_matching_agent(&path, target)) {
+                return Ok(Some(binary));
+            }
+        }
+        // An agent that does not match comes last: the handshake refuses it if it is incompatible, and says how to replace it.
+        let mut installed = self.files(&program).chain(self.files(&agent));
+        self.own_image(target).cloned().or_else(|| installed.next()).map(|path| read_binary(&path)).transpose()
+    }
+
+    fn own_image(&self, target: &Target) -> Option<&PathBuf> {
+        self.image.as_ref().filter(|(_, name)| name == target.name).map(|(path, _)| path)
+    }
+
+    /// Returns the trusted files of this name.
+    fn files(&self, name: &str) -> impl Iterator<Item = PathBuf> {
+        let is_trusted = |metadata: fs::Metadata| self.owners.contains(&metadata.uid());
+        let paths = self.directories.iter().map(move |directory| directory.join(name));
+        paths.filter(move |path| path.is_file() && path.symlink_metadata().is_ok_and(is_trusted))
+    }
+}
+
+/// Reads an agent, unless it is for another target or from other sources. The file is searched for the hash of its sources, because it
+/// may not run on this machine.
+fn read_matching_agent(path: &Path, target: &Target) -> Option<Binary> {
+    let is_matching = |binary: &Binary| {
+        let source_hash = titan_agent::SOURCE_HASH.as_bytes();
+        binary.uname == target.uname && memchr::memmem::find(binary.parcel.bytes(), source_hash).is_some()
+    };
+    let binary = read_binary(path).ok().filter(is_matching);
+    tracing::debug!(path = %path.display(), target = target.name, matches = binary.is_some(), "checked an agent");
+    binary
 }
 
 /// Returns this program's libraries, or none if they cannot all be sent. A host that needs them then reports what it lacks.
@@ -124,19 +208,6 @@ fn read_libraries() -> Vec<Library> {
         Some(Library { name: name.into_string().ok()?, hash: sha256(&bytes), parcel: Parcel::new(bytes) })
     };
     files.into_iter().map(read).collect::<Option<_>>().unwrap_or_default()
-}
-
-/// Returns the hashes of all agents that this build would send.
-pub fn hashes() -> Result<Vec<String>, LaunchError> {
-    Ok(find_all()?.into_iter().map(|binary| binary.hash).collect())
-}
-
-/// Returns the paths at which an installed agent is looked for.
-fn places(target: &str) -> Vec<PathBuf> {
-    let name = format!("titan-agent-{target}");
-    let beside = executable::path().ok().map(|path| path.with_file_name(&name));
-    let data = directories::data().map(|data| data.join("titan").join(&name));
-    beside.into_iter().chain(data).collect()
 }
 
 /// Returns the advice to run the command that builds and installs the agent for a target such as `aarch64-linux`.
@@ -169,7 +240,13 @@ fn read_binary(path: &Path) -> Result<Binary, LaunchError> {
     let Some(target) = target_of(&bytes) else {
         return Err(failed("not a Linux executable for x86-64 or aarch64".to_owned()));
     };
-    Ok(Binary { hash: sha256(&bytes), parcel: Parcel::new(bytes), uname: target.uname, libraries: Vec::new() })
+    Ok(Binary {
+        path: path.to_owned(),
+        hash: sha256(&bytes),
+        parcel: Parcel::new(bytes),
+        uname: target.uname,
+        libraries: Vec::new(),
+    })
 }
 
 /// Returns the target of a 64-bit little-endian ELF file.
@@ -186,19 +263,92 @@ pub fn target_name(uname: &str) -> Option<&'static str> {
 
 #[cfg(test)]
 mod tests {
+    use tempfile::TempDir;
+
     use super::*;
 
+    const OWN: &Target = &TARGETS[0];
+    const OTHER: &Target = &TARGETS[1];
+    const CURRENT: &str = titan_agent::SOURCE_HASH;
+    const STALE: &str = "0123456789abcdef";
+
+    /// Installs `titan` and these files, each for a target and with the hash of its sources.
+    fn install(files: &[(&str, &Target, &str)]) -> (TempDir, Installation) {
+        let directory = tempfile::tempdir().unwrap();
+        for (name, target, source_hash) in [("titan", OWN, CURRENT)].iter().chain(files) {
+            let elf = [&b"\x7fELF\x02\x01"[..], &[0; 12], &target.elf_machine.to_le_bytes(), source_hash.as_bytes()];
+            fs::write(directory.path().join(name), elf.concat()).unwrap();
+        }
+        let installation = Installation {
+            image: Some((directory.path().join("titan"), OWN.name.to_owned())),
+            directories: vec![directory.path().to_owned()],
+            owners: vec![rustix::process::geteuid().as_raw()],
+        };
+        (directory, installation)
+    }
+
+    /// Returns the names of the agent and the program.
+    fn chosen(installation: &Installation, target: &Target) -> [String; 2] {
+        [Executable::Agent, Executable::Program].map(|executable| {
+            let binary = installation.find(target, executable).unwrap();
+            binary.map(|it| it.path.file_name().unwrap().to_str().unwrap().to_owned()).unwrap_or_default()
+        })
+    }
+
     #[test]
-    fn this_program_is_an_agent_for_its_own_target_if_it_is_a_linux_program() {
-        let own =
-            find_all().unwrap().into_iter().find(|it| target_name(it.uname) == Some(&titan_agent::machine::target()));
-        assert_eq!(own.map(|own| own.hash.len()), executable::linux_image().map(|_| 64));
+    fn a_matching_agent_is_preferred_unless_the_program_is_needed() {
+        let (_directory, installation) = install(&[
+            ("titan-agent", OWN, CURRENT),
+            ("titan-agent-aarch64-linux", OTHER, CURRENT),
+            ("titan-aarch64-linux", OTHER, CURRENT),
+        ]);
+        assert_eq!(chosen(&installation, OWN), ["titan-agent", "titan"]);
+        assert_eq!(chosen(&installation, OTHER), ["titan-agent-aarch64-linux", "titan-aarch64-linux"]);
+    }
+
+    #[test]
+    fn the_program_replaces_an_agent_that_is_missing_stale_or_for_another_target() {
+        for files in [&[][..], &[("titan-agent", OWN, STALE)], &[("titan-agent", OTHER, CURRENT)]] {
+            let (_directory, installation) = install(files);
+            assert_eq!(chosen(&installation, OWN), ["titan", "titan"]);
+            assert_eq!(chosen(&installation, OTHER), ["", ""]);
+        }
+    }
+
+    #[test]
+    fn a_stale_agent_is_the_last_choice_for_another_target() {
+        let agent = ("titan-agent-aarch64-linux", OTHER, STALE);
+        assert_eq!(chosen(&install(&[agent]).1, OTHER), [agent.0; 2]);
+        let program = ("titan-aarch64-linux", OTHER, CURRENT);
+        assert_eq!(chosen(&install(&[agent, program]).1, OTHER), [program.0; 2]);
+    }
+
+    #[test]
+    fn a_program_that_is_not_for_linux_sends_only_installed_files() {
+        let (_directory, installation) = install(&[
+            ("titan-agent", OWN, CURRENT),
+            ("titan-agent-x86_64-linux", OWN, CURRENT),
+            ("titan-x86_64-linux", OWN, CURRENT),
+        ]);
+        let installation = Installation { image: None, ..installation };
+        assert_eq!(chosen(&installation, OWN), ["titan-agent-x86_64-linux", "titan-x86_64-linux"]);
+    }
+
+    #[test]
+    fn files_of_other_users_are_ignored() {
+        let (_directory, installation) =
+            install(&[("titan-agent", OWN, CURRENT), ("titan-aarch64-linux", OTHER, CURRENT)]);
+        let installation = Installation { owners: Vec::new(), ..installation };
+        assert_eq!(chosen(&installation, OWN), ["titan", "titan"]);
+        assert_eq!(chosen(&installation, OTHER), ["", ""]);
     }
 
     #[test]
     fn a_text_file_is_no_agent() {
-        let file = tempfile::NamedTempFile::new().unwrap();
-        fs::write(file.path(), "hello").unwrap();
-        assert!(read_binary(file.path()).is_err());
+        let (directory, installation) = install(&[]);
+        let path = directory.path().join("titan-agent");
+        fs::write(&path, CURRENT).unwrap();
+        assert!(read_binary(&path).is_err());
+        assert_eq!(chosen(&installation, OWN), ["titan", "titan"]);
     }
 }

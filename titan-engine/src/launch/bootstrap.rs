@@ -6,12 +6,12 @@ use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::path::PathBuf;
 
-use titan_agent::serve::surroundings;
+use titan_agent::serve::{is_rendezvous_name, surroundings};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use super::binaries::{Binaries, Binary};
+use super::binaries::{Binaries, Binary, Executable};
 use super::parcel::{Packing, Upload};
-use super::{LaunchError, LaunchStats, Launching, Link, Shell, script};
+use super::{LaunchError, LaunchStats, Launching, Link, Shell, gateway, script};
 use titan_config::cluster::Host;
 
 /// Most bytes that rc files may print before they must come to an end.
@@ -44,7 +44,8 @@ pub async fn start_agent(
     launching: &Launching,
     rendezvous: &str,
 ) -> Result<Link, LaunchError> {
-    let (shell, binaries) = tokio::join!(shell, launching.binaries.for_host(requirements.agent.as_deref()));
+    let binaries = launching.binaries.for_host(requirements.agent.as_deref(), executable_for(rendezvous));
+    let (shell, binaries) = tokio::join!(shell, binaries);
     let (mut shell, binaries) = (shell?, binaries?);
     let marker = marker();
     let Requirements { env, workdir, .. } = requirements;
@@ -64,6 +65,11 @@ pub async fn start_agent(
         guard: shell.guard,
         stats: LaunchStats { login: shell.login, sent_bytes: Some(sent) },
     })
+}
+
+/// Returns the executable that serves a name. A gateway and a host daemon are not part of the agent.
+fn executable_for(name: &str) -> Executable {
+    if is_rendezvous_name(name) && name != gateway::NAME { Executable::Agent } else { Executable::Program }
 }
 
 /// Reason why there is no agent.
@@ -101,7 +107,7 @@ async fn converse(
                     let binary = binaries.iter().find(|binary| binary.uname == file);
                     &binary.ok_or_else(|| Stop::Because(LaunchError::no_agent_for(file)))?.parcel
                 } else {
-                    // Only Titan's own executable has libraries.
+                    // Only the executable for Titan's own target has libraries.
                     let mut libraries = binaries.iter().flat_map(|binary| &binary.libraries);
                     &file.parse().ok().and_then(|index| libraries.nth(index)).ok_or_else(strange)?.parcel
                 };
@@ -146,7 +152,7 @@ pub async fn probe(
     requirements: &Requirements,
     binaries: &Binaries,
 ) -> Result<BTreeMap<String, String>, LaunchError> {
-    let binaries = binaries.for_host(requirements.agent.as_deref()).await?;
+    let binaries = binaries.for_host(requirements.agent.as_deref(), Executable::Agent).await?;
     ask(shell, |marker| script::probe(marker, &binaries)).await
 }
 

@@ -58,6 +58,10 @@ impl Parcel {
         self.bytes.len()
     }
 
+    pub(super) fn bytes(&self) -> &[u8] {
+        &self.bytes
+    }
+
     /// Begins to send the executable to a host that takes this packing.
     pub(super) fn upload(&self, packing: Packing) -> Upload {
         Upload {

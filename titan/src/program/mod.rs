@@ -28,13 +28,11 @@ pub use parts::{Part, Parts};
 pub use tasks::{TaskResult, Tasks};
 pub use value::Value;
 
+use titan_agent::serve::is_rendezvous_name;
 use titan_config::Error;
 use titan_config::cluster::Cluster;
 use titan_engine::launch::gateway;
 use titan_engine::launch::local::AGENT_WORD;
-
-/// Characters in the name under which an agent is met.
-const MEETING_CHARS: usize = 24;
 
 static IS_READY: AtomicBool = AtomicBool::new(false);
 
@@ -44,8 +42,7 @@ static IS_READY: AtomicBool = AtomicBool::new(false);
 /// function runs tasks and never returns.
 pub fn init() {
     let mut words = std::env::args().skip(1);
-    let is_name = |word: String| word.len() == MEETING_CHARS && word.bytes().all(|byte| byte.is_ascii_hexdigit());
-    if words.next().is_some_and(|word| word == AGENT_WORD) && words.any(is_name) {
+    if words.next().is_some_and(|word| word == AGENT_WORD) && words.any(|word| is_rendezvous_name(&word)) {
         match std::env::args().nth(2).is_some_and(|name| name == gateway::NAME) {
             true => gateway::main(),
             false => titan_agent::main(),

@@ -17,7 +17,13 @@ fn shells() -> impl Iterator<Item = &'static [&'static str]> {
 fn binary(bytes: &[u8]) -> Binary {
     use sha2::{Digest, Sha256};
     let hash = Sha256::digest(bytes).iter().map(|byte| format!("{byte:02x}")).collect();
-    Binary { parcel: Parcel::new(bytes.to_vec()), hash, uname: "Linux x86_64", libraries: Vec::new() }
+    Binary {
+        path: "agent".into(),
+        parcel: Parcel::new(bytes.to_vec()),
+        hash,
+        uname: "Linux x86_64",
+        libraries: Vec::new(),
+    }
 }
 
 /// Runs a script with that home. All of it is written to the shell's stdin at once.
