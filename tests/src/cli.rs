@@ -72,7 +72,9 @@ impl Desk {
     /// A new desk, with an empty home, and a titan that is built: tests measure how long it takes.
     pub fn new() -> Self {
         titan();
-        let folder = tempfile::Builder::new().prefix("desk-").tempdir().expect("a folder can be made");
+        // Titan reports resolved paths, and on macOS the temporary directory is behind a symlink.
+        let parent = std::env::temp_dir().canonicalize().expect("there is a temporary directory");
+        let folder = tempfile::Builder::new().prefix("desk-").tempdir_in(parent).expect("a folder can be made");
         let desk = Self { folder };
         for name in ["home", "work", "run", "tmp"] {
             fs::create_dir(desk.folder.path().join(name)).expect("a folder can be made");
@@ -223,7 +225,7 @@ impl Desk {
         Left { files, processes: self.processes() }
     }
 
-    /// Processes that have this desk's home in their environment, as pid and name, without zombies.
+    /// Processes that have this desk's home in their environment, as pid and name, without zombies. Empty where there is no `/proc`.
     pub fn processes(&self) -> Vec<(u32, String)> {
         let mark = format!("HOME={}", self.home().display());
         let entries = fs::read_dir("/proc").into_iter().flatten().flatten();

@@ -37,10 +37,10 @@ pub fn agent() -> PathBuf {
 /// Under `nohup` or `&` the tests start with signals ignored, and titan would inherit that. An empty handler has the same effect on
 /// this process, but `exec` resets it.
 fn stop_passing_on_ignored_signals() {
-    let status = std::fs::read_to_string("/proc/self/status").expect("/proc is mounted");
-    let mask = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
     for signal in [libc::SIGHUP, libc::SIGINT, libc::SIGQUIT] {
-        if mask.is_some_and(|mask| mask >> (signal - 1) & 1 == 1) {
+        // A shell cannot trap a signal that was ignored when it started.
+        let probe = format!("trap 'exit 1' {signal}; kill -{signal} $$; exit 0");
+        if Command::new("/bin/sh").args(["-c", &probe]).status().expect("there is a shell").success() {
             signal_hook::flag::register(signal, Arc::default()).expect("these signals can be handled");
         }
     }

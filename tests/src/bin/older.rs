@@ -1,17 +1,20 @@
 //! Runs a command as on an older system. `older kernel COMMAND…` refuses the system calls that came after Linux 4.18.
 //! `older emulator COMMAND…` refuses to make a process together with its pidfd.
 
+#[cfg(target_os = "linux")]
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, ExitCode};
 
+#[cfg(target_os = "linux")]
 use seccompiler::{
     BpfProgram, SeccompAction, SeccompCmpArgLen, SeccompCmpOp, SeccompCondition, SeccompFilter, SeccompRule,
     apply_filter,
 };
 
 /// Numbers of the system calls that came after Linux 4.18, on every kind of machine that has agents.
+#[cfg(target_os = "linux")]
 const LATER_CALLS: std::ops::Range<i64> = 335..600;
 
 fn main() -> ExitCode {
@@ -30,6 +33,7 @@ fn main() -> ExitCode {
 }
 
 /// Restricts this process, and all that it starts, to the system calls of the older system.
+#[cfg(target_os = "linux")]
 fn become_older(system: &str) -> Result<(), Box<dyn Error>> {
     let (refused, errno) = match system {
         "kernel" => (LATER_CALLS.map(|call| (call, Vec::new())).collect(), libc::ENOSYS),
@@ -44,4 +48,9 @@ fn become_older(system: &str) -> Result<(), Box<dyn Error>> {
     let filter = SeccompFilter::new(refused, SeccompAction::Allow, refuse, std::env::consts::ARCH.try_into()?)?;
     let program: BpfProgram = filter.try_into()?;
     Ok(apply_filter(&program)?)
+}
+
+#[cfg(not(target_os = "linux"))]
+fn become_older(_system: &str) -> Result<(), Box<dyn Error>> {
+    Err("this program needs Linux".into())
 }

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread;
 
+use rustix::fs::OFlags;
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use rustix::termios::{LocalModes, Winsize, tcgetattr, tcsetwinsize};
 
@@ -27,14 +28,16 @@ pub struct Terminal {
 impl Terminal {
     /// Opens a pseudo terminal.
     pub fn open() -> Self {
-        let ours =
-            openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC).expect("there are pseudo terminals");
+        // rustix does not name this flag on macOS, whose posix_openpt passes it to open.
+        let close_on_exec = OpenptFlags::from_bits_retain(OFlags::CLOEXEC.bits());
+        let ours = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | close_on_exec).expect("there are pseudo terminals");
         grantpt(&ours).and_then(|()| unlockpt(&ours)).expect("it is ours");
         let name = ptsname(&ours, Vec::new()).expect("it has a name");
+        let theirs = OpenOptions::new().read(true).write(true).open(name.to_string_lossy().as_ref());
+        // macOS accepts a size only once both ends are open.
         let (columns, lines) = SIZE;
         let size = Winsize { ws_row: lines, ws_col: columns, ws_xpixel: 0, ws_ypixel: 0 };
         tcsetwinsize(&ours, size).expect("it takes a size");
-        let theirs = OpenOptions::new().read(true).write(true).open(name.to_string_lossy().as_ref());
         let terminal = Self {
             ours: ours.into(),
             theirs: theirs.expect("it was opened just now"),

@@ -3,9 +3,8 @@
 use std::io::Write;
 use std::process::Stdio;
 
-use titan_tests::budget::Permit;
 use titan_tests::cli::batches::kill;
-use titan_tests::cli::hosts::{THREE_HOSTS, wait_for_status, write_cluster};
+use titan_tests::cli::hosts::wait_for_status;
 use titan_tests::cli::{Desk, Outcome, Running};
 
 fn shell(desk: &Desk, line: &str) -> Outcome {
@@ -112,7 +111,11 @@ fn a_file_that_was_fixed_continues_after_added_values() {
 }
 
 #[test]
+#[cfg(target_os = "linux")] // Needs shell hosts.
 fn a_detached_map_gets_the_input_files_of_added_values() {
+    use titan_tests::budget::Permit;
+    use titan_tests::cli::hosts::{THREE_HOSTS, write_cluster};
+
     let (_permit, desk) = (Permit::acquire(4), Desk::new());
     write_cluster(&desk, &THREE_HOSTS, 1);
     desk.write("a", "first\n");

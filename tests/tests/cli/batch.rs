@@ -59,7 +59,7 @@ fn kernels_commands_and_what_gathers_them_make_one_film() {
     let desk = film();
     let outcome = desk.run("batch b.toml").expect(0);
     let bytes: usize = (1..=4).map(|n| desk.read(&format!("frames/{n:04}.png")).len()).sum();
-    assert_eq!(outcome.text(), format!("{}\n11\n", bytes + 8));
+    assert_eq!(outcome.text().replace(' ', ""), format!("{}\n11\n", bytes + 8));
     assert_eq!(desk.read("stamped/0003.png"), desk.read("frames/0003.png"));
     assert_eq!(desk.read("snd/b b-48000.flac"), b"bb");
     // A frame is the same picture as the kernel makes alone.
@@ -319,7 +319,7 @@ fn one_of_an_array_can_be_run_alone() {
 
 #[test]
 fn folders_keep_their_modes_and_times_and_empty_ones_go_on_to_who_is_given_them() {
-    let jobs = "[[job]]\nname = 'a'\nshell = 'mkdir -p d/empty; echo x > d/f; chmod 700 d; touch -d 2001-02-03 d'\n\
+    let jobs = "[[job]]\nname = 'a'\nshell = 'mkdir -p d/empty; echo x > d/f; chmod 700 d; touch -t 200102030000 d'\n\
                 outputs = ['d']\n[[job]]\nname = 'b'\nshell = 'ls d > seen'\ninputs = [{ job = 'a' }]\noutputs = ['seen']\n";
     let (desk, _) = batch(jobs, "", 0);
     assert_eq!(desk.read("seen"), b"empty\nf\n");

@@ -4,6 +4,7 @@ use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 
 use titan_tests::cli::Desk;
+#[cfg(target_os = "linux")]
 use titan_tests::cli::hosts::write_cluster;
 
 fn desk() -> Desk {
@@ -27,6 +28,7 @@ fn each_task_gets_its_files_and_gives_back_what_it_declares() {
 }
 
 #[test]
+#[cfg(target_os = "linux")] // Needs a shell host.
 fn one_slot_runs_tasks_in_order_whatever_their_inputs() {
     let desk = desk();
     write_cluster(&desk, &["alpha"], 1);
@@ -72,6 +74,7 @@ fn modes_times_folders_and_links_are_kept_both_ways() {
 }
 
 #[test]
+#[cfg(target_os = "linux")] // APFS refuses names that are not UTF-8.
 fn names_may_be_anything_that_a_file_can_be_called() {
     let desk = Desk::new();
     let script = "printf a > 'a b'; printf b > \"n
@@ -179,7 +182,7 @@ fn a_folder_of_ones_own_and_files_dont_go_together() {
     let desk = desk();
     let outcome = desk.sh("$titan map --workdir . -i {} cat ::: in/one.txt").expect(2);
     outcome.says("cannot be used with -i, -o, --base, --sync or --checkpoint, because those options run tasks in scratch directories");
-    assert_eq!(desk.sh("$titan map -n0 --wd ... -s 'ls -A | wc -l' ::: 1").expect(0).text(), "0\n");
+    assert_eq!(desk.sh("$titan map -n0 --wd ... -s 'ls -A | wc -l' ::: 1").expect(0).text().trim_start(), "0\n");
 }
 
 #[test]
@@ -187,7 +190,7 @@ fn ten_thousand_files_are_given_and_given_back() {
     let desk = Desk::new();
     desk.sh("mkdir many; cd many; seq -f f%g 10000 | xargs touch").expect(0);
     desk.sh("$titan map -n0 -i many -o back -s 'cp -r many back' ::: 1").expect(0);
-    assert_eq!(desk.sh("ls back | wc -l").expect(0).text(), "10000\n");
+    assert_eq!(desk.sh("ls back | wc -l").expect(0).text().trim_start(), "10000\n");
 }
 
 #[test]
@@ -225,6 +228,7 @@ fn what_cannot_get_its_place_as_a_whole_replaces_nothing_and_leaves_no_folder() 
 
 /// A symlinked directory gives one file two paths, as a case-insensitive file system does.
 #[test]
+#[cfg(target_os = "linux")] // Needs a case-sensitive file system.
 fn outputs_whose_paths_differ_only_in_spelling_do_not_replace_each_other() {
     let desk = Desk::new();
     let outcome =

@@ -15,6 +15,7 @@ fn pairs(expected: &[(&str, &str)]) -> Vec<(String, String)> {
 }
 
 #[test]
+#[cfg(target_os = "linux")] // Needs a shell host.
 fn a_second_run_with_more_values_runs_those_alone_and_adds_to_the_log() {
     for hosts in ["", "--cluster c.toml"] {
         let desk = Desk::new();

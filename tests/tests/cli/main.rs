@@ -1,60 +1,107 @@
 //! Tests of the real program on this machine, without a network.
 
 mod add;
-mod bad_input;
 mod batch;
-mod batches;
-mod bugs;
-mod checkpoints;
-mod cluster;
-mod commands;
-mod control;
-mod detach;
-mod diagnostics;
-mod endings;
-mod examples;
-mod exit_codes;
-mod explore;
-mod failover;
 mod files;
-mod follow;
-mod gnu_parallel;
-mod gpus;
-mod handover;
 mod images;
 mod joblog;
-mod json;
-mod kept_files;
 mod many_jobs;
 mod many_values;
 mod map;
-mod map_asks;
-mod memory;
-mod noise;
 mod picture;
 mod refusals;
 mod released_batches;
 mod released_renders;
-mod report;
-mod requests;
-mod results;
 mod resume;
 mod resume_values;
 mod retries;
 mod reuse;
-mod rolling_update;
-mod room;
-mod screens;
-mod security;
-mod services;
-mod signals;
-mod silent_hosts;
-mod split;
-mod strangers;
-mod surroundings;
-mod sync;
 mod tables;
-mod venv;
 mod weather;
-mod written_files;
 mod zoom;
+
+// These need shell hosts, which must run Linux, or /proc, namespaces or the tools of a Linux distribution.
+#[cfg(target_os = "linux")]
+mod bad_input;
+#[cfg(target_os = "linux")]
+mod batches;
+#[cfg(target_os = "linux")]
+mod bugs;
+#[cfg(target_os = "linux")]
+mod checkpoints;
+#[cfg(target_os = "linux")]
+mod cluster;
+#[cfg(target_os = "linux")]
+mod commands;
+#[cfg(target_os = "linux")]
+mod control;
+#[cfg(target_os = "linux")]
+mod detach;
+#[cfg(target_os = "linux")]
+mod diagnostics;
+#[cfg(target_os = "linux")]
+mod endings;
+#[cfg(target_os = "linux")]
+mod examples;
+#[cfg(target_os = "linux")]
+mod exit_codes;
+#[cfg(target_os = "linux")]
+mod explore;
+#[cfg(target_os = "linux")]
+mod failover;
+#[cfg(target_os = "linux")]
+mod follow;
+#[cfg(target_os = "linux")]
+mod gnu_parallel;
+#[cfg(target_os = "linux")]
+mod gpus;
+#[cfg(target_os = "linux")]
+mod handover;
+#[cfg(target_os = "linux")]
+mod json;
+#[cfg(target_os = "linux")]
+mod kept_files;
+#[cfg(target_os = "linux")]
+mod map_asks;
+#[cfg(target_os = "linux")]
+mod memory;
+#[cfg(target_os = "linux")]
+mod noise;
+#[cfg(target_os = "linux")]
+mod report;
+#[cfg(target_os = "linux")]
+mod requests;
+#[cfg(target_os = "linux")]
+mod results;
+#[cfg(target_os = "linux")]
+mod rolling_update;
+#[cfg(target_os = "linux")]
+mod room;
+#[cfg(target_os = "linux")]
+mod screens;
+#[cfg(target_os = "linux")]
+mod security;
+#[cfg(target_os = "linux")]
+mod services;
+#[cfg(target_os = "linux")]
+mod signals;
+#[cfg(target_os = "linux")]
+mod silent_hosts;
+#[cfg(target_os = "linux")]
+mod split;
+#[cfg(target_os = "linux")]
+mod strangers;
+#[cfg(target_os = "linux")]
+mod surroundings;
+#[cfg(target_os = "linux")]
+mod sync;
+#[cfg(target_os = "linux")]
+mod venv;
+#[cfg(target_os = "linux")]
+mod written_files;
+
+#[test]
+#[cfg(not(target_os = "linux"))]
+fn tests_of_hosts_and_processes_run_only_on_linux() {
+    let _ = titan_prerequisites::require(false, "Linux");
+}

@@ -25,7 +25,7 @@ fn only_dash_x_repeats_the_text_around_a_value() {
 fn each_packed_value_has_its_own_files() {
     let desk = Desk::new();
     desk.sh("echo 1 > a; echo 2 > 'b c'; $titan map -j1 -X --trc {}.gz gzip ::: a 'b c'").expect(0);
-    assert_eq!(desk.sh("zcat a.gz 'b c.gz'").expect(0).text(), "1\n2\n");
+    assert_eq!(desk.sh("gzip -dc a.gz 'b c.gz'").expect(0).text(), "1\n2\n");
 }
 
 #[test]

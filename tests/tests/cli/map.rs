@@ -4,6 +4,9 @@ use std::process::{Command, Stdio};
 
 use titan_tests::cli::{Desk, Running};
 
+/// Starts a command in a session of its own, on the system where Titan can still find it.
+const SETSID: &str = if cfg!(target_os = "linux") { "setsid" } else { "" };
+
 #[track_caller]
 fn prints(text: &str, expected: &str) {
     let desk = Desk::new();
@@ -126,7 +129,7 @@ fn retries_are_further_tries() {
 #[test]
 fn a_timeout_ends_all_of_a_task() {
     let desk = Desk::new();
-    let script = "trap '' TERM; setsid sleep 1000 & sleep 1000";
+    let script = format!("trap '' TERM; {SETSID} sleep 1000 & sleep 1000");
     let outcome = desk.sh(&format!("$titan map --timeout 300ms --kill-after 300ms -s \"{script}\" ::: 1")).expect(1);
     outcome.says("timed out after 300ms");
     desk.wait_until_tidy();
@@ -180,6 +183,7 @@ fn many_slots_need_more_open_files_than_the_user_has() {
 }
 
 #[test]
+#[cfg(target_os = "linux")] // Needs oom_score_adj.
 fn when_memory_ends_tasks_go_before_the_agent() {
     let desk = Desk::new();
     let scores = "cat /proc/self/oom_score_adj /proc/$PPID/oom_score_adj";
@@ -273,8 +277,8 @@ fn a_dry_run_prints_what_could_be_pasted() {
 #[test]
 fn a_signal_ends_all_that_runs_and_keeps_what_is_in() {
     let desk = Desk::new();
-    let text = "exec $titan map -v -j2 -s 'test {} = 1 && exit; setsid sleep 1000' ::: 1 2 3 4";
-    let mut command = desk.line(text);
+    let text = format!("exec $titan map -v -j2 -s 'test {{}} = 1 && exit; {SETSID} sleep 1000' ::: 1 2 3 4");
+    let mut command = desk.line(&text);
     let mut running = Running::start(command.stdout(Stdio::piped()));
     running.wait_for("task 3 started");
     running.signal(rustix::process::Signal::INT);
@@ -323,7 +327,7 @@ fn several_pipes_are_read_to_their_ends() {
 
 #[test]
 fn tasks_read_files_of_their_own_or_what_titan_reads() {
-    prints("echo hello | $titan map -k -n0 --stdin - wc -c ::: 1 2", "6\n6\n");
+    prints("echo hello | $titan map -k -n0 --stdin - wc -c ::: 1 2", &text_of("echo hello | wc -c").repeat(2));
     prints("echo a > a; echo b > b; $titan map -k --stdin {} -s 'cat; : {}' ::: a b", "a\nb\n");
-    prints("$titan map --wd ... -n0 --stdin /dev/null wc -c ::: 1", "0\n");
+    prints("$titan map --wd ... -n0 --stdin /dev/null wc -c ::: 1", &text_of("wc -c </dev/null"));
 }

@@ -7,9 +7,11 @@ use rustix::process::Signal;
 use titan_tests::cli::{Desk, Running};
 
 /// A line for sh that notes when it runs, in ms, and fails.
+#[cfg(target_os = "linux")]
 const NOTED: &str = "date +%s%3N >> tries; exit 3";
 
 /// Times between tries, in ms.
+#[cfg(target_os = "linux")]
 fn spans(desk: &Desk) -> Vec<u64> {
     let tries = desk.text("tries");
     let times: Vec<u64> = tries.lines().map(|time| time.parse().unwrap()).collect();
@@ -17,6 +19,7 @@ fn spans(desk: &Desk) -> Vec<u64> {
 }
 
 #[test]
+#[cfg(target_os = "linux")] // Needs GNU date.
 fn each_wait_is_twice_as_long_as_the_one_before() {
     let desk = Desk::new();
     let mut titan = desk.titan("map --retries 2 --retry-wait 300ms -s");

@@ -48,7 +48,7 @@ fn what_is_still_the_same_is_kept_if_somebody_asks_for_it_and_offered_otherwise(
     desk.sh("$titan batch --reuse b.toml").expect(0).says(", 1 reused");
     let counts = begun(&desk);
     assert_eq!((counts["a"], counts["b"], counts["c"], counts["all"]), (1, 2, 2, 2));
-    assert_eq!(desk.read("all"), b"a\nother\nc\n2\n");
+    assert_eq!(desk.text("all").replace(' ', ""), "a\nother\nc\n2\n");
     desk.write("b.toml", format!("# edited again\n{file}"));
     desk.sh("$titan batch b.toml").expect(0).says("an earlier run of b.toml completed 8 tasks (batch ");
     desk.sh("$titan batch --fresh b.toml").expect(0).never_says("an earlier run of");

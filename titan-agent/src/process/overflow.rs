@@ -162,7 +162,9 @@ mod tests {
         for _ in 0..4 {
             assert_eq!(overflow.take(piece.len(), &shelf).unwrap(), piece);
         }
-        assert_eq!(shelf.load(Ordering::Relaxed), STEP_BYTES * 2, "half of it was read");
+        // Without holes, the space is held until everything was read.
+        let held_steps = if cfg!(target_os = "linux") { 2 } else { 4 };
+        assert_eq!(shelf.load(Ordering::Relaxed), STEP_BYTES * held_steps, "half of it was read");
         overflow.forget(&shelf);
         assert_eq!(shelf.load(Ordering::Relaxed), 0);
         assert_eq!(fs::read_dir(&scratch.path).unwrap().count(), 0, "a file without a name");

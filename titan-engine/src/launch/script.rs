@@ -6,6 +6,7 @@
 //! `have`, `want gzip|plain UNAME`, `library gzip|plain INDEX`, `got`, `placed`, `target UNAME`,
 //! `nowhere REASONS`, `failed REASON`.
 
+#[cfg(target_os = "linux")] // The scripts run only on Linux hosts.
 #[cfg(test)]
 mod tests;
 

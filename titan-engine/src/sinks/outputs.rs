@@ -304,7 +304,7 @@ mod tests {
     fn a_pipe_gets_all_if_somebody_reads_it_and_is_given_up_otherwise() {
         let folder = tempfile::tempdir().unwrap();
         let pipe = folder.path().join("pipe");
-        rustix::fs::mknodat(rustix::fs::CWD, &pipe, rustix::fs::FileType::Fifo, 0o600.into(), 0).unwrap();
+        assert!(std::process::Command::new("mkfifo").arg(&pipe).status().unwrap().success());
         let problem = write_whole(&pipe, "k3f9", b"x", Duration::ZERO).unwrap_err();
         assert!(problem.to_string().ends_with("timed out waiting for a process to read from the pipe"), "{problem}");
         // More than a pipe holds.

@@ -90,6 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[cfg(target_os = "linux")] // Needs /proc.
     fn a_folder_that_knows_no_sync_is_no_failure_and_a_file_is() {
         let refuses = Path::new("/proc/self");
         let refused = File::open(refuses).unwrap().sync_all().unwrap_err();

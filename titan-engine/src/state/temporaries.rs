@@ -93,7 +93,9 @@ mod tests {
         let (ours, theirs) = (folder.path().join("tmp-dead"), folder.path().join("precious"));
         fs::write(&ours, "").unwrap();
         fs::write(&theirs, "").unwrap();
-        let odd = folder.path().join(OsStr::from_bytes(b"tmp\n\xff-dead"));
+        // APFS refuses names that are not UTF-8.
+        let odd: &[u8] = if cfg!(target_os = "linux") { b"tmp\n\xff-dead" } else { b"tmp\n-dead" };
+        let odd = folder.path().join(OsStr::from_bytes(odd));
         fs::write(&odd, "").unwrap();
         let noted = [&ours, &theirs, &odd].map(|path| [path.as_os_str().as_bytes(), b"\0"].concat());
         fs::write(dead.join(TEMPORARIES), noted.concat()).unwrap();

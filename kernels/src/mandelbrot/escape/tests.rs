@@ -2,7 +2,7 @@
 
 use std::sync::mpsc::{self, RecvTimeoutError::Timeout};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::*;
 use proptest::prelude::*;
@@ -147,14 +147,16 @@ fn what_has_another_period_than_its_neighbour_ends_long_before_a_great_limit() {
     for simd in Simd::available() {
         let mut paint = Painted { points: vec![None; (side * side / 2) as usize], limit };
         let (cancel, (done, waits)) = (Cancel::default(), mpsc::channel::<()>());
-        // CPU time, unlike wall time, does not depend on the machine's load.
-        let this_thread = std::fs::canonicalize("/proc/thread-self").unwrap();
-        let deadline_seconds = cpu_seconds(&this_thread) + 60;
+        // CPU time, unlike wall time, does not depend on the machine's load. Only Linux reports it in /proc.
+        let this_thread = cfg!(target_os = "linux").then(|| std::fs::canonicalize("/proc/thread-self").unwrap());
+        let started = Instant::now();
+        let seconds = move || this_thread.as_deref().map_or_else(|| started.elapsed().as_secs(), cpu_seconds);
+        let deadline_seconds = seconds() + 60;
         thread::scope(|scope| {
             let cancel = &cancel;
             scope.spawn(move || {
                 while waits.recv_timeout(Duration::from_secs(1)) == Err(Timeout) {
-                    if cpu_seconds(&this_thread) > deadline_seconds {
+                    if seconds() > deadline_seconds {
                         cancel.set();
                     }
                 }

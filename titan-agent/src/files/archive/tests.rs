@@ -14,7 +14,9 @@ fn record(place: &str, kind: EntryKind) -> Vec<u8> {
 #[test]
 fn a_tree_survives_packing_with_relative_symlinks_and_without_outside_ones() {
     let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let name = path(b"run/a\xff \n*");
+    // APFS refuses names that are not UTF-8.
+    let name: &[u8] = if cfg!(target_os = "linux") { b"run/a\xff \n*" } else { b"run/a \n*" };
+    let name = path(name);
     fs::create_dir_all(from.path().join("run/empty")).unwrap();
     fs::write(from.path().join(name), vec![7; 100_000]).unwrap();
     symlink(from.path().join("run/empty"), from.path().join("run/absolute")).unwrap();

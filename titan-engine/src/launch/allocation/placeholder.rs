@@ -74,6 +74,7 @@ exit 0
     )
 }
 
+#[cfg(target_os = "linux")] // The scripts run only on Linux hosts.
 #[cfg(test)]
 mod tests {
     use std::io::{BufRead, BufReader, Write};
