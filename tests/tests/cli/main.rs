@@ -11,6 +11,7 @@ mod map;
 mod picture;
 mod refusals;
 mod released_batches;
+mod released_format_3;
 mod released_renders;
 mod resume;
 mod resume_values;

@@ -12,13 +12,15 @@ use super::released_batches::copy;
 /// The directory in which the batches were started.
 const ORIGIN: &str = "/tmp/titan-format-2/work";
 
-/// Replaces the working directory in a stored specification, whose last part is a length, a CRC and the batch as JSON.
-fn relocate(specification: &Path, directory: &Path) {
+/// Replaces the working directory in a stored specification, whose last part is a length, a CRC and the batch as JSON. Returns
+/// that JSON.
+pub(super) fn relocate(specification: &Path, origin: &str, directory: &Path) -> serde_json::Value {
     let bytes = fs::read(specification).unwrap();
-    let start = bytes.windows(9).position(|window| window == b"{\"secret\"").unwrap();
-    let json = str::from_utf8(&bytes[start..]).unwrap().replace(ORIGIN, directory.to_str().unwrap());
+    let start = bytes.windows(9).position(|window| window == b"{\"secret\"" || window == b"{\"format\"").unwrap();
+    let json = str::from_utf8(&bytes[start..]).unwrap().replace(origin, directory.to_str().unwrap());
     let (length, crc) = ((json.len() as u64).to_le_bytes(), crc32fast::hash(json.as_bytes()).to_le_bytes());
     fs::write(specification, [&bytes[..start - 12], &length, &crc, json.as_bytes()].concat()).unwrap();
+    serde_json::from_str(&json).unwrap()
 }
 
 /// Resumes a fixture, checks that its two completed tasks are kept, and compares `output` with the expected file.
@@ -27,7 +29,7 @@ fn assert_resumes(fixture: &str, output: &str) -> Desk {
     let desk = Desk::new();
     copy(&Path::new(env!("CARGO_MANIFEST_DIR")).join("stored/format-2").join(fixture), &desk.path(""));
     let batch = fs::read_dir(desk.path("batches")).unwrap().next().unwrap().unwrap().path();
-    relocate(&batch.join("specification"), &desk.path(""));
+    relocate(&batch.join("specification"), ORIGIN, &desk.path(""));
     let tasks = desk.sh("$titan export --json --batch-dir batches $(ls batches)").expect(0).json().len();
     desk.run("resume -v --batch-dir batches").expect(0).says_times(tasks - 2, " started on ");
     assert!(desk.read(output) == desk.read("expected"), "{output} differs");

@@ -1,0 +1,45 @@
+//! The host daemons of Titan 0.3.0, which have this build's protocol and files.
+
+use rustix::process::Signal;
+use titan_tests::cli::Desk;
+use titan_tests::cli::hosts::{
+    THREE_HOSTS, assert_each_ran_once, attach, daemon_pids, kill_leader, leader, wait_for_status,
+};
+use titan_tests::cli::running::send_signal;
+
+use super::{OUTPUT, TASKS, assert_has_all_files, assert_nothing_is_left, detach};
+
+pub(super) const VERSION: &str = "0.3.0";
+
+#[test]
+fn control_commands_take_effect_and_survive_a_failover() {
+    let desk = Desk::new();
+    let batch = detach(&desk, VERSION);
+    for command in [format!("pause {batch}"), format!("add {batch} 6")] {
+        desk.run(&command).expect(0);
+    }
+    kill_leader(&desk);
+    desk.run(&format!("unpause {batch}")).expect(0);
+    let viewer = attach(&desk);
+    desk.unblock();
+    assert_each_ran_once(&desk, TASKS + 1, &viewer.wait().expect(0).text());
+    assert_nothing_is_left(&desk);
+}
+
+#[test]
+fn a_batch_completes_when_one_daemon_restarts_as_this_build() {
+    let desk = Desk::new();
+    let batch = detach(&desk, VERSION);
+    let leader = leader(&desk);
+    let follower = THREE_HOSTS.into_iter().find(|host| *host != leader).unwrap();
+    let killed = [daemon_pids(&desk, follower, "supervise"), daemon_pids(&desk, follower, "serve")].concat();
+    killed.iter().for_each(|pid| send_signal(*pid, Signal::KILL));
+    wait_for_status(&desk, "the daemon has restarted", |_| {
+        daemon_pids(&desk, follower, "serve").iter().any(|pid| !killed.contains(pid))
+    });
+    kill_leader(&desk);
+    desk.unblock();
+    assert_eq!(desk.run(&format!("attach {batch}")).expect(0).text(), OUTPUT);
+    assert_has_all_files(&desk);
+    assert_nothing_is_left(&desk);
+}
