@@ -33,6 +33,9 @@ pub mod bundle {
 /// The program that opens a URL in the user's browser.
 pub const URL_OPENER: &str = if cfg!(target_vendor = "apple") { "open" } else { "xdg-open" };
 
+/// The command that installs a package, for hints.
+pub const INSTALL_COMMAND: &str = if cfg!(target_vendor = "apple") { "brew install" } else { "sudo apt install" };
+
 /// Returns true if there is a desktop on which a browser can be shown.
 pub fn has_desktop() -> bool {
     let is_set = |name: &&str| std::env::var_os(name).is_some_and(|value| !value.is_empty());

@@ -58,7 +58,7 @@ fn an_encoder_makes_the_film_and_without_one_there_are_pictures() {
     // A PATH with nothing but what titan's own agent needs.
     desk.sh(&format!("mkdir bin; PATH=$PWD/bin $titan {FILM} -o film.mp4"))
         .expect(0)
-        .says("sudo apt install ffmpeg")
+        .says(if cfg!(target_vendor = "apple") { "brew install ffmpeg" } else { "sudo apt install ffmpeg" })
         .says("-framerate 6 -i film/%05d.png -frames:v 12 ");
     assert_eq!(fs::read_dir(desk.path("film")).unwrap().count(), 12);
     desk.wait_until_tidy();

@@ -1,15 +1,16 @@
 //! Checks of options, outputs and memory before any host is contacted.
 
-use std::collections::BTreeMap;
 use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 
 use kernels::{OutputKind, OutputSpec, Plan};
+use titan_collections::SortedMap;
 use titan_config::cluster::{Cluster, Host, Reach};
 use titan_config::units::human_size;
 use titan_engine::batch::job::{KernelRun, Target};
 use titan_engine::image_format;
 use titan_engine::sinks::{outputs, video};
+use titan_platform::INSTALL_COMMAND;
 use titan_proto::codec::MAX_MESSAGE_BYTES;
 
 use crate::exit::{self, Failure};
@@ -68,7 +69,7 @@ pub(super) fn films(run: &mut KernelRun) -> Result<(), Failure> {
         let folder = given.path().unwrap_or(&path);
         to_stderr(&format!(
             "titan: {0} is not installed, so the frames will be saved as images in {1}/; to encode the video, install \
-             {0} (sudo apt install {0}) and run: {2}",
+             {0} ({INSTALL_COMMAND} {0}) and run: {2}",
             video::ENCODER,
             folder.display(),
             video::command(folder, course, &path),
@@ -105,7 +106,7 @@ pub(super) fn formats(plan: &dyn Plan, run: &KernelRun) -> Result<(), Failure> {
 
 /// Checks whether every output can be written. Its path is relative to `folder`.
 pub(super) fn targets_writable(run: &KernelRun, folder: &Path) -> Result<(), Failure> {
-    let mut places: BTreeMap<PathBuf, &str> = BTreeMap::new();
+    let mut places: SortedMap<PathBuf, &str> = SortedMap::new();
     for (name, target) in &run.outputs {
         let Some(path) = target.path() else { continue };
         if let Some(other) = places.insert(outputs::place_of(&folder.join(path)), name) {

@@ -159,7 +159,12 @@ fn hostile() -> Vec<Vec<u8>> {
         "*",
         "é\u{7f}\t",
     ];
-    payloads.iter().map(|payload| payload.as_bytes().to_vec()).collect()
+    payloads.iter().map(|payload| payload.as_bytes().to_vec()).filter(|value| is_kept_by_shell(value)).collect()
+}
+
+/// The shell of macOS is bash 3.2, which uses these two bytes as its own escapes in a command substitution.
+fn is_kept_by_shell(value: &[u8]) -> bool {
+    !cfg!(target_vendor = "apple") || !value.iter().any(|byte| matches!(byte, 0x01 | 0x7f))
 }
 
 fn without_last_newlines(value: &[u8]) -> &[u8] {
@@ -245,7 +250,7 @@ proptest! {
         values in proptest::collection::vec(proptest::collection::vec(1_u8.., 0..12), 1..20),
         texts in proptest::collection::vec("[ -~\n\t'\"\\\\$`!*?~#;&|(){}\\[\\]=]{0,12}", 1..20),
     ) {
-        let values: Vec<Vec<u8>> = values.into_iter().chain(texts.into_iter().map(String::into_bytes)).collect();
+        let values: Vec<Vec<u8>> = values.into_iter().chain(texts.into_iter().map(String::into_bytes)).filter(|value| is_kept_by_shell(value)).collect();
         let mut expected = Vec::new();
         let mut script = Vec::new();
         for value in &values {
