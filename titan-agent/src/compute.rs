@@ -1,11 +1,12 @@
 //! Runs kernels on threads of their own, one for each slot. A kernel that panics is a failed task; the agent lives on.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use kernels::{Cancel, Compute, ComputeError};
+use titan_collections::SortedMap;
 use titan_proto::id::{AttemptId, JobId};
 use titan_proto::message::Outcome;
 
@@ -49,17 +50,17 @@ pub(crate) struct Pool {
     /// Number of computations that were handed to the threads and haven't ended.
     unended: Arc<AtomicUsize>,
     listener: Arc<dyn Listener>,
-    jobs: BTreeMap<JobId, Loaded>,
+    jobs: SortedMap<JobId, Loaded>,
     /// Kernels of the last runs, with their parameters.
     runs: VecDeque<(JobId, Vec<u8>, Arc<dyn Compute>)>,
-    running: BTreeMap<AttemptId, Arc<Running>>,
+    running: SortedMap<AttemptId, Arc<Running>>,
 }
 
 impl Pool {
     /// Makes a pool of at most `slots` threads. The listener is told when a computation ends.
     pub(crate) fn new(slots: u32, listener: Arc<dyn Listener>) -> Self {
         let crew = Crew::new(slots, |number| format!("slot-{number}"), STACK_BYTES);
-        let (jobs, running) = (BTreeMap::new(), BTreeMap::new());
+        let (jobs, running) = (SortedMap::new(), SortedMap::new());
         Self { crew, unended: Arc::default(), listener, jobs, runs: VecDeque::new(), running }
     }
 

@@ -3,10 +3,11 @@
 mod event;
 mod starts;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::Bytes;
+use titan_collections::{SortedMap, SortedSet};
 use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::message::{Configure, HeldState, MAX_SLOTS, Outcome, Part, ResultSummary, ToAgent, ToManager, Work};
 use titan_proto::service::Endpoint;
@@ -75,22 +76,22 @@ pub struct Agent {
     room: u32,
     lease: Duration,
     ends_with_channel: bool,
-    jobs: BTreeSet<JobId>,
+    jobs: SortedSet<JobId>,
     /// Jobs that are services.
-    services: BTreeSet<JobId>,
+    services: SortedSet<JobId>,
     /// Replicas that are ready.
-    ready: BTreeMap<AttemptId, Endpoint>,
+    ready: SortedMap<AttemptId, Endpoint>,
     queue: VecDeque<Queued>,
-    running: BTreeMap<AttemptId, Run>,
+    running: SortedMap<AttemptId, Run>,
     /// Number of running attempts of each kind.
     kinds: [usize; 4],
     /// Commands that wait for the next free slots.
-    ahead: BTreeMap<AttemptId, TaskId>,
+    ahead: SortedMap<AttemptId, TaskId>,
     /// Commands of `ahead` that the manager has asked back.
-    recalled: BTreeSet<AttemptId>,
+    recalled: SortedSet<AttemptId>,
     /// Attempts that have files and aren't over.
-    with_files: BTreeSet<AttemptId>,
-    unacknowledged: BTreeMap<AttemptId, Unacknowledged>,
+    with_files: SortedSet<AttemptId>,
+    unacknowledged: SortedMap<AttemptId, Unacknowledged>,
     /// Size of the results in `unacknowledged`, in bytes.
     unacknowledged_bytes: u64,
     /// Moving average of the time that computations take; the last one counts most.
@@ -98,9 +99,9 @@ pub struct Agent {
     /// Moving average of the time that commands take.
     command: Duration,
     /// Running attempts that were told to stop.
-    stopped: BTreeSet<AttemptId>,
+    stopped: SortedSet<AttemptId>,
     /// Attempts of an earlier manager whose end isn't reported.
-    forgotten: BTreeSet<AttemptId>,
+    forgotten: SortedSet<AttemptId>,
     /// Beginning of the lease.
     last_heard: Timestamp,
     last_tick: Timestamp,

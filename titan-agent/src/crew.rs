@@ -2,12 +2,13 @@
 //! longer than everything else that the agent does for a short task; being handed the next attempt by another thread takes half as long.
 
 use std::cell::Cell;
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::io;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use titan_collections::SortedSet;
 use titan_proto::id::AttemptId;
 use titan_proto::message::Outcome;
 
@@ -58,7 +59,7 @@ struct State {
     /// Number of waiting threads, including woken ones that haven't taken anything yet.
     waiting: usize,
     /// The numbers of all threads, from 1.
-    numbers: BTreeSet<u32>,
+    numbers: SortedSet<u32>,
     max_threads: usize,
     /// Time, counted from the machine's boot, after which nothing begins. None: no such time.
     until: Option<Duration>,

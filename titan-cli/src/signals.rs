@@ -6,6 +6,7 @@ use std::task::Poll;
 
 use rustix::process;
 use titan_engine::ending::{self, Ending, Endings};
+use titan_engine::system::boxed;
 use titan_platform::signals::is_ignored;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
@@ -47,14 +48,14 @@ impl Signals {
     /// Passes all signals on to a batch, and a panic once.
     pub(crate) fn into_endings(mut self) -> Endings {
         let (sender, endings) = Endings::channel();
-        tokio::spawn(async move {
+        tokio::spawn(boxed(async move {
             loop {
                 let ending = self.next().await;
                 if sender.send(ending).is_err() || ending == Ending::Bug {
                     return;
                 }
             }
-        });
+        }));
         endings
     }
 }

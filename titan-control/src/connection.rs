@@ -1,6 +1,5 @@
 //! Reaches a host's daemon the way its agent is reached, and starts it if it is not running.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -8,6 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use serde::de::DeserializeOwned;
+use titan_collections::SortedMap;
 use titan_config::Error;
 use titan_config::cluster::{Cluster, Host, SshOptions};
 use titan_engine::driver::handshake::rendezvous_name;
@@ -42,7 +42,7 @@ pub(crate) struct Connector {
     transport: Arc<dyn Transport>,
     launching: Arc<Launching>,
     /// The last failure to reach each host, and until when it is repeated instead of logging in again.
-    failures: Arc<Mutex<BTreeMap<String, (LaunchError, Instant)>>>,
+    failures: Arc<Mutex<SortedMap<String, (LaunchError, Instant)>>>,
 }
 
 /// A connection to a daemon.

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use titan_collections::SortedMap;
 use titan_config::cluster::Ports;
 use titan_engine::request::Response;
 
@@ -126,7 +127,7 @@ pub struct AgentStart {
 }
 
 /// The result of [`Call::Probe`].
-pub(crate) type Unreached = BTreeMap<NodeId, String>;
+pub(crate) type Unreached = SortedMap<NodeId, String>;
 
 #[cfg(test)]
 mod fuzz {

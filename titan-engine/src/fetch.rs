@@ -3,7 +3,6 @@
 //! They are in the caches of the hosts, or in the batch directory if they could not be written to their destination. Each task gets
 //! a directory with the files of its last attempt, and a subdirectory for each earlier one.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -11,6 +10,7 @@ use std::path::{Path, PathBuf};
 use futures_util::future::join_all;
 use sha2::{Digest, Sha256};
 use titan_agent::files::archive::Unpacker;
+use titan_collections::{SortedMap, SortedSet};
 use titan_config::Error;
 use titan_config::cluster::{Cluster, Host, Reach};
 use titan_config::paths::{folder_of, named};
@@ -33,7 +33,7 @@ pub struct Fetch<'a> {
     pub secret: u64,
     pub cluster: &'a Cluster,
     /// `None` selects all tasks, without the failed attempts of those that have completed.
-    pub tasks: Option<BTreeSet<TaskId>>,
+    pub tasks: Option<SortedSet<TaskId>>,
     pub destination: &'a Path,
 }
 
@@ -62,7 +62,7 @@ pub struct FetchedTask {
 #[derive(Default)]
 struct Sources {
     /// The index of the connection to the host of each attempt.
-    attempts: BTreeMap<AttemptId, usize>,
+    attempts: SortedMap<AttemptId, usize>,
     /// Archives in the batch directory.
     checkpoint: Option<PathBuf>,
     undelivered: Option<PathBuf>,
@@ -72,9 +72,9 @@ struct Sources {
 #[derive(Default)]
 struct Found {
     hosts: Vec<(String, Helper)>,
-    tasks: BTreeMap<TaskId, Sources>,
+    tasks: SortedMap<TaskId, Sources>,
     /// The reason for each host that has not answered.
-    unreachable: BTreeMap<String, String>,
+    unreachable: SortedMap<String, String>,
 }
 
 impl Fetch<'_> {
@@ -136,7 +136,7 @@ impl Fetch<'_> {
         let hosts = others.into_iter().cloned().chain(homes);
         self.list(hosts.collect(), leftovers, launching, &mut found).await;
         // A node is allocated only if its cache is not in the shared home directory.
-        let lacking: BTreeSet<&str> = self.lacking(leftovers, &found).collect();
+        let lacking: SortedSet<&str> = self.lacking(leftovers, &found).collect();
         let nodes = nodes.into_iter().filter(|node| lacking.contains(node.name.as_str())).cloned();
         self.list(nodes.collect(), leftovers, launching, &mut found).await;
         let stored = |directory: &str| {
@@ -181,7 +181,7 @@ impl Fetch<'_> {
     }
 
     fn missing(&self, leftovers: &Leftovers, found: &Found) -> Vec<String> {
-        let lacking: BTreeSet<&str> =
+        let lacking: SortedSet<&str> =
             self.lacking(leftovers, found).filter(|host| !found.unreachable.contains_key(*host)).collect();
         let gone = lacking.into_iter().map(|host| match self.cluster.find_host(host) {
             Some(known) if known.pod().is_some() => format!("{host}: the files were deleted with the pod"),

@@ -7,10 +7,10 @@
 //! task that leaves no files counts only if no later batch has run it otherwise, and a task that only waits for another job runs again when
 //! that one does.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
+use titan_collections::{SortedMap, SortedSet};
 use titan_manager::journal::{Entry, Identity, JobName, PlacedContent, PlacedFile};
 use titan_manager::{Lifecycle, Record};
 use titan_proto::id::{JobId, TaskId};
@@ -32,12 +32,12 @@ pub struct Reuse(Option<Arc<Mutex<Inner>>>);
 struct Inner {
     root: PathBuf,
     /// Files that earlier tasks have left, by the identity of the task.
-    known: BTreeMap<Identity, Vec<Arc<Vec<PlacedFile>>>>,
+    known: SortedMap<Identity, Vec<Arc<Vec<PlacedFile>>>>,
     /// Tasks that weren't run, until their sink has been told.
-    taken: BTreeMap<TaskId, Arc<Vec<PlacedFile>>>,
+    taken: SortedMap<TaskId, Arc<Vec<PlacedFile>>>,
     count: u64,
     /// Jobs of which a task has run in this batch.
-    run: BTreeSet<JobId>,
+    run: SortedSet<JobId>,
     /// True if an earlier titan may have run tasks of any job in this batch.
     is_resumed: bool,
 }
@@ -45,14 +45,14 @@ struct Inner {
 impl Reuse {
     /// Collects what these batches, the newest first, have left in that folder.
     pub fn of<'b>(batches: impl Iterator<Item = &'b Stored>, root: &Path) -> Self {
-        let mut known: BTreeMap<Identity, Vec<Arc<Vec<PlacedFile>>>> = BTreeMap::new();
+        let mut known: SortedMap<Identity, Vec<Arc<Vec<PlacedFile>>>> = SortedMap::new();
         // Tasks of later batches, by the names of their jobs.
-        let mut newer: BTreeMap<String, BTreeSet<u32>> = BTreeMap::new();
+        let mut newer: SortedMap<String, SortedSet<u32>> = SortedMap::new();
         for batch in batches.take(MAX_BATCHES) {
             let mut made = Made::default();
             // An error is ignored: what can't be read isn't reused.
             let _ = view::read(&batch.path, |entry| made.take(entry));
-            let mut of_batch: BTreeMap<Identity, Vec<Arc<Vec<PlacedFile>>>> = BTreeMap::new();
+            let mut of_batch: SortedMap<Identity, Vec<Arc<Vec<PlacedFile>>>> = SortedMap::new();
             for (task, identity, files) in made.complete() {
                 let later = newer.get(made.name(task.job));
                 if !files.is_empty() || later.is_none_or(|tasks| !tasks.contains(&task.index)) {
@@ -69,8 +69,8 @@ impl Reuse {
                 known.entry(identity).or_insert(files);
             });
         }
-        let (root, taken) = (root.to_owned(), BTreeMap::new());
-        let (run, is_resumed) = (BTreeSet::new(), false);
+        let (root, taken) = (root.to_owned(), SortedMap::new());
+        let (run, is_resumed) = (SortedSet::new(), false);
         Self(Some(Arc::new(Mutex::new(Inner { root, known, taken, count: 0, run, is_resumed }))))
     }
 
@@ -130,9 +130,9 @@ fn is_in_place(root: &Path, PlacedFile { path, content, .. }: &PlacedFile) -> bo
 #[derive(Default)]
 struct Made {
     jobs: Vec<JobName>,
-    identities: BTreeMap<TaskId, Identity>,
-    completed: BTreeMap<TaskId, bool>,
-    placed: BTreeMap<TaskId, Vec<PlacedFile>>,
+    identities: SortedMap<TaskId, Identity>,
+    completed: SortedMap<TaskId, bool>,
+    placed: SortedMap<TaskId, Vec<PlacedFile>>,
 }
 
 impl Made {
@@ -171,7 +171,7 @@ impl Made {
     fn complete(&self) -> Vec<(TaskId, Identity, Arc<Vec<PlacedFile>>)> {
         let group = |job: JobId| self.jobs.get(job.0 as usize).map_or(1, |job| job.group.max(1));
         let mut complete = Vec::new();
-        let mut groups: BTreeMap<(JobId, u32), Vec<TaskId>> = BTreeMap::new();
+        let mut groups: SortedMap<(JobId, u32), Vec<TaskId>> = SortedMap::new();
         for task in self.identities.keys() {
             groups.entry((task.job, task.index / group(task.job))).or_default().push(*task);
         }

@@ -1,8 +1,9 @@
 //! Changes that the user makes to a running batch, and the settings that result from them.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 
 use serde::{Deserialize, Serialize};
+use titan_collections::{SortedMap, SortedSet};
 use titan_proto::id::TaskId;
 
 use crate::event::HostId;
@@ -48,12 +49,12 @@ pub struct Controls {
     /// True if no tasks start.
     pub is_paused: bool,
     /// Hosts that get no tasks, including those that are down.
-    pub drained: BTreeSet<HostId>,
+    pub drained: SortedSet<HostId>,
     /// Hosts that the user has declared dead.
-    pub down: BTreeSet<HostId>,
+    pub down: SortedSet<HostId>,
     /// Slots that replace the configured ones.
-    pub slots: BTreeMap<HostId, u32>,
-    pub(crate) cancelled: BTreeSet<TaskId>,
+    pub slots: SortedMap<HostId, u32>,
+    pub(crate) cancelled: SortedSet<TaskId>,
     /// Added values that are not tasks yet, by request.
     pub(crate) added: VecDeque<(RequestId, Vec<Values>)>,
     applied: VecDeque<RequestId>,

@@ -1,9 +1,9 @@
 //! Effects: what the manager wants done. They are carried out in order, so a `Record` comes before the `Acknowledge` that follows it.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use titan_collections::SortedSet;
 use titan_proto::command::ProcessEnd;
 use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::message::{ResultSummary, ToAgent};
@@ -190,7 +190,7 @@ pub enum Report {
     /// The user has changed the batch.
     Control(Control),
     /// These tasks were FAILED or CANCELLED, and are PENDING again.
-    Reopened { tasks: BTreeSet<TaskId> },
+    Reopened { tasks: SortedSet<TaskId> },
 }
 
 /// Reason why a batch has ended.

@@ -1,9 +1,10 @@
 //! Events that the manager handles, and the jobs and hosts that they describe.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use titan_collections::SortedSet;
 use titan_proto::id::{JobId, TaskId};
 use titan_proto::message::{Held, ToManager, Work};
 
@@ -240,7 +241,7 @@ pub enum Event {
     Tick,
     /// Replaces the set of draining hosts; the empty set ends draining. These hosts get no new attempts, their queued attempts are
     /// recalled, and their replicas move to other hosts once no running task uses them. Replicas of stateful services stay.
-    Drain { hosts: BTreeSet<HostId> },
+    Drain { hosts: SortedSet<HostId> },
     /// The user changes the batch. Its tasks and hosts must exist.
     Control { request: RequestId, control: Control },
     /// [`crate::Effect::Reopen`] is done.

@@ -2,9 +2,9 @@
 //! Fresh tasks that ask for the same resources are alike to a worker, whatever their job, so only the first of them is looked at.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
+use titan_collections::{SortedMap, SortedSet};
 use titan_proto::id::{JobId, TaskId};
 
 use crate::event::{JobSpec, Request};
@@ -20,17 +20,17 @@ pub(crate) struct Queue {
     /// Kind of each job's tasks.
     kinds: Vec<Kind>,
     /// Kind for each pair of a request and the memory that a task needs of its slot.
-    of_requests: BTreeMap<(Request, u64), Kind>,
+    of_requests: SortedMap<(Request, u64), Kind>,
     last_kind: Kind,
-    returned: BTreeSet<(Reverse<i32>, TaskId)>,
+    returned: SortedSet<(Reverse<i32>, TaskId)>,
     /// Fresh tasks of each job that has any.
-    fresh: BTreeMap<Place, Fresh>,
+    fresh: SortedMap<Place, Fresh>,
     /// Number of all fresh tasks.
     fresh_tasks: u64,
     /// Jobs with fresh tasks, by their kind.
-    alike: BTreeMap<Kind, BTreeSet<Place>>,
+    alike: SortedMap<Kind, SortedSet<Place>>,
     /// The first job of each kind.
-    firsts: BTreeSet<Place>,
+    firsts: SortedSet<Place>,
 }
 
 /// Kind of a job's fresh tasks. Tasks of one kind can go to the same workers.
@@ -42,7 +42,7 @@ struct Kind(u32);
 struct Fresh {
     range: Range<u32>,
     /// Fresh tasks outside the range, such as those that became ready one by one.
-    single: BTreeSet<u32>,
+    single: SortedSet<u32>,
 }
 
 impl Fresh {
@@ -239,9 +239,9 @@ impl Queue {
     /// Panics if the counters and orders of fresh tasks contradict each other.
     pub(crate) fn check(&self) {
         assert_eq!(self.fresh_tasks, self.fresh.values().map(Fresh::len).sum::<u64>(), "fresh tasks");
-        let places: BTreeSet<Place> = self.alike.values().flatten().copied().collect();
+        let places: SortedSet<Place> = self.alike.values().flatten().copied().collect();
         assert!(places.iter().eq(self.fresh.keys()), "jobs that have fresh tasks");
-        let firsts: BTreeSet<Place> = self.alike.values().filter_map(|jobs| jobs.first().copied()).collect();
+        let firsts: SortedSet<Place> = self.alike.values().filter_map(|jobs| jobs.first().copied()).collect();
         assert_eq!(self.firsts, firsts, "the first job of each kind");
     }
 }

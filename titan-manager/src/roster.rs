@@ -1,8 +1,9 @@
 //! Keeps the workers in the order in which they are asked for room: first those with a free slot, as the policy ranks them,
 //! then those with short queues. So a placement looks at few workers, however many there are.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Index;
+
+use titan_collections::{SortedMap, SortedSet};
 
 use crate::event::WorkerId;
 use crate::policy::{PolicyKind, Rank, SHARE_BITS, share};
@@ -11,14 +12,14 @@ use crate::worker::{Health, Worker};
 /// All workers, with the order in which they are asked.
 #[derive(Debug, Default)]
 pub(crate) struct Roster {
-    workers: BTreeMap<WorkerId, Worker>,
+    workers: SortedMap<WorkerId, Worker>,
     policy: PolicyKind,
     /// The worker that got the last task, if workers take turns.
     last: Option<WorkerId>,
     /// All HEALTHY workers.
-    order: BTreeSet<(Place, WorkerId)>,
+    order: SortedSet<(Place, WorkerId)>,
     /// Number of workers for each number of slots.
-    slots: BTreeMap<u32, usize>,
+    slots: SortedMap<u32, usize>,
 }
 
 /// Place of a HEALTHY worker in the order.
@@ -240,6 +241,6 @@ mod tests {
         assert!(roster.remove(WorkerId(1)).is_some() && roster.remove(WorkerId(1)).is_none());
         roster.check();
         assert_eq!(roster.change(WorkerId(1), |_| ()), None);
-        assert_eq!(roster.slots, BTreeMap::from([(2, 1)]));
+        assert_eq!(roster.slots, SortedMap::from([(2, 1)]));
     }
 }

@@ -1,8 +1,7 @@
 //! The manager's side of one session with a worker. It tracks the worker's attempts and rejects messages that the
 //! worker may not send. It does no I/O: the driver and the simulator both feed it their streams.
 
-use std::collections::BTreeMap;
-
+use titan_collections::SortedMap;
 use titan_proto::codec::{self, CodecError};
 use titan_proto::frame::Frame;
 use titan_proto::id::{AttemptId, TaskId};
@@ -90,13 +89,13 @@ pub struct SessionState {
     /// The underlying session: what to transmit, when, and whether it has ended.
     pub session: Session,
     /// Attempts assigned to the worker and not yet acknowledged.
-    given: BTreeMap<AttemptId, AttemptState>,
+    given: SortedMap<AttemptId, AttemptState>,
 }
 
 impl SessionState {
     /// Creates the state for a new session.
     pub fn new(session: Session) -> Self {
-        Self { session, given: BTreeMap::new() }
+        Self { session, given: SortedMap::new() }
     }
 
     /// Sends a message to the worker. After the start or adoption of an attempt the worker may send its result. When
@@ -230,7 +229,7 @@ mod tests {
     /// Keeps 4 bytes of each attempt.
     #[derive(Default)]
     struct Small {
-        parts: BTreeMap<AttemptId, Vec<u8>>,
+        parts: SortedMap<AttemptId, Vec<u8>>,
         is_full: bool,
     }
 

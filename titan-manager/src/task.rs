@@ -1,9 +1,8 @@
 //! A job and its tasks. A task takes a few bytes: data that all tasks of a job share is stored once, and data that only
 //! few tasks have is stored apart.
 
-use std::collections::BTreeMap;
-
 use serde::{Deserialize, Serialize};
+use titan_collections::SortedMap;
 use titan_proto::command::ProcessEnd;
 use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::time::Timestamp;
@@ -47,9 +46,9 @@ pub(crate) struct Job {
     /// Times that its tasks take.
     pub(crate) pace: Pace,
     /// Hosts that lacked what its tasks need, and how often since a task of the job was last COMPLETED there.
-    pub(crate) lacks: BTreeMap<HostId, u32>,
+    pub(crate) lacks: SortedMap<HostId, u32>,
     /// Hosts on which its setup has failed, each with the reason that it gave.
-    pub(crate) unusable: BTreeMap<HostId, String>,
+    pub(crate) unusable: SortedMap<HostId, String>,
 }
 
 /// Gate of a job that waits for other jobs as a whole. Its tasks may start only when the gate is open.
@@ -97,8 +96,8 @@ impl Job {
             gate: Gate::Waiting,
             passed: 0,
             pace: Pace::default(),
-            lacks: BTreeMap::new(),
-            unusable: BTreeMap::new(),
+            lacks: SortedMap::new(),
+            unusable: SortedMap::new(),
         }
     }
 
@@ -138,7 +137,7 @@ pub(crate) struct Trouble {
     /// The last attempt that failed.
     pub(crate) last_failed: Option<Tried>,
     /// Hosts that lack what it needs, each with the reason that it gave. The task never goes there again.
-    pub(crate) lacks: BTreeMap<HostId, String>,
+    pub(crate) lacks: SortedMap<HostId, String>,
     /// Number of times that its inputs had moved when an attempt was about to begin.
     pub(crate) moves: u32,
     /// Number of times that it ran when the time of a lent worker was over.

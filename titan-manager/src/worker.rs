@@ -1,8 +1,8 @@
 //! Hosts and workers as the manager sees them.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
 
+use titan_collections::{SortedMap, SortedSet};
 use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::time::Timestamp;
 
@@ -39,7 +39,7 @@ pub(crate) enum HostState {
 /// All hosts, with their states.
 #[derive(Debug, Default)]
 pub(crate) struct Hosts {
-    states: BTreeMap<HostId, HostState>,
+    states: SortedMap<HostId, HostState>,
     /// Number of hosts that are up or being started.
     expected: u64,
 }
@@ -59,9 +59,9 @@ impl Hosts {
 }
 
 impl Deref for Hosts {
-    type Target = BTreeMap<HostId, HostState>;
+    type Target = SortedMap<HostId, HostState>;
 
-    fn deref(&self) -> &BTreeMap<HostId, HostState> {
+    fn deref(&self) -> &SortedMap<HostId, HostState> {
         &self.states
     }
 }
@@ -84,7 +84,7 @@ pub(crate) struct Worker {
     /// True if it has been silent for so long that the batch doesn't wait for it.
     pub(crate) is_absent: bool,
     /// Every attempt that it may hold, cancelled ones included.
-    pub(crate) attempts: BTreeSet<AttemptId>,
+    pub(crate) attempts: SortedSet<AttemptId>,
     /// Number of these attempts that were asked back and for which no answer has come.
     pub(crate) recalled: u32,
     /// Resources that these attempts take.
@@ -94,7 +94,7 @@ pub(crate) struct Worker {
     /// The number of GPUs that other processes occupy, and which processes those are.
     pub(crate) occupied_gpus: (u32, String),
     /// Jobs that have been described to it.
-    pub(crate) jobs: BTreeSet<JobId>,
+    pub(crate) jobs: SortedSet<JobId>,
     /// End of a lent worker.
     pub(crate) until: Option<Timestamp>,
 }
@@ -116,12 +116,12 @@ impl Worker {
             health: Health::Healthy,
             last_heard: now,
             is_absent: false,
-            attempts: BTreeSet::new(),
+            attempts: SortedSet::new(),
             recalled: 0,
             used: Used::default(),
             load: None,
             occupied_gpus: (0, String::new()),
-            jobs: BTreeSet::new(),
+            jobs: SortedSet::new(),
         }
     }
 

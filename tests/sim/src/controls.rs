@@ -1,7 +1,5 @@
 //! The user's changes to a running batch.
 
-use std::collections::BTreeSet;
-
 use titan_config::{Error, ErrorKind};
 use titan_control::client::{Client, Delivery};
 use titan_engine::request::Action;
@@ -13,7 +11,7 @@ use crate::world::World;
 /// Returns a word for the result.
 pub(crate) async fn send(world: &World, client: &Client, control: Control) -> Result<&'static str, Error> {
     let World { oracle, scenario, .. } = world;
-    let request = async |action: Action| client.request(&action.into(), &BTreeSet::new()).await;
+    let request = async |action: Action| client.request(&action.into(), &titan_collections::SortedSet::new()).await;
     let delivery = match control {
         Control::Hold(hold) => {
             oracle.hold_requested(hold);

@@ -1,6 +1,5 @@
 //! The user's commands. Each is a process on the local machine that calls the engine and the client as the CLI does.
 
-use std::collections::BTreeSet;
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -266,7 +265,7 @@ impl User {
         request: &Request,
         on_commit: impl FnOnce(&Oracle),
     ) -> Result<&'static str, Error> {
-        if self.client(batch).request(request, &BTreeSet::new()).await? == Delivery::NoManager {
+        if self.client(batch).request(request, &titan_collections::SortedSet::new()).await? == Delivery::NoManager {
             return Ok("no manager");
         }
         on_commit(&self.world.oracle);

@@ -1,5 +1,4 @@
-//! Protection from other users of a machine: `docs/reference/security.md` says what they can't see and do, and names the tests
-//! here.
+//! Protection from other users of a machine: `docs/reference/security.md` says what they cannot see and do.
 
 use std::fs;
 use std::io::Read;

@@ -1,6 +1,5 @@
 //! Directory trees as a stream of records: a task's outputs, a checkpoint, kept files, or Python packages.
 
-use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Read, Write};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
@@ -8,6 +7,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, symlink};
 use std::path::{Component, Path, PathBuf};
 use std::sync::LazyLock;
 
+use titan_collections::SortedSet;
 use titan_proto::capture::{Channel, Splitter, header};
 use titan_proto::files::{
     Content, Entry, EntryKind, EntryReader, encode_entry, parents, relative_target, stays_inside,
@@ -29,7 +29,7 @@ pub type Records<'r> = &'r mut dyn FnMut(Channel, &[u8]) -> io::Result<()>;
 ///
 /// # Errors
 /// A directory cannot be read.
-pub fn list(root: &Path, place: &[u8], found: &mut BTreeSet<Vec<u8>>) -> io::Result<()> {
+pub fn list(root: &Path, place: &[u8], found: &mut SortedSet<Vec<u8>>) -> io::Result<()> {
     let mut places = vec![place.to_vec()];
     while let Some(place) = places.pop() {
         match fs::symlink_metadata(root.join(path(&place))) {
@@ -135,7 +135,7 @@ pub fn pack(root: &Path, place: &[u8], content: Content, records: Records<'_>) -
 /// # Errors
 /// A file cannot be read, or `write` fails.
 pub fn pack_all(root: &Path, write: &mut dyn FnMut(Vec<u8>) -> io::Result<()>) -> io::Result<()> {
-    let mut places = BTreeSet::new();
+    let mut places = SortedSet::new();
     list(root, b"", &mut places)?;
     let mut records = |channel, bytes: &[u8]| write([&header(channel, bytes.len() as u32)[..], bytes].concat());
     places.iter().try_for_each(|place| pack(root, place, Content::Follows, &mut records))

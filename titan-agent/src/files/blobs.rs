@@ -2,7 +2,6 @@
 //! bytes, the least recently used contents go first, but none that is in use here or that another agent used a moment ago.
 //! They are spread over 256 folders, since file systems get slow where one folder has a hundred thousand files.
 
-use std::collections::BTreeSet;
 use std::fs::{self, DirEntry, File, OpenOptions};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
@@ -11,6 +10,7 @@ use std::sync::LazyLock;
 use std::time::{Duration, SystemTime};
 
 use sha2::{Digest, Sha256};
+use titan_collections::SortedSet;
 use titan_platform::{Medium, executable};
 use titan_proto::files::BlobId;
 
@@ -41,7 +41,7 @@ pub(super) struct Store {
     /// Size at which blobs are evicted next. It exceeds the limit while the blobs in use do.
     evicts_at_bytes: u64,
     /// Contents that this agent has found to be whole.
-    verified: BTreeSet<BlobId>,
+    verified: SortedSet<BlobId>,
 }
 
 /// Returns the folder for contents beside the agent's own file, if that file's folder is ours alone.
@@ -87,7 +87,7 @@ impl Store {
     pub(super) fn open(folder: PathBuf, max_bytes: u64) -> io::Result<Self> {
         let incoming = folder.join(incoming_name(std::process::id()));
         let store =
-            Self { folder, incoming, max_bytes, bytes: None, evicts_at_bytes: max_bytes, verified: BTreeSet::new() };
+            Self { folder, incoming, max_bytes, bytes: None, evicts_at_bytes: max_bytes, verified: SortedSet::new() };
         store.make_folders()?;
         // These folders belong to agents whose watchers have died too.
         for folder in fs::read_dir(&store.folder)?.flatten() {

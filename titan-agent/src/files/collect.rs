@@ -1,9 +1,9 @@
 //! Finds the outputs that a task declared in its directory.
 
-use std::collections::BTreeSet;
 use std::path::Path;
 use std::{fs, io};
 
+use titan_collections::SortedSet;
 use titan_proto::files::{OutputPattern, has_glob, without_escapes};
 
 use super::archive::{children, list, obstacle};
@@ -12,14 +12,14 @@ use super::place::{is_within, path};
 /// The paths that a task's outputs cover.
 #[derive(Debug, Default)]
 pub(crate) struct Found {
-    pub(crate) places: BTreeSet<Vec<u8>>,
+    pub(crate) places: SortedSet<Vec<u8>>,
     /// Warnings about paths that cannot be sent.
     pub(crate) skipped: Vec<String>,
 }
 
 impl Found {
     /// Separates the paths that can be sent from those that cannot.
-    pub(crate) fn of(root: &Path, mut places: BTreeSet<Vec<u8>>) -> Self {
+    pub(crate) fn of(root: &Path, mut places: SortedSet<Vec<u8>>) -> Self {
         let mut skipped = Vec::new();
         places.retain(|place| {
             let Some(obstacle) = obstacle(root, place) else { return true };
@@ -56,8 +56,8 @@ fn named(output: &OutputPattern) -> Vec<u8> {
 }
 
 /// Returns all paths of one output.
-fn matches(root: &Path, output: &OutputPattern) -> io::Result<BTreeSet<Vec<u8>>> {
-    let mut found = BTreeSet::new();
+fn matches(root: &Path, output: &OutputPattern) -> io::Result<SortedSet<Vec<u8>>> {
+    let mut found = SortedSet::new();
     if !output.is_glob {
         return list(root, &output.text, &mut found).map(|()| found);
     }

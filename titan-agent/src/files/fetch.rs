@@ -1,12 +1,13 @@
 //! Fetches missing contents from the manager, in the order in which attempts need them and never more than a bound at once. A
 //! content that can't be had fails the attempts that need it, and nothing else.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque, btree_map};
+use std::collections::VecDeque;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use titan_collections::{SortedMap, SortedSet};
 use titan_proto::command::STDIN_CHUNK;
 use titan_proto::files::{BlobId, Content, Entry, EntryKind, FileSet, MAX_PIECE_BYTES, is_inside};
 use titan_proto::id::AttemptId;
@@ -34,20 +35,20 @@ pub(super) struct Fetcher {
     stores: Vec<Store>,
     /// Reasons why the other folders take no contents.
     problems: Vec<String>,
-    sets: BTreeMap<FileSet, Set>,
+    sets: SortedMap<FileSet, Set>,
     /// Sets of the attempts that aren't over.
-    attempts: BTreeMap<AttemptId, Vec<FileSet>>,
+    attempts: SortedMap<AttemptId, Vec<FileSet>>,
     /// Attempts that wait for contents.
-    waiting: BTreeSet<AttemptId>,
+    waiting: SortedSet<AttemptId>,
     /// Contents that are being fetched, for each set that lacks some.
-    missing: BTreeMap<FileSet, BTreeSet<BlobId>>,
+    missing: SortedMap<FileSet, SortedSet<BlobId>>,
     /// Number of sets that need a content. A job's set needs its contents until the agent exits.
-    users: BTreeMap<BlobId, u32>,
-    downloads: BTreeMap<BlobId, Download>,
+    users: SortedMap<BlobId, u32>,
+    downloads: SortedMap<BlobId, Download>,
     /// Contents that weren't asked for completely yet.
     queue: VecDeque<BlobId>,
     /// Pieces that were asked for, by stream.
-    asked: BTreeMap<u64, Asked>,
+    asked: SortedMap<u64, Asked>,
     asked_bytes: u64,
     next_stream: u64,
     /// News that wasn't passed on yet.
@@ -59,7 +60,7 @@ pub(super) struct Fetcher {
 struct Set {
     entries: Arc<Vec<Entry>>,
     /// Contents that have to be fetched, with their lengths.
-    contents: BTreeMap<BlobId, u64>,
+    contents: SortedMap<BlobId, u64>,
     /// Reason why no task may have this set.
     problem: Option<String>,
     /// True if its contents are counted in [`Fetcher::users`].
@@ -141,12 +142,14 @@ impl Fetcher {
         }
         for (&blob, &bytes) in &set.contents {
             match self.downloads.entry(blob) {
-                btree_map::Entry::Vacant(_) if self.stores.iter_mut().any(|store| store.has(blob, bytes)) => continue,
-                btree_map::Entry::Vacant(free) => {
+                titan_collections::Entry::Vacant(_) if self.stores.iter_mut().any(|store| store.has(blob, bytes)) => {
+                    continue;
+                }
+                titan_collections::Entry::Vacant(free) => {
                     free.insert(Download::new(self.next_stream, bytes));
                     self.queue.push_back(blob);
                 }
-                btree_map::Entry::Occupied(_) => {}
+                titan_collections::Entry::Occupied(_) => {}
             }
             self.missing.entry(id).or_default().insert(blob);
         }
@@ -161,7 +164,7 @@ impl Fetcher {
     /// Returns the waiting attempts that need a set.
     fn waiting_for(&self, set: FileSet) -> Vec<AttemptId> {
         match set {
-            FileSet::Attempt(attempt) => self.waiting.get(&attempt).copied().into_iter().collect(),
+            FileSet::Attempt(attempt) => self.waiting.contains(&attempt).then_some(attempt).into_iter().collect(),
             FileSet::Job(_) => self.waiting.iter().copied().filter(|it| self.attempts[it].contains(&set)).collect(),
         }
     }
@@ -175,7 +178,7 @@ impl Fetcher {
         self.waiting.remove(&attempt);
         let mut staged =
             Staged { stores: self.stores.iter().map(|store| store.folder.clone()).collect(), ..Staged::default() };
-        for (id, set) in sets.iter().filter_map(|id| self.sets.get_key_value(id)) {
+        for (id, set) in sets.iter().filter_map(|id| Some((id, self.sets.get(id)?))) {
             match id {
                 FileSet::Job(_) => staged.shared = Some(Arc::clone(&set.entries)),
                 FileSet::Attempt(_) => {
@@ -267,8 +270,8 @@ impl Fetcher {
         match store.finish(incoming, |blob| users.contains_key(&blob)) {
             Ok(true) => {
                 self.downloads.remove(&blob);
-                let complete = self.missing.extract_if(.., |_, missing| missing.remove(&blob) && missing.is_empty());
-                for set in complete.map(|(set, _)| set).collect::<Vec<_>>() {
+                let complete = self.missing.extract(.., |_, missing| missing.remove(&blob) && missing.is_empty());
+                for (set, _) in complete {
                     self.waiting_for(set).into_iter().for_each(|attempt| self.report_if_staged(attempt));
                 }
             }
@@ -281,8 +284,8 @@ impl Fetcher {
     fn give_up(&mut self, blob: BlobId, outcome: &Outcome) {
         self.downloads.remove(&blob);
         self.queue.retain(|queued| *queued != blob);
-        let incomplete = self.missing.extract_if(.., |_, missing| missing.contains(&blob));
-        for set in incomplete.map(|(set, _)| set).collect::<Vec<_>>() {
+        let incomplete = self.missing.extract(.., |_, missing| missing.contains(&blob));
+        for (set, _) in incomplete {
             self.sets.entry(set).or_default().checked_at = None;
             self.waiting_for(set).into_iter().for_each(|attempt| self.fail(attempt, outcome.clone()));
         }

@@ -3,7 +3,7 @@
 //! After a task, one scan of the metadata finds what the task has created, changed or deleted. Undoing just that makes the
 //! directory ready for the next task, so the shared inputs are copied once per concurrent task and not once per task.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::fs::{self, DirBuilder, File, Metadata, Permissions};
 use std::io;
 use std::os::unix::ffi::OsStrExt;
@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread;
 
+use titan_collections::SortedSet;
 use titan_proto::files::{BlobId, CACHE_MARKERS, Content, Entry, EntryKind, is_cache_name, parents};
 
 use super::archive::join;
@@ -88,7 +89,7 @@ impl Workspace {
         if !Arc::ptr_eq(&self.shared, shared) {
             self.replace_shared(shared);
         }
-        let (mut touched, mut last_parent, mut files) = (BTreeSet::new(), &b""[..], Vec::new());
+        let (mut touched, mut last_parent, mut files) = (SortedSet::new(), &b""[..], Vec::new());
         for (index, entry) in shared.iter().enumerate() {
             if self.stamps[index].is_some() {
                 continue;
@@ -130,7 +131,7 @@ impl Workspace {
     }
 
     /// Restores the modes and times of shared directories. This comes last, since a read-only one has to be filled first.
-    fn finish_directories(&mut self, touched: BTreeSet<usize>) -> Result<(), PlaceError> {
+    fn finish_directories(&mut self, touched: SortedSet<usize>) -> Result<(), PlaceError> {
         for index in touched.into_iter().rev() {
             let entry = &self.shared[index];
             self.stamps[index] = Some(finish_directory(&self.path, entry).map_err(PlaceError::at(&entry.place))?);
@@ -139,7 +140,7 @@ impl Workspace {
     }
 
     /// Creates a directory and makes it writable. Adds the shared inputs on its path to `touched`.
-    fn open_directories(&self, directory: &[u8], touched: &mut BTreeSet<usize>) -> io::Result<()> {
+    fn open_directories(&self, directory: &[u8], touched: &mut SortedSet<usize>) -> io::Result<()> {
         for index in parents(directory).chain([directory]).filter_map(|place| self.position(place)) {
             let entry = &self.shared[index];
             if entry.kind == EntryKind::Folder && touched.insert(index) && entry.mode & 0o700 != 0o700 {
@@ -174,7 +175,7 @@ impl Workspace {
         directories: &[Vec<u8>],
         stores: &[PathBuf],
     ) -> Result<(), PlaceError> {
-        let (mut touched, mut last_parent) = (BTreeSet::new(), &b""[..]);
+        let (mut touched, mut last_parent) = (SortedSet::new(), &b""[..]);
         for entry in inputs {
             let parent = parents(&entry.place).next_back().unwrap_or_default();
             if parent != std::mem::replace(&mut last_parent, parent) {
@@ -191,7 +192,7 @@ impl Workspace {
         self.finish_directories(touched)
     }
 
-    fn add_directory(&mut self, directory: &[u8], touched: &mut BTreeSet<usize>) -> Result<(), PlaceError> {
+    fn add_directory(&mut self, directory: &[u8], touched: &mut SortedSet<usize>) -> Result<(), PlaceError> {
         self.open_directories(directory, touched).map_err(PlaceError::at(directory))?;
         for place in parents(directory).chain([directory]) {
             self.own.entry(place.to_vec()).or_default();

@@ -8,13 +8,13 @@ pub mod detect;
 mod tests;
 mod visibility;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use titan_collections::{SortedMap, SortedSet};
 use titan_proto::command::WHOLE_GPU;
 use titan_proto::message::{Fault, GpuStatus, Outcome};
 
@@ -38,7 +38,7 @@ pub(crate) struct Gpus {
     declared: OnceLock<u32>,
     survey: Mutex<Option<(Instant, Arc<Survey>)>>,
     /// The thousandths that tasks hold, by canonical name.
-    held: Mutex<BTreeMap<String, u32>>,
+    held: Mutex<SortedMap<String, u32>>,
 }
 
 /// The result of a query.
@@ -46,7 +46,7 @@ pub(crate) struct Gpus {
 struct Survey {
     inventory: Inventory,
     /// What occupies a device, by canonical name.
-    occupied: BTreeMap<String, String>,
+    occupied: SortedMap<String, String>,
 }
 
 /// What a task asks for.
@@ -110,13 +110,13 @@ impl Gpus {
         {
             return Arc::clone(survey);
         }
-        let mut held: BTreeSet<String> = lock(&self.held).keys().cloned().collect();
+        let mut held: SortedSet<String> = lock(&self.held).keys().cloned().collect();
         let output = Command::new("/bin/sh").args(["-c", detect::SCRIPT]).stdin(Stdio::null()).output();
         let inventory =
             Inventory::parse(String::from_utf8_lossy(&output.map(|it| it.stdout).unwrap_or_default()).lines());
         held.extend(lock(&self.held).keys().cloned());
         let own = titan_platform::tree::descendants(rustix::process::getpid());
-        let own: BTreeSet<i32> = own.into_iter().flatten().map(rustix::process::Pid::as_raw_pid).collect();
+        let own: SortedSet<i32> = own.into_iter().flatten().map(rustix::process::Pid::as_raw_pid).collect();
         Arc::clone(&last.insert((Instant::now(), Arc::new(Survey::of(inventory, &own, &held)))).1)
     }
 
@@ -183,7 +183,7 @@ impl Gpus {
 
 impl Survey {
     /// `own` are the agent's processes, and `held` the devices that its tasks held during the query.
-    fn of(inventory: Inventory, own: &BTreeSet<i32>, held: &BTreeSet<String>) -> Self {
+    fn of(inventory: Inventory, own: &SortedSet<i32>, held: &SortedSet<String>) -> Self {
         let occupant = |device: &Device| {
             let is_held = held.contains(&device.index.to_string());
             // In a container, the agent's own processes are listed under IDs that do not exist there.

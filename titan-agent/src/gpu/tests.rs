@@ -20,7 +20,7 @@ card1,17163091968,10854400,Radeon RX 6800,0x73bf,Advanced Micro Devices, Inc. [A
 card2,536870912,26079232,Raphael,0x164e,Advanced Micro Devices, Inc. [AMD/ATI],RAPHAEL";
 
 fn survey(text: &str) -> Survey {
-    Survey::of(Inventory::parse(text.lines()), &BTreeSet::new(), &BTreeSet::new())
+    Survey::of(Inventory::parse(text.lines()), &SortedSet::new(), &SortedSet::new())
 }
 
 fn lookup(variables: &str) -> impl Fn(&str) -> Option<String> {
@@ -86,8 +86,8 @@ fn occupied_devices_are_skipped_and_named() {
     assert_eq!(status, GpuStatus { total: 3, occupied: 1, reason: "GPU 1 is used by python3 (pid 1)".to_owned() });
     assert!(assign(&gpus, NVIDIA, "", 3_000).is_none());
     assert_eq!(value(&assign(&gpus, NVIDIA, "", 2_000).unwrap(), "CUDA_VISIBLE_DEVICES"), "0,2");
-    let own = Survey::of(Inventory::parse(NVIDIA.lines()), &BTreeSet::from([1]), &BTreeSet::from(["1".to_owned()]));
-    assert_eq!(own.occupied, BTreeMap::new());
+    let own = Survey::of(Inventory::parse(NVIDIA.lines()), &SortedSet::from([1]), &SortedSet::from(["1".to_owned()]));
+    assert_eq!(own.occupied, SortedMap::new());
 }
 
 #[test]

@@ -1,6 +1,5 @@
 //! Restores a task's checkpoint before an attempt, and sends it to the manager while the attempt runs and when it fails.
 
-use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -10,6 +9,7 @@ use std::sync::mpsc::{self, RecvTimeoutError, SyncSender, TryRecvError};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
+use titan_collections::SortedSet;
 use titan_proto::command::{CHECKPOINT_ARCHIVE, Checkpoint};
 use titan_proto::files::Content;
 use titan_proto::id::TaskId;
@@ -159,7 +159,7 @@ impl Saver {
 }
 
 fn state(root: &Path, checkpoint: &Checkpoint) -> State {
-    let mut places = BTreeSet::new();
+    let mut places = SortedSet::new();
     // A directory that vanishes meanwhile makes the next state differ.
     let _ = archive::list(root, &checkpoint.path, &mut places);
     let stamped =

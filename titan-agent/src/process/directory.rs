@@ -1,11 +1,11 @@
 //! The task directory of an attempt: it gets the inputs, and afterwards nothing that the task has written there is lost.
 
-use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::PipeReader;
 use std::path::Path;
 use std::sync::PoisonError;
 
+use titan_collections::SortedSet;
 use titan_proto::files::{OutputPattern, parents};
 use titan_proto::message::{Outcome, ToManager};
 
@@ -24,7 +24,7 @@ pub(super) struct TaskDirectory {
     permit: Option<Permit>,
     changes: Option<Changes>,
     /// The outputs that were sent to the manager.
-    pub(super) sent: BTreeSet<Vec<u8>>,
+    pub(super) sent: SortedSet<Vec<u8>>,
 }
 
 impl TaskDirectory {
@@ -66,7 +66,7 @@ impl TaskDirectory {
             match fill(attempt, parent, idle) {
                 Ok(workspace) => {
                     permit.iter_mut().for_each(Permit::finish_copying);
-                    return Ok(Self { workspace, permit, changes: None, sent: BTreeSet::new() });
+                    return Ok(Self { workspace, permit, changes: None, sent: SortedSet::new() });
                 }
                 Err(error) if error.is_disk_full() && permit.as_ref().is_some_and(Permit::has_others) => {
                     demand.was_full = true;

@@ -1,13 +1,12 @@
 //! Environment of a task: what the agent has or a setup has left, then the variables of the job, of the task, and titan's own.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
 use std::ffi::{CStr, CString, OsStr, OsString};
-use std::ops::Bound;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
+use titan_collections::SortedMap;
 use titan_proto::command::{SETUP_DIRECTORY, VENV_DIRECTORY};
 use titan_proto::message::Outcome;
 
@@ -40,7 +39,7 @@ const MARKS: [&str; 5] = ["TITAN_BATCH_ID", "TITAN_JOB_ID", "TITAN_TASK_ID", "TI
 
 /// Environment that tasks start from, as `NAME=value`, by name. It is made once, since it is the same for all of them.
 #[derive(Debug, Default)]
-pub(crate) struct Inherited(BTreeMap<OsString, CString>);
+pub(crate) struct Inherited(SortedMap<OsString, CString>);
 
 impl Inherited {
     /// Returns the environment of the agent, which is this process.
@@ -72,7 +71,7 @@ pub(super) struct Environment {
     /// Environment that the task starts from.
     inherited: Arc<Inherited>,
     /// Variables that are set for the task and replace inherited ones.
-    set: BTreeMap<OsString, OsString>,
+    set: SortedMap<OsString, OsString>,
 }
 
 impl Environment {
@@ -98,7 +97,7 @@ impl Environment {
 
     /// Makes the part that a task's environment and a setup's have in common.
     fn of_both(attempt: &Attempt, inherited: Arc<Inherited>) -> Result<Self, Outcome> {
-        let mut environment = Self { inherited, set: BTreeMap::new() };
+        let mut environment = Self { inherited, set: SortedMap::new() };
         for (name, value) in attempt.job.spec.env.iter().chain(&attempt.command.env) {
             let value = value.0.filled(|blank| attempt.fill(blank))?;
             environment.set(OsString::from_vec(name.clone()), OsString::from_vec(value));
@@ -120,11 +119,9 @@ impl Environment {
 
     /// Returns the names of the functions that a bash has exported.
     pub(super) fn functions(&self) -> impl Iterator<Item = &[u8]> {
-        fn named<V>(variables: &BTreeMap<OsString, V>) -> impl Iterator<Item = &[u8]> {
+        fn named<V>(variables: &SortedMap<OsString, V>) -> impl Iterator<Item = &[u8]> {
             let [begin, end] = FUNCTION.map(str::as_bytes);
-            let names = variables
-                .range::<OsStr, _>((Bound::Included(OsStr::new(FUNCTION[0])), Bound::Unbounded))
-                .map(|(name, _)| name.as_bytes());
+            let names = variables.range(OsString::from(FUNCTION[0])..).map(|(name, _)| name.as_bytes());
             names.map_while(move |name| name.strip_prefix(begin)).filter_map(move |name| name.strip_suffix(end))
         }
         named(&self.inherited.0).chain(named(&self.set))
@@ -155,7 +152,7 @@ mod tests {
 
     fn environment(variables: &[(&str, &str)]) -> Environment {
         let variables = variables.iter().map(|(name, value)| (OsString::from(name), OsString::from(value)));
-        Environment { inherited: Arc::new(Inherited::new(variables)), set: BTreeMap::new() }
+        Environment { inherited: Arc::new(Inherited::new(variables)), set: SortedMap::new() }
     }
 
     #[test]

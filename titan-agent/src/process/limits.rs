@@ -1,8 +1,8 @@
 //! Resources that a task asked for beside a slot: cores, counted resources and memory.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, OnceLock};
 
+use titan_collections::{SortedMap, SortedSet};
 use titan_platform::cgroup::{Cgroups, TaskCgroup};
 use titan_platform::cores::Cores;
 use titan_proto::command::{CommandJob, GPU_RESOURCE, WHOLE_GPU};
@@ -17,7 +17,7 @@ use crate::panics::lock;
 /// Pieces of each resource that are given out.
 #[derive(Debug, Default)]
 pub(crate) struct Shares {
-    taken: Mutex<BTreeMap<String, BTreeSet<u32>>>,
+    taken: Mutex<SortedMap<String, SortedSet<u32>>>,
     /// Cgroups for tasks. The first task that asks for memory looks for them.
     cgroups: OnceLock<Option<Cgroups>>,
     pub(super) exhaustion: Exhaustion,

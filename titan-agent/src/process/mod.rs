@@ -42,13 +42,13 @@ mod start;
 mod tree;
 pub(crate) mod watcher;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, PipeReader, PipeWriter, Write};
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockWriteGuard};
 use std::time::{Duration, Instant};
 
 use rustix::process::Rlimit;
+use titan_collections::{SortedMap, SortedSet};
 use titan_proto::command::{CommandJob, CommandTask};
 use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::message::{Configure, MAX_REASON_CHARS, MAX_SLOTS, Outcome, ToManager};
@@ -129,7 +129,7 @@ pub(crate) struct Here {
     pub(crate) session: AtomicU64,
     /// Read while an attempt moves files out of its directory, and written when the agent exits.
     exiting: RwLock<()>,
-    warnings: Mutex<BTreeSet<String>>,
+    warnings: Mutex<SortedSet<String>>,
 }
 
 impl Here {
@@ -220,9 +220,9 @@ pub(crate) fn timed_out(timeout_ms: u64) -> String {
 /// Commands that run.
 pub(crate) struct Processes {
     here: Arc<Here>,
-    jobs: BTreeMap<JobId, Arc<LoadedJob>>,
+    jobs: SortedMap<JobId, Arc<LoadedJob>>,
     /// Attempts that run or wait for a slot.
-    started: BTreeMap<AttemptId, Arc<Stop>>,
+    started: SortedMap<AttemptId, Arc<Stop>>,
     pub(crate) crew: Crew,
     /// Threads for services, which take no slot.
     pub(crate) services: Crew,
@@ -296,7 +296,7 @@ impl Processes {
     pub(crate) fn new(here: Arc<Here>, slots: u32, budget: Arc<Budget>, listener: Arc<dyn Listener>) -> Self {
         let crew = Crew::new(slots, |_| "task".to_owned(), STACK_BYTES);
         let services = Crew::new(MAX_SLOTS, |_| "service".to_owned(), STACK_BYTES);
-        Self { here, jobs: BTreeMap::new(), started: BTreeMap::new(), crew, services, listener, budget }
+        Self { here, jobs: SortedMap::new(), started: SortedMap::new(), crew, services, listener, budget }
     }
 
     pub(crate) fn prepare(&mut self, job: JobId, spec: CommandJob) {

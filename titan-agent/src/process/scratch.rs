@@ -5,13 +5,13 @@
 //! `task-NAME` is a task directory, `task-NAME.started` marks when its inputs were complete, `sent-NAME` holds outputs that the
 //! manager has not acknowledged, and `batch` has the batch's key.
 
-use std::collections::BTreeMap;
 use std::fs::{self, File, Metadata};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, OnceLock};
 
+use titan_collections::SortedMap;
 use titan_platform::Medium;
 use titan_platform::fs::medium;
 use titan_proto::id::{AttemptId, TaskId};
@@ -43,7 +43,7 @@ pub(crate) struct ScratchRoot {
     /// The folder, with a lock that says that somebody uses it.
     used: OnceLock<File>,
     /// The directories of outputs that the manager has not acknowledged.
-    sent: Mutex<BTreeMap<AttemptId, PathBuf>>,
+    sent: Mutex<SortedMap<AttemptId, PathBuf>>,
 }
 
 impl ScratchRoot {

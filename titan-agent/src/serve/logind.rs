@@ -1,10 +1,11 @@
 //! Finds out what becomes of a user's processes when the user's last login ends. Systemd's logind decides that:
 //! logind.conf(5), loginctl(1).
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+
+use titan_collections::SortedMap;
 
 /// Folders where its configuration may be, below the root folder. The first one counts.
 const FOLDERS: [&str; 5] = ["etc/systemd", "run/systemd", "usr/local/lib/systemd", "usr/lib/systemd", "lib/systemd"];
@@ -86,7 +87,7 @@ pub(super) fn lingers(root: &Path, user: &str) -> bool {
 fn files(root: &Path) -> Vec<PathBuf> {
     let folders = || FOLDERS.iter().map(|folder| root.join(folder));
     let main = folders().map(|folder| folder.join("logind.conf")).find(|file| file.exists());
-    let mut dropped = BTreeMap::new();
+    let mut dropped = SortedMap::new();
     for folder in folders() {
         for entry in fs::read_dir(folder.join("logind.conf.d")).into_iter().flatten().flatten() {
             let path = entry.path();

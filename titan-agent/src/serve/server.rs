@@ -7,7 +7,6 @@ mod executors;
 mod said;
 mod starts;
 
-use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
@@ -16,6 +15,7 @@ use std::sync::mpsc::Sender;
 use std::time::{Duration, Instant};
 
 use rustix::process::Pid;
+use titan_collections::SortedMap;
 use titan_platform::machine::{available_memory_bytes, load_average};
 use titan_platform::tree;
 use titan_proto::codec;
@@ -115,7 +115,7 @@ struct Server {
     executors: Option<Executors>,
     files: Option<Sender<Order>>,
     /// Files of attempts that haven't begun.
-    staged: BTreeMap<AttemptId, Staged>,
+    staged: SortedMap<AttemptId, Staged>,
     /// Bound on what commands have written and the manager hasn't acknowledged.
     budget: Arc<Budget>,
     scratch: Arc<ScratchRoot>,
@@ -129,9 +129,9 @@ struct Server {
     last_room: Timestamp,
     poster: Poster<Happening>,
     /// Number of bytes that each attempt has given out of its stream.
-    handed: BTreeMap<AttemptId, u64>,
+    handed: SortedMap<AttemptId, u64>,
     /// Attempts of an earlier manager that the current one hasn't adopted yet, with the output that the earlier one hasn't acknowledged.
-    unadopted: BTreeMap<AttemptId, Vec<u8>>,
+    unadopted: SortedMap<AttemptId, Vec<u8>>,
     starts: Starts,
     said: Said,
     /// Time until which nothing is sent that can wait.
@@ -154,7 +154,7 @@ impl Server {
             told: (Timestamp::default(), Duration::ZERO),
             executors: None,
             files: None,
-            staged: BTreeMap::new(),
+            staged: SortedMap::new(),
             budget: Arc::default(),
             scratch: Arc::new(ScratchRoot::named(scratch)),
             parent: rustix::process::getppid(),
@@ -163,8 +163,8 @@ impl Server {
             gpus: None,
             last_room: Timestamp::default(),
             poster,
-            handed: BTreeMap::new(),
-            unadopted: BTreeMap::new(),
+            handed: SortedMap::new(),
+            unadopted: SortedMap::new(),
             starts: Starts::default(),
             said: Said::default(),
             gathers_until: Timestamp::default(),

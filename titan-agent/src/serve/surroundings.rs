@@ -1,11 +1,11 @@
 //! Surroundings of an agent: the locale that titan wants for its tasks, and what the host does with processes that a user leaves
 //! running. The process that starts the agent takes care of both, and leaves word for the agent of what people should know.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use titan_collections::{SortedMap, SortedSet};
 use titan_proto::handshake::Surroundings;
 
 use super::logind::{self, Settings};
@@ -60,20 +60,20 @@ fn is_locale(name: &str) -> bool {
 /// Variables of a locale. If it isn't the one that was wanted, `instead` names this one and what isn't there.
 #[derive(Debug, PartialEq, Eq)]
 struct Locale<'a> {
-    variables: BTreeMap<&'a str, &'a str>,
+    variables: SortedMap<&'a str, &'a str>,
     instead: Option<String>,
 }
 
 /// Returns the locale that is wanted, if this host has it. What the host lacks is replaced by a locale with the same encoding, if
 /// possible one that sorts text by its bytes.
-fn nearest<'a>(mut wanted: BTreeMap<&'a str, &'a str>, has: impl Fn(&BTreeMap<&str, &str>) -> bool) -> Locale<'a> {
+fn nearest<'a>(mut wanted: SortedMap<&'a str, &'a str>, has: impl Fn(&SortedMap<&str, &str>) -> bool) -> Locale<'a> {
     let is_special = |name: &str, value: &str| name != LANGUAGE && !["", "C", "POSIX"].contains(&value);
-    let special: BTreeSet<&str> =
+    let special: SortedSet<&str> =
         wanted.iter().filter(|(name, value)| is_special(name, value)).map(|(_, value)| *value).collect();
     if special.is_empty() || has(&wanted) {
         return Locale { variables: wanted, instead: None };
     }
-    let has_one = |name: &str| has(&BTreeMap::from([("LANG", name)]));
+    let has_one = |name: &str| has(&SortedMap::from([("LANG", name)]));
     let lacks: Vec<&str> = special.into_iter().filter(|name| !has_one(name)).collect();
     if lacks.is_empty() {
         return Locale { variables: wanted, instead: None };
@@ -89,7 +89,7 @@ fn nearest<'a>(mut wanted: BTreeMap<&'a str, &'a str>, has: impl Fn(&BTreeMap<&s
 
 /// Returns true if a program gets that locale when it asks for its own. `locale` complains if not; where there is no such
 /// command, every name will do.
-fn can_be_had(variables: &BTreeMap<&str, &str>) -> bool {
+fn can_be_had(variables: &SortedMap<&str, &str>) -> bool {
     let mut asked = Command::new("locale");
     for (name, _) in std::env::vars_os().filter(|(name, _)| is_locale(&name.to_string_lossy())) {
         asked.env_remove(name);
@@ -106,10 +106,10 @@ mod tests {
 
     #[test]
     fn a_locale_that_is_there_is_taken_as_it_is() {
-        let wanted = BTreeMap::from(GERMAN);
+        let wanted = SortedMap::from(GERMAN);
         assert_eq!(nearest(wanted.clone(), |_| true), Locale { variables: wanted, instead: None });
-        for none in [BTreeMap::new(), BTreeMap::from([("LANG", "C"), ("LC_ALL", ""), (LANGUAGE, "de")])] {
-            let asked = |_: &BTreeMap<&str, &str>| panic!("every host has that");
+        for none in [SortedMap::new(), SortedMap::from([("LANG", "C"), ("LC_ALL", ""), (LANGUAGE, "de")])] {
+            let asked = |_: &SortedMap<&str, &str>| panic!("every host has that");
             assert_eq!(nearest(none.clone(), asked), Locale { variables: none, instead: None });
         }
     }
@@ -131,8 +131,8 @@ mod tests {
     #[test]
     fn what_is_there_of_a_locale_stays() {
         let there = ["de_DE.UTF-8", "C.UTF-8"];
-        let locale = nearest(BTreeMap::from(GERMAN), |asked| asked.values().all(|value| there.contains(value)));
-        let variables = BTreeMap::from([("LANG", "de_DE.UTF-8"), ("LC_TIME", "C.UTF-8")]);
+        let locale = nearest(SortedMap::from(GERMAN), |asked| asked.values().all(|value| there.contains(value)));
+        let variables = SortedMap::from([("LANG", "de_DE.UTF-8"), ("LC_TIME", "C.UTF-8")]);
         assert_eq!(locale, Locale { variables, instead: Some("C.UTF-8 en_DK.utf8".to_owned()) });
     }
 }

@@ -1,8 +1,8 @@
 //! Waits for Slurm's answer to the first requests of a detached batch, so that users see a mistake before they disconnect.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
+use titan_collections::SortedMap;
 use titan_config::cluster::Cluster;
 use titan_config::text::printable;
 use titan_control::client::Client;
@@ -18,7 +18,7 @@ use crate::tell;
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The name of the pool of each host that has one.
-type PoolNames<'c> = BTreeMap<&'c str, String>;
+type PoolNames<'c> = SortedMap<&'c str, String>;
 
 /// Reports each pool that Slurm has refused. Fails if no other host is left.
 pub(super) async fn check(client: &Client, detached: &Detached, cluster: &Cluster) -> Result<(), Failure> {
@@ -41,8 +41,8 @@ pub(super) async fn check(client: &Client, detached: &Detached, cluster: &Cluste
     Ok(())
 }
 
-fn pools<'l>(live: &'l Live, names: &'l PoolNames<'_>) -> BTreeMap<&'l str, Vec<&'l LiveWorker>> {
-    let mut pools: BTreeMap<&str, Vec<&LiveWorker>> = BTreeMap::new();
+fn pools<'l>(live: &'l Live, names: &'l PoolNames<'_>) -> SortedMap<&'l str, Vec<&'l LiveWorker>> {
+    let mut pools: SortedMap<&str, Vec<&LiveWorker>> = SortedMap::new();
     for (pool, worker) in live.workers.iter().filter_map(|it| Some((names.get(it.host.as_str())?, it))) {
         pools.entry(pool).or_default().push(worker);
     }

@@ -1,12 +1,12 @@
 //! Reports the files of a batch that are not at their paths: those that hosts have kept, and those that were saved under other names.
 
-use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 
 use serde_json::{Value, json};
 use titan_agent::files::archive;
+use titan_collections::SortedSet;
 use titan_config::cluster::Cluster;
 use titan_config::text::{counted, printable};
 use titan_config::units::human_size;
@@ -43,12 +43,12 @@ impl Misplaced {
             let _ = directory.journal().commit().await;
             leftovers = Leftovers::read(directory.path()).unwrap_or_default();
         }
-        let pods: BTreeSet<&str> =
+        let pods: SortedSet<&str> =
             cluster.hosts.iter().filter(|host| host.pod().is_some()).map(|host| host.name.as_str()).collect();
         let kept = leftovers.totals(|host| !pods.contains(host));
         let deleted = leftovers.totals(|host| pods.contains(host));
         let undelivered = std::fs::read_dir(directory.path().join(UNDELIVERED)).map_or(0, Iterator::count) as u64;
-        let (backups, mut paths) = (directory.path().join(REPLACED), BTreeSet::new());
+        let (backups, mut paths) = (directory.path().join(REPLACED), SortedSet::new());
         let _ = archive::list(&backups, b"", &mut paths);
         let paths = paths.into_iter().filter(|path| backups.join(OsStr::from_bytes(path)).is_file()).collect();
         Self { kept, deleted, undelivered, conflicts, replaced: (backups, paths) }

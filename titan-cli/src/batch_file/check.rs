@@ -2,13 +2,14 @@
 
 use std::borrow::Cow;
 use std::cell::Cell;
+use std::collections::HashMap;
 use std::collections::hash_map;
-use std::collections::{BTreeSet, HashMap};
 use std::ffi::OsStr;
 use std::ops::Range;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::Path;
 
+use titan_collections::SortedSet;
 use titan_config::pattern::Pattern;
 use titan_config::text::printable;
 use titan_config::toml_file::anchor::Anchor;
@@ -129,7 +130,7 @@ fn check_program(entry: &Entry, base: &Path, problems: &mut Problems) {
 
 /// Makes a job wait for the jobs whose outputs it is given by `{ job = … }`.
 fn imply(Entry { job, places, .. }: &mut Entry) {
-    let mut awaited: BTreeSet<JobId> = job.after.iter().filter(|after| !after.each).map(|after| after.job).collect();
+    let mut awaited: SortedSet<JobId> = job.after.iter().filter(|after| !after.each).map(|after| after.job).collect();
     for (place, input) in job.inputs.iter().enumerate() {
         if let InputSpec::OfJob(of) = *input
             && awaited.insert(of)
@@ -173,7 +174,7 @@ fn check_counts(entries: &[Entry], number: usize, yes: bool, problems: &mut Prob
 fn order(entries: &[Entry], problems: &mut Problems) -> Option<Vec<usize>> {
     let mut awaited: Vec<usize> = entries.iter().map(|entry| entry.job.after.len()).collect();
     let dependents = dependents(entries);
-    let mut ready: BTreeSet<usize> = (0..entries.len()).filter(|number| awaited[*number] == 0).collect();
+    let mut ready: SortedSet<usize> = (0..entries.len()).filter(|number| awaited[*number] == 0).collect();
     let (mut order, mut done, mut first_open) = (Vec::with_capacity(entries.len()), vec![false; entries.len()], 0);
     let mut has_cycle = false;
     loop {
@@ -257,7 +258,7 @@ fn inherit_outputs(entries: &mut [Entry], number: usize) {
     let job = &entries[number].job;
     let mut pending: Vec<JobId> =
         job.after.iter().filter(|after| job.sync.is_some() && !after.each).map(|after| after.job).collect();
-    let mut earlier = BTreeSet::new();
+    let mut earlier = SortedSet::new();
     while let Some(next) = pending.pop() {
         if earlier.insert(next) {
             pending.extend(entries[next.0 as usize].job.after.iter().map(|after| after.job));
@@ -276,7 +277,7 @@ struct Made {
     /// Output paths below the base folder, with the job and the task that make each.
     paths: HashMap<Vec<u8>, (usize, u32)>,
     /// Folders that these paths are in, with the jobs that make something in each.
-    folders: HashMap<Vec<u8>, BTreeSet<usize>>,
+    folders: HashMap<Vec<u8>, SortedSet<usize>>,
     /// Output patterns, with the job that makes what they match.
     patterns: Vec<(OutputPattern, usize)>,
     /// Jobs that download whatever their tasks write.
@@ -435,13 +436,13 @@ impl Made {
     }
 
     /// Returns the jobs that make an input or a folder that it is in, and the jobs that make a part of it.
-    fn makers(&self, input: &Input) -> (BTreeSet<usize>, Cow<'_, BTreeSet<usize>>) {
+    fn makers(&self, input: &Input) -> (SortedSet<usize>, Cow<'_, SortedSet<usize>>) {
         let path = &input.text;
         if input.is_glob {
             let pattern = OutputPattern { text: path.clone(), is_glob: true };
             let looked_at = self.paths.iter().take(self.afford(self.paths.len()));
             let matching = looked_at.filter(|(made, _)| pattern.matches(made)).map(|(_, (job, _))| *job);
-            return (BTreeSet::new(), Cow::Owned(matching.collect()));
+            return (SortedSet::new(), Cow::Owned(matching.collect()));
         }
         let ends = path.iter().enumerate().filter(|(_, byte)| **byte == b'/').map(|(at, _)| at);
         let by_path = ends.chain([path.len()]).filter_map(|end| self.paths.get(&path[..end])).map(|(job, _)| *job);

@@ -1,9 +1,8 @@
 //! One `[[job]]` of a batch file: its own keys, and those that `[defaults]` may have too.
 
-use std::collections::BTreeMap;
-use std::collections::btree_map;
 use std::ops::Range;
 
+use titan_collections::SortedMap;
 use titan_config::pattern::Pattern;
 use titan_config::suggest::nearest;
 use titan_config::text::shorten;
@@ -95,9 +94,9 @@ const WHEN: [(&str, bool); 3] = [("completed", false), ("finished", true), ("end
 #[derive(Debug, Default)]
 pub(super) struct Others {
     /// Positions in the file, by name.
-    names: BTreeMap<String, usize>,
+    names: SortedMap<String, usize>,
     /// Names of the ports of each service.
-    pub(super) services: BTreeMap<String, Vec<String>>,
+    pub(super) services: SortedMap<String, Vec<String>>,
 }
 
 impl Others {
@@ -121,10 +120,10 @@ impl Others {
 }
 
 /// Returns the positions of jobs by their names. The first `services` of them are services.
-fn names(jobs: &[&Spanned<DeValue<'_>>], services: usize, problems: &mut Problems) -> BTreeMap<String, usize> {
-    let mut names: BTreeMap<String, (usize, Range<usize>)> = BTreeMap::new();
+fn names(jobs: &[&Spanned<DeValue<'_>>], services: usize, problems: &mut Problems) -> SortedMap<String, usize> {
+    let mut names: SortedMap<String, (usize, Range<usize>)> = SortedMap::new();
     // Services by the names of their variables.
-    let mut variables: BTreeMap<String, (String, Range<usize>)> = BTreeMap::new();
+    let mut variables: SortedMap<String, (String, Range<usize>)> = SortedMap::new();
     for (number, job) in jobs.iter().enumerate() {
         let name = job.get_ref().as_table().and_then(|table| table.get("name"));
         let Some((name, span)) = name.and_then(|name| Some((name.get_ref().as_str()?.to_owned(), name.span()))) else {
@@ -155,8 +154,8 @@ fn names(jobs: &[&Spanned<DeValue<'_>>], services: usize, problems: &mut Problem
             });
         }
         match names.entry(name) {
-            btree_map::Entry::Vacant(free) => drop(free.insert((number, span))),
-            btree_map::Entry::Occupied(taken) => {
+            titan_collections::Entry::Vacant(free) => drop(free.insert((number, span))),
+            titan_collections::Entry::Occupied(taken) => {
                 let message = format!("duplicate job name '{}'", shorten(taken.key()));
                 let related = Some((taken.get().1.clone(), "first defined"));
                 problems.add_related(Problem { span, message, label: String::new(), related });

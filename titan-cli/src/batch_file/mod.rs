@@ -21,12 +21,13 @@ mod split;
 mod template;
 mod waits;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
+use titan_collections::SortedMap;
 use titan_config::text::printable;
 use titan_config::toml_file::anchor::Anchor;
 use titan_config::toml_file::{ConfigError, Problems, Rules, Section, parse_long_document, read_long_text};
@@ -86,7 +87,7 @@ pub(crate) struct Entry {
 pub(crate) struct Places {
     job: Range<usize>,
     /// Values of the job's keys.
-    keys: BTreeMap<&'static str, Range<usize>>,
+    keys: SortedMap<&'static str, Range<usize>>,
     /// Items of these arrays.
     inputs: Vec<Range<usize>>,
     outputs: Vec<Range<usize>>,

@@ -1,8 +1,7 @@
 //! Replacement strings in the texts of a batch file: `{axis}`, `{axis:04}`, `{axis.}`, `{axis/}`, `{axis//}`, `{axis/.}` and `{#}`. `{{`
 //! and `}}` stand for braces. Services have `{service.NAME}`, `{port.NAME}` and `{address}` too. Any other brace, and `${…}`, stays as it is.
 
-use std::collections::BTreeMap;
-
+use titan_collections::SortedMap;
 use titan_config::pattern::{Hole, Part, Pattern, ShellLine, Which};
 use titan_config::suggest::nearest;
 use titan_config::text::shorten;
@@ -14,7 +13,7 @@ pub(super) struct AxisNames<'n> {
     /// True if text that only looks like an axis stays as it is, because a batch was already begun with it.
     pub(super) forgives: bool,
     /// The file's services, with the names of their ports.
-    pub(super) services: Option<&'n BTreeMap<String, Vec<String>>>,
+    pub(super) services: Option<&'n SortedMap<String, Vec<String>>>,
     /// Names of its own ports, in the texts of a service.
     pub(super) ports: Option<&'n [String]>,
 }

@@ -1,10 +1,10 @@
 //! `titan add`: adds values to a running map.
 
-use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use titan_collections::SortedSet;
 use titan_config::text::{counted, printable};
 use titan_config::units::human_size;
 use titan_config::values::combine::Values;
@@ -142,9 +142,14 @@ fn check_header(lists: &Lists, headers: &[Header]) -> Result<(), Error> {
 }
 
 /// Returns the files that the new tasks need, which a manager on a host cannot read from this machine.
-async fn input_files(client: &Client, batch: &Batch, job: &Job, values: &[Values]) -> Result<BTreeSet<PathBuf>, Error> {
+async fn input_files(
+    client: &Client,
+    batch: &Batch,
+    job: &Job,
+    values: &[Values],
+) -> Result<SortedSet<PathBuf>, Error> {
     if !job.has_files() {
-        return Ok(BTreeSet::new());
+        return Ok(SortedSet::new());
     }
     let first = client.status().await?.live.total as u32;
     let Inputs { files, missing } = inputs::of_added(batch, job, values, first).map_err(Error::asked)?;
@@ -155,7 +160,7 @@ async fn input_files(client: &Client, batch: &Batch, job: &Job, values: &[Values
 }
 
 /// Sends the values in as many requests as they need.
-async fn send(client: &Client, values: &[Values], mut files: BTreeSet<PathBuf>) -> Result<Delivery, Error> {
+async fn send(client: &Client, values: &[Values], mut files: SortedSet<PathBuf>) -> Result<Delivery, Error> {
     if matches!(client.owner(), Owner::Nobody) {
         return Ok(Delivery::NoManager);
     }

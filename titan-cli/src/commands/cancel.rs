@@ -1,12 +1,12 @@
 //! `titan cancel`: ends a batch for good, whether or not a titan process is running it, or cancels some tasks of a running one.
 
-use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
 use serde_json::json;
+use titan_collections::SortedSet;
 use titan_manager::journal::{Aside, Entry};
 use titan_manager::{End, Verdict};
 use titan_proto::id::Epoch;
@@ -97,7 +97,7 @@ pub(super) fn run(CancelArgs { target: args, tasks }: &CancelArgs) -> Result<u8,
 async fn cancel_running(batch: &Stored) -> Result<Option<EndMark>, Error> {
     let client = Client::new(batch);
     let cancel = async {
-        match client.request(&Request::Cancel, &BTreeSet::new()).await? {
+        match client.request(&Request::Cancel, &SortedSet::new()).await? {
             Delivery::NoManager => Ok(None),
             Delivery::Committed => timeout(MAX_WAIT, client.wait_for_end()).await.unwrap_or_else(|_| {
                 let problem = "the request is recorded, but the batch has not stopped yet";

@@ -1,9 +1,8 @@
 //! Sends a change to a running batch and reports the outcome, for the commands that control one.
 
-use std::collections::BTreeSet;
-
 use clap::Args;
 use serde_json::json;
+use titan_collections::SortedSet;
 use titan_config::Error;
 use titan_control::client::{Client, Delivery};
 use titan_engine::request::Action;
@@ -44,7 +43,7 @@ impl Target {
 
     /// Sends an action, and returns once the batch has logged it.
     pub(super) fn send(&self, action: Action, wording: &Wording<'_>) -> Result<u8, Failure> {
-        self.deliver(&self.find()?, wording, async |client| client.request(&action.into(), &BTreeSet::new()).await)
+        self.deliver(&self.find()?, wording, async |client| client.request(&action.into(), &SortedSet::new()).await)
     }
 
     /// Does the same for a change that takes more than one request.

@@ -1,9 +1,9 @@
 //! `--dry-run`: shows hosts on stderr, and each task on stdout so that it can be pasted into sh. No host is contacted, and nothing is
 //! written.
 
-use std::collections::BTreeSet;
 use std::path::Path;
 
+use titan_collections::SortedSet;
 use titan_config::cluster::Reach;
 use titan_config::cluster::slots::Slots;
 use titan_config::pattern::shell;
@@ -75,7 +75,7 @@ pub(super) fn show_shared(batch: &Batch, job: &Job) -> Result<(), Failure> {
 
 /// Prints a task: first a `mkdir` for the folders of its outputs, which a host makes by itself, then the task's line.
 pub(super) fn print_task(line: &[u8], files: &TaskFiles) -> Result<(), Failure> {
-    let folders: BTreeSet<Vec<u8>> = files.outputs.iter().map(|output| output.pattern.known_folder()).collect();
+    let folders: SortedSet<Vec<u8>> = files.outputs.iter().map(|output| output.pattern.known_folder()).collect();
     let folders: Vec<Vec<u8>> = folders.into_iter().filter(|folder| !folder.is_empty()).collect();
     let mut made = Vec::new();
     if !folders.is_empty() {

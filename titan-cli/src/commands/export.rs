@@ -1,9 +1,8 @@
 //! `titan export`: all tasks of a batch and how they ended, as a table.
 
-use std::collections::BTreeMap;
-
 use clap::Args;
 use serde_json::json;
+use titan_collections::SortedMap;
 use titan_manager::journal::{Entry, JobName, PlacedContent};
 use titan_manager::{Control, Lifecycle, Record, TaskEnd};
 use titan_proto::id::{JobId, TaskId};
@@ -53,8 +52,8 @@ struct Row {
 struct Table {
     jobs: Vec<JobName>,
     hosts: Vec<String>,
-    tasks: BTreeMap<JobId, u32>,
-    rows: BTreeMap<TaskId, Row>,
+    tasks: SortedMap<JobId, u32>,
+    rows: SortedMap<TaskId, Row>,
     /// Time when the batch ended, in milliseconds since 1970; `None` if it hasn't ended, or was resumed since.
     ended_ms: Option<u64>,
 }

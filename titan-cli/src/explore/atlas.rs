@@ -1,10 +1,11 @@
 //! Decides which tile is computed next, and keeps those that are there. It knows no hosts, pages or clocks.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use kernels::mandelbrot::heights::Heights;
 use kernels::mandelbrot::sheet::{Grain, Sheet};
+use titan_collections::SortedMap;
 
 /// Most bytes of tiles that are kept in case somebody comes back.
 const KEPT_BYTES: usize = 256 << 20;
@@ -64,15 +65,15 @@ struct Kept {
 /// Tiles that are there, wanted, and under way.
 #[derive(Debug, Default)]
 pub(super) struct Atlas {
-    kept: BTreeMap<Key, Kept>,
+    kept: SortedMap<Key, Kept>,
     bytes: usize,
     uses: u64,
     /// Tiles that each view waits for, in its order. Later views have higher numbers, and go first.
-    wanted: BTreeMap<u64, VecDeque<Want>>,
+    wanted: SortedMap<u64, VecDeque<Want>>,
     /// Tiles that hosts compute, by the numbers of their parts.
-    under_way: BTreeMap<u32, Want>,
+    under_way: SortedMap<u32, Want>,
     /// Views that wait for a tile that can't be had, with the reason.
-    failed: BTreeMap<u64, String>,
+    failed: SortedMap<u64, String>,
 }
 
 impl Atlas {
@@ -102,7 +103,7 @@ impl Atlas {
     pub(super) fn unwanted(&mut self) -> Vec<u32> {
         let Self { wanted, under_way, .. } = self;
         let is_unwanted = |_: &u32, want: &mut Want| !wanted.values().flatten().any(|other| other.is(want));
-        under_way.extract_if(.., is_unwanted).map(|(number, _)| number).collect()
+        under_way.extract(.., is_unwanted).into_iter().map(|(number, _)| number).collect()
     }
 
     /// Returns the tile that is computed next, unless hosts have so many points to compute already.
@@ -133,7 +134,7 @@ impl Atlas {
             let heights = Heights::decode(&bytes, want.key.grain.points, want.limit);
             heights.ok_or_else(|| "a host returned an invalid tile".to_owned())
         });
-        for (view, wants) in &mut self.wanted {
+        for (view, wants) in self.wanted.iter_mut() {
             let before = wants.len();
             wants.retain(|other| !other.is(&want));
             if let Err(problem) = heights.as_ref()

@@ -1,6 +1,5 @@
 //! The location and the palettes that the explorer starts with.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 
 use kernels::mandelbrot::heights::Look;
@@ -8,6 +7,7 @@ use kernels::mandelbrot::scene::Scene;
 use kernels::mandelbrot::{Mandelbrot, PALETTE_NAMES};
 use kernels::{Kernel, OptionError, Request};
 use serde_json::{Value, json};
+use titan_collections::SortedMap;
 use titan_config::toml_file::anchor::Anchor;
 
 use super::view::MOST_ITERATIONS;
@@ -47,7 +47,7 @@ pub(super) struct Palette {
 /// The contents of [`StartFiles`].
 pub(crate) struct Startup {
     /// By the value of `--palette`.
-    palettes: BTreeMap<String, Palette>,
+    palettes: SortedMap<String, Palette>,
     /// What the page reads when it loads.
     pub(super) json: Value,
 }
@@ -70,7 +70,7 @@ impl Startup {
             let iterations = scene.params.iterations.min(MOST_ITERATIONS);
             location = json!({ "center": scene.center, "width": scene.width, "iterations": iterations });
         }
-        let (mut palettes, mut listed) = (BTreeMap::new(), Vec::new());
+        let (mut palettes, mut listed) = (SortedMap::new(), Vec::new());
         for name in PALETTE_NAMES.iter().copied().chain(chosen.iter().map(String::as_str)) {
             if palettes.contains_key(name) {
                 continue;

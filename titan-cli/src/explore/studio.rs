@@ -1,12 +1,12 @@
 //! Has hosts compute the tiles that pages wait for, and wakes those who wait.
 
-use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use titan::{Cluster, Error, HostState, Kernel, Parts};
+use titan_collections::SortedMap;
 use titan_engine::faults;
 
 use super::atlas::{Atlas, Want};
@@ -29,7 +29,7 @@ pub(super) struct Studio {
 pub(super) struct Inner {
     pub(super) atlas: Atlas,
     /// The newest view of each page, with the page's own count of its views.
-    newest: BTreeMap<u64, (u64, u64)>,
+    newest: SortedMap<u64, (u64, u64)>,
     failure: Option<Error>,
 }
 

@@ -1,9 +1,9 @@
 //! `--line-buffer`: reads the output of attempts from the spool while it grows, and passes it on line by line. Only incomplete lines are
 //! held in memory; all other output waits in the spool.
 
-use std::collections::BTreeMap;
 use std::io::{self, Read};
 
+use titan_collections::SortedMap;
 use titan_manager::TaskEnd;
 use titan_proto::capture::{Channel, Splitter};
 use titan_proto::id::{AttemptId, TaskId};
@@ -18,7 +18,7 @@ const MAX_LINE_BYTES: usize = 1 << 20;
 /// The attempts whose output is followed.
 #[derive(Debug, Default)]
 pub(crate) struct LineBuffer {
-    tails: BTreeMap<AttemptId, Tail>,
+    tails: SortedMap<AttemptId, Tail>,
 }
 
 #[derive(Debug)]

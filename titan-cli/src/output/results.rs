@@ -1,11 +1,11 @@
 //! `--results DIR`: a folder with the output of each task that ran, and a table of all of them. Each task is there once: if an earlier
 //! titan process wrote something of a task and hadn't reported its end, it is written anew.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
+use titan_collections::{SortedMap, SortedSet};
 use titan_proto::capture::Channel;
 
 use super::record::object;
@@ -55,10 +55,10 @@ impl ResultsFolder {
     }
 
     /// Opens the folder of a resumed batch. The rows of the tasks in `told` stay.
-    pub(crate) fn resume(path: &Path, tasks: Option<u64>, told: &BTreeSet<u32>) -> io::Result<Self> {
+    pub(crate) fn resume(path: &Path, tasks: Option<u64>, told: &SortedSet<u32>) -> io::Result<Self> {
         fs::create_dir_all(path).map_err(|error| named(path, &error))?;
         let before = fs::read(path.join(TABLE)).unwrap_or_default();
-        let mut rows: BTreeMap<u32, &[u8]> = BTreeMap::new();
+        let mut rows: SortedMap<u32, &[u8]> = SortedMap::new();
         for row in rows_of(&before) {
             let number = row.split(|byte| *byte == b',').next().and_then(|number| std::str::from_utf8(number).ok());
             let index = number.and_then(|number| number.parse::<u32>().ok()).and_then(|number| number.checked_sub(1));
@@ -182,7 +182,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let table = folder.path().join(TABLE);
         fs::write(&table, format!("{HEADER}2,COMPLETED,\"a\nb\"\n1,FAILED,x\n7,COMPLETED,y\n3,COMPL")).unwrap();
-        ResultsFolder::resume(folder.path(), Some(9), &BTreeSet::from([0, 1, 2])).unwrap();
+        ResultsFolder::resume(folder.path(), Some(9), &SortedSet::from([0, 1, 2])).unwrap();
         let kept = format!("{HEADER}1,FAILED,x\n2,COMPLETED,\"a\nb\"\n");
         assert_eq!(fs::read_to_string(&table).unwrap(), kept);
     }

@@ -1,9 +1,9 @@
 //! One example for each kind of failure: the last line that the task wrote to stderr, and how to run the task alone.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex};
 
+use titan_collections::SortedMap;
 use titan_manager::Lifecycle;
 use titan_proto::capture::Channel;
 
@@ -27,7 +27,7 @@ pub(crate) struct Example {
 
 /// Examples by the reason that is reported for their kind. A clone is the same collection.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Examples(Arc<Mutex<BTreeMap<String, Example>>>);
+pub(crate) struct Examples(Arc<Mutex<SortedMap<String, Example>>>);
 
 impl Examples {
     /// Keeps an ended task as an example if it is the first that failed for its reason.

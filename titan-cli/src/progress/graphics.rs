@@ -1,7 +1,8 @@
 //! Pictures on terminals that can show them, by the protocols of kitty, iTerm2 and DEC's sixels.
 
-use std::collections::BTreeMap;
 use std::fmt::Write as _;
+
+use titan_collections::SortedMap;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -89,7 +90,7 @@ fn sixels(rgb: &[u8], width: usize) -> String {
     }
     for band in colours.chunks(width.max(1) * SIXELS) {
         // For each colour, the rows of each column that have it, as bits.
-        let mut layers: BTreeMap<u32, Vec<u8>> = BTreeMap::new();
+        let mut layers: SortedMap<u32, Vec<u8>> = SortedMap::new();
         for (place, colour) in band.iter().enumerate() {
             layers.entry(*colour).or_insert_with(|| vec![0; width])[place % width] |= 1 << (place / width);
         }

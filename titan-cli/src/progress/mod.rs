@@ -22,11 +22,11 @@ mod screen;
 pub(crate) mod summary;
 mod watched;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use titan_collections::{SortedMap, SortedSet};
 use titan_manager::{Counts, HostId, Lifecycle, Manager, Report, TaskEnd};
 use titan_proto::id::{JobId, TaskId};
 
@@ -80,9 +80,9 @@ pub(crate) struct Progress {
     told_failures: u32,
     /// The task whose failed try was told last.
     last_failed: Option<TaskId>,
-    told: BTreeSet<Once>,
+    told: SortedSet<Once>,
     /// The pool of each host that is allocated on demand, by name.
-    pools: BTreeMap<String, String>,
+    pools: SortedMap<String, String>,
     /// Folder to which the batch's state is written, and the time of the next write.
     directory: PathBuf,
     next_live: Instant,
@@ -150,7 +150,7 @@ impl Progress {
             verbose: printing.verbose,
             told_failures: 0,
             last_failed: None,
-            told: BTreeSet::new(),
+            told: SortedSet::new(),
             pools: batch.cluster.hosts.iter().filter_map(|host| Some((host.name.clone(), host.pool()?.name))).collect(),
             directory: directory.to_owned(),
             next_live: Instant::now() + LIVE_SPAN,

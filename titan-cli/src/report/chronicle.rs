@@ -1,7 +1,6 @@
 //! What a batch's chronicle tells beside its tasks: why these waited, and when hosts took no part. Batches of titan 0.1.0 have none.
 
-use std::collections::BTreeMap;
-
+use titan_collections::SortedMap;
 use titan_manager::HostId;
 use titan_manager::journal::Aside;
 
@@ -14,9 +13,9 @@ pub(super) struct Chronicle {
     /// Hosts that tried a task which took long elsewhere, and when.
     pub(super) helps: Vec<(HostId, u64)>,
     /// Most tasks that each host was to run at once.
-    pub(super) slots: BTreeMap<HostId, u32>,
+    pub(super) slots: SortedMap<HostId, u32>,
     /// Hosts that take no part, why, and since when.
-    out: BTreeMap<HostId, (&'static str, u64)>,
+    out: SortedMap<HostId, (&'static str, u64)>,
 }
 
 /// A time in which a host took no part.

@@ -1,9 +1,8 @@
 //! What the page's script draws: tasks on the lanes of their hosts, or sums of them where they are many. All times are in milliseconds from
 //! the batch's beginning.
 
-use std::collections::BTreeMap;
-
 use serde_json::{Value, json};
+use titan_collections::SortedMap;
 
 use super::findings::Findings;
 use super::story::{Attempt, Outcome, Story};
@@ -66,7 +65,7 @@ fn summed(story: &Story, span: u64, is_each: bool) -> (Vec<f64>, Vec<Value>) {
     let first = story.first_ms();
     let piece = span as f64 / PIECES as f64;
     let mut running = vec![0.0; PIECES];
-    let mut sums: BTreeMap<(u32, usize, u32, u8), f64> = BTreeMap::new();
+    let mut sums: SortedMap<(u32, usize, u32, u8), f64> = SortedMap::new();
     for attempt in story.attempts.iter().filter(|attempt| !story.is_service(attempt)) {
         let [from, to] = [attempt.start_ms, attempt.end_ms].map(|at| at.saturating_sub(first) as f64);
         let places = (from / piece) as usize..=((to / piece) as usize).min(PIECES - 1);

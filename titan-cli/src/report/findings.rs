@@ -1,8 +1,8 @@
 //! Finds what is worth telling of a batch: how well its hosts were used, what took long, and what failed.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 
+use titan_collections::SortedMap;
 use titan_config::text::counted;
 use titan_config::units::human_duration;
 use titan_engine::state::kept;
@@ -174,7 +174,7 @@ fn uses(story: &Story) -> (Vec<HostUse>, Vec<usize>) {
         hosts.get_mut(host.0 as usize).into_iter().for_each(|host| host.slots = *slots as usize);
     }
     // For each host the ends of the last attempts in its lanes, and in those of its services.
-    let mut ends: Vec<[BTreeMap<u64, Vec<usize>>; 2]> = vec![Default::default(); story.hosts.len()];
+    let mut ends: Vec<[SortedMap<u64, Vec<usize>>; 2]> = vec![Default::default(); story.hosts.len()];
     let mut lanes = Vec::with_capacity(story.attempts.len());
     for attempt in &story.attempts {
         let place = attempt.host as usize;
@@ -210,7 +210,7 @@ fn uses(story: &Story) -> (Vec<HostUse>, Vec<usize>) {
 }
 
 /// Takes the lane that was free first, if nothing runs in it at that time.
-fn free_lane(ends: &mut BTreeMap<u64, Vec<usize>>, at_ms: u64) -> Option<usize> {
+fn free_lane(ends: &mut SortedMap<u64, Vec<usize>>, at_ms: u64) -> Option<usize> {
     let mut first = ends.first_entry().filter(|first| *first.key() <= at_ms)?;
     let lane = first.get_mut().pop();
     if first.get().is_empty() {
@@ -220,7 +220,7 @@ fn free_lane(ends: &mut BTreeMap<u64, Vec<usize>>, at_ms: u64) -> Option<usize> 
 }
 
 fn spreads(story: &Story) -> Vec<Spread> {
-    let mut by_job: BTreeMap<JobId, Vec<&Attempt>> = BTreeMap::new();
+    let mut by_job: SortedMap<JobId, Vec<&Attempt>> = SortedMap::new();
     for attempt in story.attempts.iter().filter(|attempt| attempt.outcome == Outcome::Completed) {
         by_job.entry(attempt.task.job).or_default().push(attempt);
     }
@@ -254,7 +254,7 @@ fn gap_ms(spread: &Spread) -> u64 {
 }
 
 fn failures(story: &Story, directory: &Path) -> Vec<FailureKind> {
-    let mut kinds: BTreeMap<(&str, bool), Vec<&super::story::Bad>> = BTreeMap::new();
+    let mut kinds: SortedMap<(&str, bool), Vec<&super::story::Bad>> = SortedMap::new();
     for bad in story.bad.values() {
         let is_failed = bad.end.state == titan_manager::Lifecycle::Failed;
         kinds.entry((&bad.reason, !is_failed)).or_default().push(bad);

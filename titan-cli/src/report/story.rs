@@ -1,8 +1,9 @@
 //! Reads a batch's journal: which attempt ran where, from when to when, and how it ended.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 use std::path::Path;
 
+use titan_collections::{SortedMap, SortedSet};
 use titan_config::{Error, pattern};
 use titan_engine::batch::{Batch, Kind, Run, Values};
 use titan_engine::state::ended::BatchState;
@@ -74,7 +75,7 @@ pub(super) struct Story {
     pub(super) hosts: Vec<String>,
     pub(super) jobs: Vec<JobName>,
     pub(super) attempts: Vec<Attempt>,
-    pub(super) bad: BTreeMap<TaskId, Bad>,
+    pub(super) bad: SortedMap<TaskId, Bad>,
     pub(super) faults: Vec<Fault>,
     /// Times at which titans began to work on the batch.
     pub(super) began_ms: Vec<u64>,
@@ -87,7 +88,7 @@ pub(super) struct Story {
     pub(super) chronicle: Chronicle,
     pub(super) batch: Option<Batch>,
     /// Jobs that are services. They take no slots.
-    pub(super) services: BTreeSet<JobId>,
+    pub(super) services: SortedSet<JobId>,
     /// Attempts that were given to a host, since when.
     given: HashMap<AttemptId, u64>,
     /// Times for which attempts ran that failed, in milliseconds.
@@ -262,7 +263,7 @@ impl Story {
     /// Adds what runs at the moment. The journal may have more recent news of it.
     fn add_running(&mut self, workers: &[LiveWorker]) {
         self.last_ms = self.last_ms.max(now_ms());
-        let mut running = BTreeMap::new();
+        let mut running = SortedMap::new();
         for worker in workers {
             let Some(host) = self.hosts.iter().position(|host| *host == worker.host) else { continue };
             for LiveTask { job, task, attempt, seconds, .. } in &worker.running {

@@ -1,7 +1,6 @@
 //! Adds a host to a running batch. A detached batch first needs a daemon there.
 
-use std::collections::BTreeSet;
-
+use titan_collections::SortedSet;
 use titan_config::Error;
 use titan_config::cluster::{Host, Ports};
 use titan_config::text::printable;
@@ -25,7 +24,7 @@ impl Client {
             _ => Vec::new(),
         };
         let request = Action::AddHost { host: Box::new(host.clone()), daemon }.into();
-        self.request(&request, &BTreeSet::new()).await
+        self.request(&request, &SortedSet::new()).await
     }
 
     /// Returns the encoded [`Addition`]. Even if the batch never uses the daemon, it is removed with the others.

@@ -12,6 +12,7 @@ use titan_config::units::human_duration;
 use titan_engine::launch::{Direct, Transport};
 use titan_engine::state::detached::{Detached, Protocol};
 use titan_engine::state::now_ms;
+use titan_engine::system::boxed;
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -264,7 +265,7 @@ impl Member {
         let skew_ms = i128::from(listening.now_ms) - i128::from(now_ms());
         let sent_bytes = connection.link.stats.sent_bytes.unwrap_or(0);
         let (connection, mut keepalive) = (Arc::new(Mutex::new(connection)), JoinSet::new());
-        keepalive.spawn(keep_alive(Arc::clone(&connection)));
+        keepalive.spawn(boxed(keep_alive(Arc::clone(&connection))));
         Ok(Self { host, connection, _keepalive: keepalive, sent_bytes, listening, skew_ms })
     }
 

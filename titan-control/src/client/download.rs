@@ -1,10 +1,11 @@
 //! Copies the replicated log of a detached batch into a local spool, over as many connections as it takes.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::time::Duration;
 use std::{fs, io};
 
+use titan_collections::SortedMap;
 use titan_config::Error;
 use titan_engine::driver::follower::{Cursor, Downloaded};
 use titan_engine::driver::notification::Notification;
@@ -137,7 +138,7 @@ impl Client {
 pub(super) struct Assembler {
     writer: Writer,
     /// The position of the first record of each unfinished result.
-    unfinished: BTreeMap<AttemptId, u64>,
+    unfinished: SortedMap<AttemptId, u64>,
     /// Failed attempts whose output may still become the result of their task, and for how many more records.
     failed: VecDeque<(AttemptId, u32)>,
     /// Entries before this position were applied by an earlier download.
@@ -150,7 +151,7 @@ impl Assembler {
         let (next, applied) = past.downloaded;
         Self {
             writer: spool.writer(u64::MAX, usize::MAX),
-            unfinished: BTreeMap::new(),
+            unfinished: SortedMap::new(),
             failed: VecDeque::new(),
             applied,
             next,

@@ -7,12 +7,13 @@
 //!
 //! The handover lock is held throughout. If it is released before step 4, the paused manager continues by itself.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::HashSet;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use titan_collections::SortedMap;
 use titan_config::Error;
 use titan_config::text::{counted, printable};
 use titan_config::units::human_size;
@@ -332,7 +333,7 @@ fn assemble_state(batch: &Path, specification: &Specification, outgoing: &Path) 
     delivered.into_iter().for_each(|entry| past.add(entry, true));
 
     // These tasks have run, but their output files are not in place yet.
-    let uncommitted: BTreeMap<_, _> =
+    let uncommitted: SortedMap<_, _> =
         past.holders().filter(|(task, _)| !past.has_ended(*task)).map(|(task, attempt)| (attempt, task)).collect();
     let copy =
         |attempt, mut result| io::copy(&mut result, &mut make_file(&results.join(format!("{attempt}")))?).map(drop);

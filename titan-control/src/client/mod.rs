@@ -17,11 +17,11 @@ mod raft_group;
 mod replicas;
 mod snapshot;
 
-use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use titan_collections::SortedSet;
 use titan_config::Error;
 use titan_config::cluster::Cluster;
 use titan_config::text::printable;
@@ -129,7 +129,7 @@ impl Client {
     }
 
     /// Sends a request to the manager, and follows the batch if it moves meanwhile. `files` are inputs that the request needs.
-    pub async fn request(&self, request: &Request, files: &BTreeSet<PathBuf>) -> Result<Delivery, Error> {
+    pub async fn request(&self, request: &Request, files: &SortedSet<PathBuf>) -> Result<Delivery, Error> {
         loop {
             let response = match self.owner() {
                 Owner::Nobody => return Ok(Delivery::NoManager),

@@ -1,11 +1,11 @@
 //! Talks to the Raft group of a detached batch: finds its leader, or explains why it has none.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use titan_collections::SortedMap;
 use titan_config::Error;
 use titan_config::cluster::Host;
 use titan_engine::driver::notification::Notification;
@@ -15,7 +15,7 @@ use titan_engine::launch::prompt::Deadline;
 use titan_engine::request::{Request, Response};
 use titan_engine::state::detached::Detached;
 use titan_engine::state::live::{Live, LiveGroup};
-use titan_engine::system::BoxFuture;
+use titan_engine::system::{BoxFuture, boxed};
 use titan_proto::codec;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -46,7 +46,7 @@ pub(super) struct RaftGroup {
     detached: Detached,
     connector: Connector,
     /// The attempt to restart the daemon of each host. It outlives a poll, which does not wait for slow logins.
-    restarts: Mutex<BTreeMap<String, JoinSet<()>>>,
+    restarts: Mutex<SortedMap<String, JoinSet<()>>>,
 }
 
 /// The answers of all replicas to one question about their status.
@@ -54,7 +54,7 @@ struct Poll {
     /// The replica that knows most, if any has answered.
     best: Option<(Connection, ReplicaStatus)>,
     /// Why hosts did not answer, or have withdrawn.
-    problems: BTreeMap<String, String>,
+    problems: SortedMap<String, String>,
 }
 
 impl RaftGroup {
@@ -80,7 +80,7 @@ impl RaftGroup {
             let (connector, name, host, call) = (self.connector.clone(), self.name(host), host.clone(), call.clone());
             calls.spawn(async move { (index, (host.name.clone(), connector.call(&host, &name, &call).await)) });
         }
-        calls.join_all().await.into_iter().collect::<BTreeMap<_, _>>().into_values().collect()
+        calls.join_all().await.into_iter().collect::<SortedMap<_, _>>().into_values().collect()
     }
 
     /// Starts the daemons of hosts that have rebooted, in the background and for as long as it takes.
@@ -90,7 +90,7 @@ impl RaftGroup {
             let restart = restarts.entry(host.name.clone()).or_default();
             if restart.is_empty() || restart.try_join_next().is_some() {
                 let (connector, name, host) = (self.connector.clone(), self.name(host), host.clone());
-                restart.spawn(async move {
+                restart.spawn(boxed(async move {
                     loop {
                         let is_up = connector.call::<bool>(&host, &name, &Call::Start).await.is_ok();
                         sleep(RESTART_INTERVAL).await;
@@ -98,18 +98,18 @@ impl RaftGroup {
                             return;
                         }
                     }
-                });
+                }));
             }
         }
     }
 
-    async fn poll(&self) -> Result<(Connection, ReplicaStatus, BTreeMap<String, String>), Unavailable> {
+    async fn poll(&self) -> Result<(Connection, ReplicaStatus, SortedMap<String, String>), Unavailable> {
         let mut calls = JoinSet::new();
         for host in &self.detached.replicas {
             let (connector, name, host) = (self.connector.clone(), self.name(host), host.clone());
             calls.spawn(async move { (describe(&connector, &host, &name).await, host.name) });
         }
-        let (mut poll, mut needs_start) = (Poll { best: None, problems: BTreeMap::new() }, false);
+        let (mut poll, mut needs_start) = (Poll { best: None, problems: SortedMap::new() }, false);
         let mut deadline = Deadline::after(self.detached.ssh.start_timeout * 2);
         while let Ok(Some(Ok((answer, host)))) = deadline.run(calls.join_next()).await {
             match answer {
@@ -229,7 +229,7 @@ impl RaftGroup {
                 {
                     return Ok(());
                 }
-                Followed::Status(status) => match reported(&status, &BTreeMap::new()) {
+                Followed::Status(status) => match reported(&status, &SortedMap::new()) {
                     Some(live) => {
                         had_leader_at = Instant::now();
                         Item::Status(Box::new(live))
@@ -346,13 +346,13 @@ fn is_leader(status: &ReplicaStatus) -> bool {
 }
 
 /// Returns the leader's progress report, if there is one.
-fn reported(status: &ReplicaStatus, problems: &BTreeMap<String, String>) -> Option<Live> {
+fn reported(status: &ReplicaStatus, problems: &SortedMap<String, String>) -> Option<Live> {
     let live: Live = serde_json::from_slice(status.live.as_ref()?).ok()?;
     Some(Live { group: Some(LiveGroup { has_quorum: true, ..group_of(status, problems) }), ..live })
 }
 
 /// Describes the group as one replica sees it. `problems` adds what the client has heard from or about the others.
-fn group_of(status: &ReplicaStatus, problems: &BTreeMap<String, String>) -> LiveGroup {
+fn group_of(status: &ReplicaStatus, problems: &SortedMap<String, String>) -> LiveGroup {
     let reason = |host: &String| match (status.unreachable.contains(host), problems.get(host)) {
         (true, None) => Some(format!("not reachable from {}", status.host)),
         (_, problem) if *host == status.host => status.error.clone().or(problem.cloned()),
@@ -407,7 +407,7 @@ mod tests {
 
     #[test]
     fn a_quorum_is_more_than_half_of_the_replicas() {
-        let has_quorum = |replicas, unreachable| group_of(&status(replicas, unreachable), &BTreeMap::new()).has_quorum;
+        let has_quorum = |replicas, unreachable| group_of(&status(replicas, unreachable), &SortedMap::new()).has_quorum;
         assert!(has_quorum("a", "") && has_quorum("abc", "c") && has_quorum("abcde", "de"));
         assert!(!has_quorum("ab", "b") && !has_quorum("abc", "bc") && !has_quorum("abcde", "cde"));
     }

@@ -3,13 +3,13 @@
 //! They are not in the replicated log, which would keep every version. A replica may lag behind by the duration of a transfer. An
 //! empty file replaces the checkpoint of a task that has completed.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
 use futures_util::future::join_all;
+use titan_collections::{SortedMap, SortedSet};
 use titan_config::paths::folder_of;
 use titan_engine::state::{checkpoints, make_file, make_folders};
 use titan_proto::id::TaskId;
@@ -26,7 +26,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 pub(super) struct Replicator<'a> {
     daemon: &'a Daemon,
     /// The tasks whose checkpoint each of the other replicas lacks.
-    pending: BTreeMap<NodeId, watch::Sender<BTreeSet<TaskId>>>,
+    pending: SortedMap<NodeId, watch::Sender<SortedSet<TaskId>>>,
 }
 
 impl<'a> Replicator<'a> {
@@ -66,9 +66,9 @@ impl<'a> Replicator<'a> {
         std::future::pending().await
     }
 
-    async fn copy_to(&self, id: NodeId, pending: &watch::Sender<BTreeSet<TaskId>>, links: PathBuf) {
+    async fn copy_to(&self, id: NodeId, pending: &watch::Sender<SortedSet<TaskId>>, links: PathBuf) {
         while pending.subscribe().wait_for(|tasks| !tasks.is_empty()).await.is_ok() {
-            let tasks = pending.send_replace(BTreeSet::new());
+            let tasks = pending.send_replace(SortedSet::new());
             let copied = self.upload(id, &tasks, &links).await;
             let _ = fs::remove_dir_all(&links);
             if let Err(error) = copied {
@@ -79,7 +79,7 @@ impl<'a> Replicator<'a> {
         }
     }
 
-    async fn upload(&self, id: NodeId, tasks: &BTreeSet<TaskId>, links: &Path) -> io::Result<()> {
+    async fn upload(&self, id: NodeId, tasks: &SortedSet<TaskId>, links: &Path) -> io::Result<()> {
         // The links keep these versions while newer ones arrive.
         make_folders(&links.join(checkpoints::DIRECTORY))?;
         let base = self.daemon.directory.base();

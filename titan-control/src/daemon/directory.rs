@@ -8,12 +8,12 @@
 //! | `work/` | the leader's scratch files, which it can restore from the two above |
 //! | `daemon.log*` | diagnostics |
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use titan_collections::SortedSet;
 use titan_config::paths::folder_of;
 use titan_engine::state::{disk, make_file, make_folders};
 use titan_proto::codec;
@@ -139,7 +139,7 @@ impl Root {
             all.iter()
                 .map(|(id, _)| id.as_str())
                 .filter(|id| id.starts_with(prefix))
-                .collect::<BTreeSet<_>>()
+                .collect::<SortedSet<_>>()
                 .into_iter()
                 .collect()
         };
@@ -190,7 +190,7 @@ mod tests {
             file.set_modified(SystemTime::UNIX_EPOCH).unwrap();
         }
         root.sweep(Duration::from_secs(3_600), |name| name == "running");
-        assert_eq!(root.names().collect::<BTreeSet<_>>(), ["recent", "running"].map(String::from).into());
+        assert_eq!(root.names().collect::<SortedSet<_>>(), ["recent", "running"].map(String::from).into());
     }
 
     #[test]

@@ -2,7 +2,6 @@
 //!
 //! When the leadership is lost, the manager is dropped without a word to any agent, and the next leader adopts their tasks.
 
-use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -10,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::json;
+use titan_collections::SortedMap;
 use titan_config::paths::FILES_OF_OTHERS;
 use titan_config::{Error, ErrorKind};
 use titan_engine::driver::Observer;
@@ -21,6 +21,7 @@ use titan_engine::state::journal::Journal;
 use titan_engine::state::live::{Live, LiveWorker};
 use titan_engine::state::view::History;
 use titan_engine::state::{logs, now_ms};
+use titan_engine::system::boxed;
 use titan_engine::tally::live::live;
 use titan_engine::tally::names::Names;
 use titan_engine::tally::{HostState, Tally};
@@ -51,9 +52,9 @@ pub(super) struct Leading {
     /// `None` until the batch is recovered.
     pub(super) live: Option<Live>,
     /// The last notification about each host's state, for clients that connect later.
-    pub(super) host_states: BTreeMap<HostId, Vec<u8>>,
+    pub(super) host_states: SortedMap<HostId, Vec<u8>>,
     /// The reason for each host that was given up, by name. The log does not have it.
-    given_up: BTreeMap<String, String>,
+    given_up: SortedMap<String, String>,
 }
 
 pub(super) async fn run(daemon: &Arc<Daemon>) -> Infallible {
@@ -146,13 +147,13 @@ async fn lead(
     if let Some((command, name, in_use)) = on_finish {
         let summary = summary(&daemon.membership()?.batch, &name, &status);
         // A task of its own, because the leadership ends when the other replicas are removed.
-        tokio::spawn(async move {
+        tokio::spawn(boxed(async move {
             let home = dirs::home_dir().unwrap_or_else(|| "/".into());
             if let Err(problem) = titan_engine::on_finish::run(&command, &home, &summary).await {
                 tracing::warn!("{problem}");
             }
             drop(in_use);
-        });
+        }));
     }
     sleep(RETENTION).await;
     daemon.remove_all().await.map(drop)

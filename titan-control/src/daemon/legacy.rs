@@ -20,14 +20,14 @@ use titan_proto::codec;
 use super::RETENTION;
 use super::directory::Root;
 use super::process::{RETRY_DELAY, START_TIMEOUT, is_running, relay};
-use crate::legacy_names::{BY_BATCH_PREFIX, NAME_PREFIX, REMOVAL_PREFIX};
+use crate::legacy_names::{BY_BATCH_PREFIX, REMOVAL_PREFIX};
 use crate::protocol::NO_BATCH;
 
 const MEMBERSHIP_FILE: &str = "appointment";
 /// The content of that file: the batch ID, this daemon's number, all daemons, the replicas, a certificate and a key.
 type Membership = (String, u16, Vec<(String, Vec<SocketAddr>, Vec<u8>)>, Vec<u16>, Vec<u8>, Vec<u8>);
 
-/// Serves `titan agent NAME` for a name that starts with [`NAME_PREFIX`].
+/// Serves `titan agent NAME` for a name that starts with [`NAME_PREFIX`](crate::legacy_names::NAME_PREFIX).
 pub(super) fn run(name: &str) -> io::Result<()> {
     let (name, is_removal) = name.strip_prefix(REMOVAL_PREFIX).map_or((name, false), |name| (name, true));
     let name = name.strip_prefix(BY_BATCH_PREFIX).map_or_else(|| Ok(name.to_owned()), find_batch)?;

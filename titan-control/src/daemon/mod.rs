@@ -39,7 +39,7 @@ use titan_config::cluster::Ports;
 use titan_engine::faults::lock;
 use titan_engine::launch::Transport;
 use titan_engine::state::{disk, make_folders};
-use titan_engine::system::{BoxFuture, System};
+use titan_engine::system::{BoxFuture, System, boxed};
 use titan_raft::{Raft, Stream};
 use titan_wal::Storage;
 use tokio::sync::{broadcast, mpsc, watch};
@@ -121,8 +121,8 @@ impl Daemon {
         daemon.restore()?;
         // A task of its own, because recovery and the driver block this one at times.
         let mut listener = JoinSet::new();
-        listener.spawn(Arc::clone(&daemon).listen_again());
-        listener.spawn(Arc::clone(&daemon).accept(clients));
+        listener.spawn(boxed(Arc::clone(&daemon).listen_again()));
+        listener.spawn(boxed(Arc::clone(&daemon).accept(clients)));
         let keeps_directory = tokio::select! {
             never = leader::run(&daemon) => match never {},
             () = daemon.removed() => false,
@@ -164,7 +164,7 @@ impl Daemon {
                 (id, stream) = self.platform.accept() => (Caller::Peer(id), stream),
                 Some(_) = connections.join_next() => continue,
             };
-            connections.spawn(server::serve(Arc::clone(&self), caller, stream));
+            connections.spawn(boxed(server::serve(Arc::clone(&self), caller, stream)));
         }
     }
 

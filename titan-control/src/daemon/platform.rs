@@ -11,7 +11,7 @@ use titan_config::cluster::Ports;
 use titan_engine::faults::lock;
 use titan_engine::launch::local::AGENT_WORD;
 use titan_engine::state::now_ms;
-use titan_engine::system::BoxFuture;
+use titan_engine::system::{BoxFuture, boxed};
 use titan_raft::Stream;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::process::Command;
@@ -67,7 +67,7 @@ impl HostPlatform {
     async fn start_listener(&self, ports: Option<Ports>) -> io::Result<u16> {
         let listener = bind(ports.unwrap_or(Ports { first: 0, last: 0 })).await?;
         let port = listener.local_addr()?.port();
-        tokio::spawn(authenticate(listener, Arc::clone(&self.tls), self.authenticated.clone()));
+        tokio::spawn(boxed(authenticate(listener, Arc::clone(&self.tls), self.authenticated.clone())));
         Ok(port)
     }
 }
@@ -123,7 +123,7 @@ impl Platform for HostPlatform {
             // This process only relays to the agent, and exits when its streams close.
             let mut relay = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?;
             let streams = relay.stdout.take().zip(relay.stdin.take()).expect("both are piped");
-            tokio::spawn(async move { relay.wait().await });
+            tokio::spawn(boxed(async move { relay.wait().await }));
             Ok(Box::new(tokio::io::join(streams.0, streams.1)) as Stream)
         })
     }
@@ -151,13 +151,13 @@ async fn authenticate(listener: TcpListener, tls: Arc<Mutex<Option<Arc<Tls>>>>, 
             continue;
         };
         let (Some(tls), peers) = (lock(&tls).clone(), peers.clone()) else { continue };
-        tokio::spawn(async move {
+        tokio::spawn(boxed(async move {
             let _ = stream.set_nodelay(true);
             if let Ok(peer) = within(HANDSHAKE_TIMEOUT, tls.accept(stream)).await {
                 let _ = peers.send(peer).await;
             }
             drop(permit);
-        });
+        }));
     }
 }
 

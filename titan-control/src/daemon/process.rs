@@ -18,7 +18,7 @@ use titan_agent::serve::meeting::{Meeting, is_own};
 use titan_config::Error;
 use titan_engine::launch::Direct;
 use titan_engine::launch::local::AGENT_WORD;
-use titan_engine::system::Os;
+use titan_engine::system::{Os, boxed};
 use titan_platform::descriptors::close_others_on_exec;
 use titan_platform::executable;
 use titan_raft::Stream;
@@ -155,7 +155,7 @@ fn serve(name: &str, meeting: &Meeting) -> io::Result<()> {
     close_stdout()?;
     let served = titan_engine::runtime::block_on(async {
         let (sender, clients) = mpsc::channel(1);
-        tokio::spawn(accept_clients(UnixListener::from_std(listener)?, sender));
+        tokio::spawn(boxed(accept_clients(UnixListener::from_std(listener)?, sender)));
         let platform = Arc::new(HostPlatform::new());
         Ok::<_, Error>(Daemon::run(directory.path(), Arc::new(Os), platform, Arc::new(Direct), clients).await?)
     });

@@ -3,12 +3,12 @@
 //! The result is what opening a local batch directory gives `titan resume`. Of the results in the log, only those that the
 //! manager needs are read: the unfinished ones, and those whose files are inputs of later jobs.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use titan_collections::{SortedMap, SortedSet};
 use titan_config::cluster::{Cluster, Host, Reach, StateOptions};
 use titan_config::paths::FILES_OF_OTHERS;
 use titan_engine::batch::{Batch, Printing, Rules, Values};
@@ -40,13 +40,13 @@ pub(super) struct Recovered {
     pub(super) directory: BatchDir,
     pub(super) past: Past,
     /// The number of tasks that each host has completed.
-    pub(super) completed_by: BTreeMap<HostId, u64>,
+    pub(super) completed_by: SortedMap<HostId, u64>,
 }
 
 /// Passes every committed entry of the batch to `take`. Returns the length of each result whose attempt has not ended.
-pub(super) fn replay(base: &Path, raft: &Raft, mut take: impl FnMut(Entry)) -> io::Result<BTreeMap<AttemptId, u64>> {
+pub(super) fn replay(base: &Path, raft: &Raft, mut take: impl FnMut(Entry)) -> io::Result<SortedMap<AttemptId, u64>> {
     view::read(base, &mut take).map_err(io::Error::other)?;
-    let mut unfinished = BTreeMap::new();
+    let mut unfinished = SortedMap::new();
     each_record(raft, |stored| {
         match Record::decode(&stored.header)? {
             Record::Empty => {}
@@ -91,7 +91,7 @@ pub(super) async fn recover(
     work: &Path,
 ) -> io::Result<Option<Recovered>> {
     let base = daemon.directory.base();
-    let (mut past, mut completed_by) = (Past::default(), BTreeMap::new());
+    let (mut past, mut completed_by) = (Past::default(), SortedMap::new());
     let mut unfinished = replay(&base, raft, |entry| {
         if let Entry::Manager { record: ManagerRecord::Ended { end, .. }, .. } = &entry
             && let (Lifecycle::Completed, Some(host)) = (end.state, end.host)
@@ -117,7 +117,7 @@ pub(super) async fn recover(
     batch.apply_updates(&past);
     // Delivery is the download's business, so only results that later jobs need still count as undelivered.
     let feeding = batch.jobs_feeding_others();
-    let needed: BTreeSet<TaskId> = past.completed().filter(|task| feeding.contains(&task.job)).collect();
+    let needed: SortedSet<TaskId> = past.completed().filter(|task| feeding.contains(&task.job)).collect();
     for task in past.untold().filter(|task| !needed.contains(task)).collect::<Vec<_>>() {
         past.add(Entry::Told { task }, true);
     }
@@ -125,15 +125,15 @@ pub(super) async fn recover(
     let id = BatchId::parse(&membership.batch).ok_or_else(|| io::Error::other("invalid batch ID"))?;
     let directory = BatchDir::scratch(&daemon.system, id, work, secret, journal.clone())?;
     transfer::link_tree(&base, work)?;
-    let results: BTreeMap<AttemptId, TaskId> =
+    let results: SortedMap<AttemptId, TaskId> =
         past.holders().filter(|(task, _)| !past.is_told(*task)).map(|(task, attempt)| (attempt, task)).collect();
     restore_results(raft, &directory.spool(), &results, &unfinished)?;
     Ok(Some(Recovered { batch: relocate(batch, &membership, work), directory, past, completed_by }))
 }
 
 /// Lists the results that the previous manager had received but not delivered when it handed the batch over.
-fn partial_results(base: &Path) -> io::Result<BTreeMap<AttemptId, PathBuf>> {
-    let mut files = BTreeMap::new();
+fn partial_results(base: &Path) -> io::Result<SortedMap<AttemptId, PathBuf>> {
+    let mut files = SortedMap::new();
     for entry in fs::read_dir(base.join(PARTIAL_RESULTS))? {
         let entry = entry?;
         files.extend(entry.file_name().to_str().and_then(AttemptId::parse).map(|attempt| (attempt, entry.path())));
@@ -160,8 +160,8 @@ async fn log_rest(journal: &Journal, attempt: AttemptId, path: &Path, logged: &m
 fn restore_results(
     raft: &Raft,
     spool: &Spool,
-    results: &BTreeMap<AttemptId, TaskId>,
-    unfinished: &BTreeMap<AttemptId, u64>,
+    results: &SortedMap<AttemptId, TaskId>,
+    unfinished: &SortedMap<AttemptId, u64>,
 ) -> io::Result<()> {
     let mut writer = spool.writer(u64::MAX, usize::MAX);
     each_record(raft, |stored| {

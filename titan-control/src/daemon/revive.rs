@@ -1,13 +1,14 @@
 //! Restarts the daemons of hosts that have rebooted, as far as the leader's host can log in to them with `ssh`.
 
-use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use titan_collections::SortedMap;
 use titan_config::cluster::{Host, Reach, SshOptions};
 use titan_engine::launch::LaunchErrorKind;
+use titan_engine::system::boxed;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
@@ -28,7 +29,7 @@ struct Backoff {
 }
 
 pub(super) async fn run(daemon: &Arc<Daemon>) -> Infallible {
-    let mut backoffs = BTreeMap::new();
+    let mut backoffs = SortedMap::new();
     loop {
         sleep(PROBE_INTERVAL).await;
         if let Err(error) = revive(daemon, &mut backoffs).await {
@@ -37,7 +38,7 @@ pub(super) async fn run(daemon: &Arc<Daemon>) -> Infallible {
     }
 }
 
-async fn revive(daemon: &Arc<Daemon>, backoffs: &mut BTreeMap<NodeId, Backoff>) -> io::Result<()> {
+async fn revive(daemon: &Arc<Daemon>, backoffs: &mut SortedMap<NodeId, Backoff>) -> io::Result<()> {
     let unreached = daemon.call_all(&Call::Ping).await?;
     backoffs.retain(|id, _| unreached.contains_key(id));
     let is_due = |id: &NodeId| backoffs.get(id).is_none_or(|backoff| backoff.until <= Instant::now());
@@ -58,7 +59,7 @@ async fn revive(daemon: &Arc<Daemon>, backoffs: &mut BTreeMap<NodeId, Backoff>) 
         let Some(node) = membership.node(id) else { continue };
         let Some(host) = hosts.iter().find(|host| host.name == node.host) else { continue };
         let (connector, host, name) = (connector.clone(), host.clone(), node.daemon.clone());
-        logins.spawn(async move {
+        logins.spawn(boxed(async move {
             match connector.connect(&host, &name).await {
                 Ok(mut connection) => (
                     id,
@@ -66,7 +67,7 @@ async fn revive(daemon: &Arc<Daemon>, backoffs: &mut BTreeMap<NodeId, Backoff>) 
                 ),
                 Err(error) => (id, Err((error.reason, error.kind))),
             }
-        });
+        }));
     }
     for (id, outcome) in logins.join_all().await {
         match &outcome {

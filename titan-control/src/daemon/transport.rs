@@ -3,17 +3,18 @@
 //! Every message renews an agent's lease, and the next leader reruns that agent's tasks once the lease has expired. So a
 //! deposed or suspended leader must fall silent, which is enforced here, at the last step before the network.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
 use titan_agent::serve::surroundings;
+use titan_collections::SortedMap;
 use titan_config::Error;
 use titan_config::cluster::{Cluster, Host, SshOptions};
 use titan_engine::launch::{
     BoxFuture, LaunchError, LaunchStats, Launcher, Launching, Link, LinkGuard, Locale, StderrTail, Temporaries,
     Transport, allocation,
 };
+use titan_engine::system::boxed;
 use titan_raft::{Leadership, Stream};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, duplex, empty, split};
 use tokio::task::JoinSet;
@@ -31,7 +32,7 @@ const COPY_BYTES: usize = 64 << 10;
 pub(super) struct ThroughDaemons {
     daemon: Arc<Daemon>,
     leadership: Leadership,
-    login_nodes: Arc<BTreeMap<String, Host>>,
+    login_nodes: Arc<SortedMap<String, Host>>,
 }
 
 impl ThroughDaemons {
@@ -84,7 +85,7 @@ impl Launcher for AgentLauncher {
             let ((mut from_agent, to_agent), (writer, unsent)) = (split(agent), duplex(BUFFER_BYTES));
             let (reader, mut received) = duplex(BUFFER_BYTES);
             let (mut relay, leadership) = (JoinSet::new(), self.daemons.leadership.clone());
-            relay.spawn(async move {
+            relay.spawn(boxed(async move {
                 let sending = async {
                     // What the agent has sent is still read after a write has failed.
                     let _ = send_while_leading(unsent, to_agent, &leadership).await;
@@ -94,7 +95,7 @@ impl Launcher for AgentLauncher {
                     _ = tokio::io::copy(&mut from_agent, &mut received) => {}
                     () = sending => {}
                 }
-            });
+            }));
             let (reader, writer, guard) = (Box::new(reader), Box::new(writer), Box::new(Relay(relay)));
             Ok(Link { reader, writer, stderr: StderrTail::read(empty()), guard, stats: LaunchStats::default() })
         })

@@ -1,8 +1,7 @@
 //! Changes of services while their batch runs. The batch file is read again, and what differs takes the place of what runs.
 
-use std::collections::BTreeSet;
-
 use serde::{Deserialize, Serialize};
+use titan_collections::SortedSet;
 use titan_config::cluster::Host;
 use titan_manager::journal::{AddedHost, Past};
 use titan_proto::id::JobId;
@@ -22,7 +21,7 @@ pub struct Change {
 
 impl Batch {
     /// Returns the jobs whose output files later jobs may need.
-    pub fn jobs_feeding_others(&self) -> BTreeSet<JobId> {
+    pub fn jobs_feeding_others(&self) -> SortedSet<JobId> {
         let awaited = self.jobs.iter().flat_map(|job| &job.after).map(|after| after.job);
         awaited.filter(|job| self.jobs[job.0 as usize].returns_files()).collect()
     }

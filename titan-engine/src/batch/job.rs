@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use titan_collections::SortedMap;
 use titan_manager::{Dependency, Request, Rerun};
 use titan_proto::command::{WHOLE_GPU, Word};
 use titan_proto::id::JobId;
@@ -184,7 +185,7 @@ pub struct KernelRun {
     /// The options that were given.
     pub options: BTreeMap<String, String>,
     /// Destinations of its outputs, by their names.
-    pub outputs: BTreeMap<String, Target>,
+    pub outputs: SortedMap<String, Target>,
     /// Number of slots that the work is divided for.
     pub slots: u32,
 }

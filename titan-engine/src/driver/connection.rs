@@ -1,11 +1,12 @@
 //! One connection to one agent. It turns bytes into frames, and passes frames to the session, results to the spool and
 //! messages to the driver.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::io;
 use std::mem::take;
 use std::time::Duration;
 
+use titan_collections::SortedMap;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout_at};
@@ -90,7 +91,7 @@ pub(crate) struct Connection {
     pub commands: mpsc::UnboundedReceiver<Vec<WorkerCommand>>,
     /// Bytes already stored for each attempt from an earlier epoch. `None` if bytes that the agent has dropped are
     /// missing.
-    pub have: BTreeMap<AttemptId, Option<u64>>,
+    pub have: SortedMap<AttemptId, Option<u64>>,
     /// Pending commands, including those that arrived while disconnected.
     pub waiting: VecDeque<WorkerCommand>,
     /// Traffic not yet reported to the driver.

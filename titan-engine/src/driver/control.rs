@@ -1,7 +1,6 @@
 //! Validates the user's changes to a running batch, and passes them to the manager.
 
-use std::collections::BTreeSet;
-
+use titan_collections::SortedSet;
 use titan_config::suggest::nearest;
 use titan_config::text::printable;
 use titan_manager::control::MAX_CONTROL_TASKS;
@@ -117,7 +116,7 @@ impl Driver<'_> {
         let (jobs, counts): (_, Vec<u32>) =
             (self.job_names(), self.recorder.manager.jobs().map(|job| job.tasks).collect());
         let tasks_of = |job: JobId| counts[job.0 as usize];
-        let mut tasks = BTreeSet::new();
+        let mut tasks = SortedSet::new();
         for name in names {
             let TaskId { job, index } = find_task(&jobs, tasks_of, name)?;
             let JobName { name: job_name, group } = &jobs[job.0 as usize];
@@ -143,7 +142,7 @@ impl Driver<'_> {
                 Refusal::new(format!("the batch has no host '{}'", printable(name))).with_hint(printable(&hint))
             })
         };
-        Ok(names.iter().map(find).collect::<Result<BTreeSet<_>, _>>()?.into_iter().collect())
+        Ok(names.iter().map(find).collect::<Result<SortedSet<_>, _>>()?.into_iter().collect())
     }
 
     fn drainable(&self, names: &[String]) -> Result<Vec<HostId>, Refusal> {

@@ -2,9 +2,9 @@
 //!
 //! A follower owns nothing: it has no agents, takes no requests, and can be stopped at any time.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use titan_collections::SortedMap;
 use titan_manager::journal::{AddedHost, Aside, Entry};
 use titan_manager::{Effect, End, Event, Kept, Record, Report, TaskEnd};
 use titan_proto::id::TaskId;
@@ -43,7 +43,7 @@ pub(crate) struct Follower<'a> {
     recorder: Recorder<'a>,
     sources: Vec<Arc<dyn JobTasks>>,
     /// When each task ended on its host, until the end is delivered.
-    ended_at_ms: BTreeMap<TaskId, u64>,
+    ended_at_ms: SortedMap<TaskId, u64>,
     /// When the record that is being replayed was written.
     record_at_ms: Option<u64>,
     /// True once the leader has logged the end. Only then has it stopped the agents, and may the daemons be removed.
@@ -52,7 +52,7 @@ pub(crate) struct Follower<'a> {
 
 impl<'a> Follower<'a> {
     pub(crate) fn new(recorder: Recorder<'a>, sources: Vec<Arc<dyn JobTasks>>) -> Self {
-        Self { recorder, sources, ended_at_ms: BTreeMap::new(), record_at_ms: None, has_leader_finished: false }
+        Self { recorder, sources, ended_at_ms: SortedMap::new(), record_at_ms: None, has_leader_finished: false }
     }
 
     /// Runs until all results are delivered, or a signal arrives. `setup` tells the manager of hosts and jobs.

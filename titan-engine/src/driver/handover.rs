@@ -3,9 +3,9 @@
 //! Nothing here is irreversible. The client commits a handover by writing the [`Detached`] record. If it releases the
 //! handover lock without having done so, for whatever reason, the batch continues.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
+use titan_collections::SortedSet;
 use titan_manager::{Event, HostId};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
@@ -34,7 +34,7 @@ pub(super) enum Handover {
     },
     Draining {
         reply: Reply,
-        adopted: BTreeSet<HostId>,
+        adopted: SortedSet<HostId>,
     },
 }
 
@@ -49,9 +49,9 @@ impl Driver<'_> {
     pub(super) fn drain(&mut self, adopted_hosts: &[String], reply: Reply) {
         self.abandon_handover();
         let hosts = (0..).map(HostId).zip(self.recorder.host_names.iter());
-        let adopted: BTreeSet<HostId> =
+        let adopted: SortedSet<HostId> =
             hosts.clone().filter(|(_, name)| adopted_hosts.contains(name)).map(|(id, _)| id).collect();
-        let drained: BTreeSet<HostId> = hosts.map(|(id, _)| id).filter(|id| !adopted.contains(id)).collect();
+        let drained: SortedSet<HostId> = hosts.map(|(id, _)| id).filter(|id| !adopted.contains(id)).collect();
         if let Some(service) = self.recorder.manager.stateful_service_on(&drained) {
             let problem =
                 format!("service '{service}' is stateful and runs on a host that a detached batch cannot use");
@@ -63,7 +63,7 @@ impl Driver<'_> {
     }
 
     /// Moves a handover along. Once it is committed, returns the hosts whose agents the next manager adopts.
-    pub(super) async fn advance_handover(&mut self) -> Option<BTreeSet<HostId>> {
+    pub(super) async fn advance_handover(&mut self) -> Option<SortedSet<HostId>> {
         if matches!(self.handover, Handover::None) {
             return None;
         }
@@ -121,7 +121,7 @@ impl Driver<'_> {
             let _ = reply.send(Err(Refusal::new("another handover has started")));
         }
         self.sources.iter().for_each(|source| source.set_unbounded(false));
-        self.handle(Event::Drain { hosts: BTreeSet::new() });
+        self.handle(Event::Drain { hosts: SortedSet::new() });
     }
 
     /// Stops deciding and acknowledging, so that the directory holds all state that the next manager needs. Returns true if

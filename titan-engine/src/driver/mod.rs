@@ -37,10 +37,11 @@ pub(crate) mod staging;
 mod timeline;
 pub(crate) mod updates;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use titan_collections::{SortedMap, SortedSet};
 use titan_manager::{Event, HostId, JobSpec, Manager, WorkerId};
 use tokio::sync::{mpsc, watch};
 use tokio::task::{AbortHandle, JoinError, JoinSet};
@@ -52,6 +53,7 @@ use crate::request::Call;
 use crate::reuse::Reuse;
 use crate::state::dir::BatchDir;
 use crate::state::logs::Logs;
+use crate::system::boxed;
 use crate::tasks::JobTasks;
 use crate::tasks::feed::Fed;
 use additions::Additions;
@@ -148,7 +150,7 @@ enum Exit {
     /// A second signal, or a bug: nothing is waited for.
     Aborted,
     /// The batch was detached, and the next manager adopts the agents on these hosts.
-    HandedOver(BTreeSet<HostId>),
+    HandedOver(SortedSet<HostId>),
 }
 
 /// A running batch.
@@ -164,7 +166,7 @@ pub(crate) struct Driver<'a> {
     unstarted_hosts: Vec<HostTask>,
     started: Vec<Started>,
     additions: Additions<'a>,
-    connections: BTreeMap<WorkerId, Connected>,
+    connections: SortedMap<WorkerId, Connected>,
     allocations: Allocations,
     pause: watch::Sender<bool>,
     stop: watch::Sender<bool>,
@@ -200,7 +202,7 @@ impl<'a> Driver<'a> {
             unstarted_hosts: tasks,
             started: Vec::new(),
             additions,
-            connections: BTreeMap::new(),
+            connections: SortedMap::new(),
             allocations,
             pause,
             stop,
@@ -250,7 +252,7 @@ impl<'a> Driver<'a> {
             host: host.id,
             launcher: Arc::clone(&host.launcher),
             common: Arc::downgrade(&host.common),
-            task: tasks.spawn(host.run()),
+            task: tasks.spawn(boxed(host.run())),
         };
         self.started.extend(self.unstarted_hosts.drain(..).map(start));
     }
@@ -323,7 +325,7 @@ impl<'a> Driver<'a> {
         mut self,
         mut tasks: JoinSet<()>,
         mut started: Vec<Started>,
-        adopted: &BTreeSet<HostId>,
+        adopted: &SortedSet<HostId>,
         endings: &mut Endings,
     ) -> Ended {
         started.retain(|it| adopted.contains(&it.host));

@@ -1,8 +1,9 @@
 //! The files that one worker may request: the inputs of its tasks, and no others.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 
+use titan_collections::{SortedMap, SortedSet};
 use titan_proto::files::{BlobId, Content, Entry, EntryKind, FileSet, MAX_PIECE_BYTES};
 use titan_proto::id::AttemptId;
 use titan_proto::message::ToAgent;
@@ -24,11 +25,11 @@ type Piece = Result<Vec<u8>, String>;
 #[derive(Debug, Default)]
 pub(crate) struct Offers {
     /// Contents, each with the number of sets that hold it.
-    sources: BTreeMap<BlobId, (HashedFile, u32)>,
+    sources: SortedMap<BlobId, (HashedFile, u32)>,
     /// Per-job sets that the agent knows. Each is sent once.
-    told: BTreeSet<FileSet>,
+    told: SortedSet<FileSet>,
     /// Sets that belong to a single attempt.
-    attempts: BTreeMap<AttemptId, Arc<Listing>>,
+    attempts: SortedMap<AttemptId, Arc<Listing>>,
     wants: VecDeque<Want>,
     reading: Option<(u64, JoinHandle<Piece>)>,
 }

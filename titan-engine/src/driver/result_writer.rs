@@ -1,8 +1,8 @@
 //! Writes the results of one session to the spool, and checks them against their tasks' declared outputs.
 
-use std::collections::BTreeMap;
 use std::io;
 
+use titan_collections::SortedMap;
 use titan_manager::session_state::{Results, StoreError};
 use titan_proto::id::{AttemptId, TaskId};
 use titan_proto::message::{Fault, Outcome, ResultSummary};
@@ -21,9 +21,9 @@ pub(crate) struct ResultWriter {
     logged: u64,
     flushed: u64,
     /// Checks for attempts that have output files.
-    checks: BTreeMap<AttemptId, OutputCheck>,
+    checks: SortedMap<AttemptId, OutputCheck>,
     checkpoints: Checkpoints,
-    incoming_checkpoints: BTreeMap<AttemptId, Incoming>,
+    incoming_checkpoints: SortedMap<AttemptId, Incoming>,
     /// Local storage error that has not been reported yet.
     storage_error: Option<io::Error>,
 }

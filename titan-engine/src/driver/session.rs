@@ -1,11 +1,12 @@
 //! Serves one session with an agent, from its hello until it is stopped, released or lost. A session outlives its
 //! connections: when one breaks, the same agent is contacted again.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::ops::ControlFlow;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use titan_collections::SortedMap;
 use titan_config::cluster::Host;
 use titan_config::cluster::labels::labels;
 use titan_manager::journal::Traffic;
@@ -79,7 +80,7 @@ impl HostTask {
             clock: common.clock,
             events: common.events.clone(),
             commands: to_connection,
-            have: BTreeMap::new(),
+            have: SortedMap::new(),
             waiting: VecDeque::new(),
             traffic: Traffic::default(),
             idle_timeout: match self.allocator() {

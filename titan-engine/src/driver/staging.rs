@@ -1,7 +1,6 @@
 //! Prepares a task between the manager's decision to start it and the message to its worker. Input files are listed and
 //! hashed off the driver's thread.
 
-use std::collections::BTreeMap;
 use std::future;
 use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
@@ -9,6 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use sha2::{Digest, Sha256};
+use titan_collections::SortedMap;
 use titan_manager::WorkerId;
 use titan_proto::command::{CHECKPOINT_ARCHIVE, CommandTask};
 use titan_proto::files::{BlobId, FileSet};
@@ -24,6 +24,7 @@ use crate::files::contents::{Contents, Listing};
 use crate::files::{Committed, Input, Output, TaskFiles, listing};
 use crate::snapshot::Snapshot;
 use crate::state::checkpoints::Checkpoints;
+use crate::system::boxed;
 
 /// Maximum number of times an attempt's inputs are read while they are being modified.
 const MAX_READS: u32 = 4;
@@ -36,11 +37,11 @@ const MAX_SETTLE_FACTOR: u32 = 10;
 pub(crate) struct Staging {
     shared: Arc<Shared>,
     /// Attempts not yet sent to their workers.
-    pending: BTreeMap<AttemptId, WorkerId>,
+    pending: SortedMap<AttemptId, WorkerId>,
     staged: mpsc::UnboundedReceiver<StagedStart>,
     done: mpsc::UnboundedSender<StagedStart>,
     /// For each worker, closes when its latest ordered start is staged. The next ordered start waits for that.
-    last_ordered: BTreeMap<WorkerId, oneshot::Receiver<()>>,
+    last_ordered: SortedMap<WorkerId, oneshot::Receiver<()>>,
 }
 
 struct Shared {
@@ -56,7 +57,7 @@ struct Shared {
     /// Limits how many threads read files at once.
     readers: Semaphore,
     /// Inputs shared by all tasks of a job, listed once for local agents and once for remote ones.
-    shared_inputs: Mutex<BTreeMap<(JobId, bool), Arc<Listing>>>,
+    shared_inputs: Mutex<SortedMap<(JobId, bool), Arc<Listing>>>,
 }
 
 /// A start that has to be prepared.
@@ -116,7 +117,7 @@ impl Staging {
             readers: Semaphore::new(titan_agent::machine::cores().max(1) as usize),
             shared_inputs: Mutex::default(),
         };
-        Self { shared: Arc::new(shared), pending: BTreeMap::new(), staged, done, last_ordered: BTreeMap::new() }
+        Self { shared: Arc::new(shared), pending: SortedMap::new(), staged, done, last_ordered: SortedMap::new() }
     }
 
     /// Starts staging. Returns the result immediately if no files have to be read and no earlier start must come first.
@@ -192,7 +193,7 @@ impl Staging {
         let (in_progress, closed) = is_ordered.then(oneshot::channel).unzip();
         let previous = closed.and_then(|closed| self.last_ordered.insert(worker, closed));
         let done = self.done.clone();
-        tokio::spawn(async move {
+        tokio::spawn(boxed(async move {
             let staged = prepare.await;
             if let Some(previous) = previous {
                 let _ = previous.await;
@@ -200,7 +201,7 @@ impl Staging {
             // Sending fails only when the batch is over.
             let _ = done.send(staged);
             drop(in_progress);
-        });
+        }));
     }
 
     /// Refuses a task whose output is a file that two other tasks have already collided on.

@@ -1,10 +1,10 @@
 //! Records what reports need beyond the manager's records: why tasks waited, when hosts were disconnected, which work
 //! was wasted, and the traffic of each host. It makes no decisions.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
 use std::time::Duration;
 
+use titan_collections::{SortedMap, SortedSet};
 use titan_manager::journal::{Aside, Traffic, Why};
 use titan_manager::{Counts, HostId, Report};
 use titan_proto::id::{AttemptId, TaskId};
@@ -31,10 +31,10 @@ pub(super) struct Timeline {
     /// The last reasons for waiting, without their numbers, which change all the time.
     waits: Vec<String>,
     /// Hosts that are currently unavailable.
-    out: BTreeSet<HostId>,
-    slots: BTreeMap<HostId, u32>,
-    running: BTreeMap<(TaskId, HostId), (AttemptId, Instant)>,
-    traffic: BTreeMap<HostId, Counted>,
+    out: SortedSet<HostId>,
+    slots: SortedMap<HostId, u32>,
+    running: SortedMap<(TaskId, HostId), (AttemptId, Instant)>,
+    traffic: SortedMap<HostId, Counted>,
     is_stopping: bool,
     changes_left: u32,
     wasted_left: u32,
@@ -54,10 +54,10 @@ impl Timeline {
         Self {
             next_sample: now + SAMPLE_INTERVAL,
             waits: Vec::new(),
-            out: BTreeSet::new(),
-            slots: BTreeMap::new(),
-            running: BTreeMap::new(),
-            traffic: BTreeMap::new(),
+            out: SortedSet::new(),
+            slots: SortedMap::new(),
+            running: SortedMap::new(),
+            traffic: SortedMap::new(),
             is_stopping: false,
             changes_left: MAX_CHANGES,
             wasted_left: MAX_WASTED,

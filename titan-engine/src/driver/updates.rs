@@ -1,9 +1,9 @@
 //! Rolling updates: replaces the definition of services while the batch runs.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use sha2::{Digest, Sha256};
+use titan_collections::SortedMap;
 use titan_manager::Event;
 use titan_manager::journal::{Entry, Past};
 use titan_proto::files::BlobId;
@@ -22,9 +22,9 @@ use crate::tasks::spec::ReadyJob;
 /// The version of each service that the log has.
 pub(crate) struct Services<'a> {
     batch: &'a Batch,
-    versions: BTreeMap<JobId, Version>,
+    versions: SortedMap<JobId, Version>,
     /// The earlier version of each attempt whose start still waited for the log when its service changed.
-    pub(super) superseded: BTreeMap<AttemptId, Arc<dyn JobTasks>>,
+    pub(super) superseded: SortedMap<AttemptId, Arc<dyn JobTasks>>,
 }
 
 #[derive(PartialEq)]
@@ -36,7 +36,7 @@ struct Version {
 
 impl<'a> Services<'a> {
     pub(crate) fn restore(batch: &'a Batch, directory: &BatchDir, past: &Past, tasks: &[Arc<dyn JobTasks>]) -> Self {
-        let mut versions = BTreeMap::new();
+        let mut versions = SortedMap::new();
         for ((service, tasks), job) in batch.jobs.iter().zip(tasks).zip((0..).map(JobId)) {
             if service.service.is_some() {
                 let files = past.service_files.get(&job).copied().unwrap_or_else(|| {
@@ -47,7 +47,7 @@ impl<'a> Services<'a> {
                 versions.insert(job, Version { service: service.clone(), files });
             }
         }
-        Self { batch, versions, superseded: BTreeMap::new() }
+        Self { batch, versions, superseded: SortedMap::new() }
     }
 }
 

@@ -1,6 +1,5 @@
 //! Describes a task's chunk of a split file to an agent, which writes it to the task's stdin.
 
-use std::collections::BTreeMap;
 use std::fs::{File, Metadata};
 use std::ops::Range;
 use std::os::unix::ffi::OsStrExt;
@@ -9,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use serde::{Deserialize, Serialize};
+use titan_collections::SortedMap;
 use titan_config::paths;
 use titan_config::text::printable;
 use titan_config::values::split::{Chunk, Splitting, shown_range};
@@ -59,7 +59,7 @@ pub(crate) struct Purpose {
 
 /// The files that have been divided into parts.
 #[derive(Debug, Default)]
-pub(crate) struct Divisions(Mutex<BTreeMap<PathBuf, Vec<Division>>>);
+pub(crate) struct Divisions(Mutex<SortedMap<PathBuf, Vec<Division>>>);
 
 #[derive(Debug)]
 struct Division {

@@ -1,12 +1,12 @@
 //! The outputs that are in place, which task wrote each, and the conflicts that were found.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
+use titan_collections::{SortedMap, SortedSet};
 use titan_config::paths::at;
 use titan_manager::journal::{Past, PlacedContent, PlacedFile};
 use titan_proto::id::{JobId, TaskId};
@@ -20,11 +20,11 @@ pub struct Committed(Arc<Mutex<State>>);
 
 #[derive(Debug, Default)]
 struct State {
-    by_job: BTreeMap<JobId, BTreeSet<Made>>,
-    owners: BTreeMap<Vec<u8>, (TaskId, PlacedContent)>,
+    by_job: SortedMap<JobId, SortedSet<Made>>,
+    owners: SortedMap<Vec<u8>, (TaskId, PlacedContent)>,
     conflicts: Vec<Conflict>,
     /// Paths that two tasks have written.
-    contested: BTreeSet<PathBuf>,
+    contested: SortedSet<PathBuf>,
     /// Built when it is first needed.
     inodes: Option<InodeIndex>,
 }
@@ -32,7 +32,7 @@ struct State {
 /// Finds the outputs by inode.
 #[derive(Debug)]
 struct InodeIndex {
-    paths: BTreeMap<Inode, Vec<u8>>,
+    paths: SortedMap<Inode, Vec<u8>>,
     unindexed: Vec<Vec<u8>>,
 }
 
@@ -101,7 +101,7 @@ impl Committed {
             let inode_at = |path: &[u8]| sole_inode(&at(root, Path::new(OsStr::from_bytes(path))));
             let State { owners, inodes, .. } = &mut *lock(&self.0);
             let index = inodes.get_or_insert_with(|| InodeIndex {
-                paths: BTreeMap::new(),
+                paths: SortedMap::new(),
                 unindexed: owners.keys().cloned().collect(),
             });
             index.paths.extend(index.unindexed.drain(..).filter_map(|path| Some((inode_at(&path)?, path))));

@@ -1,6 +1,5 @@
 //! Hashes the contents of files, and reads pieces of them when hosts ask for these.
 
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::ops::Range;
@@ -9,6 +8,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 
 use sha2::{Digest, Sha256};
+use titan_collections::SortedMap;
 use titan_proto::files::{BlobId, Content, Entry, EntryKind};
 
 use super::listing::{Local, LocalKind, Stamp};
@@ -41,7 +41,7 @@ pub(crate) struct HashedFile {
 /// Hashes of files that were read. They count as long as the files don't change.
 #[derive(Debug, Default)]
 pub(crate) struct Contents {
-    known: Mutex<BTreeMap<Stamp, BlobId>>,
+    known: Mutex<SortedMap<Stamp, BlobId>>,
     /// True if all contents are hashed, whoever reads them.
     identifies: bool,
 }

@@ -2,7 +2,6 @@
 //! a folder stays a link, if it stays within what is sent. Others may write there meanwhile: files that titan's own
 //! tasks are about to leave are nobody's input, and if something that was found is gone again, all is looked at anew.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fs::{self, Metadata};
 use std::io;
@@ -14,6 +13,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use titan_agent::files::archive::inner_target;
+use titan_collections::{SortedMap, SortedSet};
 use titan_proto::files::{has_glob, parents, stays_inside, without_escapes};
 
 use super::{Input, shown};
@@ -130,7 +130,7 @@ pub fn list_shared(root: &Path, inputs: &[Input]) -> Result<Vec<Local>, String> 
 /// Does what [`list`] does in a place where others write all the time. Only what is there now and was there `span` ago
 /// is returned, since files that are about to be renamed aren't there for long.
 pub fn list_settled(root: &Path, inputs: &[Input], span: Duration) -> Result<Vec<Local>, String> {
-    let before: BTreeSet<Vec<u8>> = list(root, inputs)?.into_iter().map(|local| local.place).collect();
+    let before: SortedSet<Vec<u8>> = list(root, inputs)?.into_iter().map(|local| local.place).collect();
     thread::sleep(span);
     let mut now = list(root, inputs)?;
     now.retain(|local| before.contains(&local.place));
@@ -155,7 +155,7 @@ pub(crate) fn named_paths(root: &Path, inputs: &[Input]) -> Result<Vec<PathBuf>,
 }
 
 fn list_once(root: &Path, inputs: &[Input], links: OuterLinks) -> Result<Vec<Local>, Problem> {
-    let mut found = BTreeMap::new();
+    let mut found = SortedMap::new();
     for input in inputs {
         for text in paths(root, input)? {
             let place = place_of(input, &text);
@@ -263,7 +263,7 @@ fn add(
     text: &[u8],
     place: Vec<u8>,
     (was_found, links): (bool, OuterLinks),
-    found: &mut BTreeMap<Vec<u8>, Local>,
+    found: &mut SortedMap<Vec<u8>, Local>,
 ) -> Result<(), Problem> {
     let missing = |error: io::Error| missing(text, &error, was_found);
     let data = fs::symlink_metadata(path).map_err(missing)?;

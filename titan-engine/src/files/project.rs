@@ -1,6 +1,5 @@
 //! Lists the files of a project that `--sync` sends.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
@@ -9,6 +8,7 @@ use std::sync::Arc;
 
 use ignore::WalkBuilder;
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
+use titan_collections::SortedMap;
 use titan_config::paths::is_temporary;
 use titan_proto::files::{CACHE_MARKERS, is_cache_name};
 
@@ -67,7 +67,7 @@ fn is_utf16(path: &Path) -> bool {
     path.is_file() && fs::read(path).is_ok_and(|text| matches!(text[..], [0xff, 0xfe, ..] | [0xfe, 0xff, ..]))
 }
 
-type Listed = (BTreeMap<Vec<u8>, Local>, Vec<Vec<u8>>);
+type Listed = (SortedMap<Vec<u8>, Local>, Vec<Vec<u8>>);
 
 fn list_project(root: &Path, excludes: Gitignore, own: &[PathBuf]) -> Result<Listed, String> {
     let root = fs::canonicalize(root).map_err(|error| format!("cannot read {}: {error}", root.display()))?;
@@ -98,7 +98,7 @@ fn list_project(root: &Path, excludes: Gitignore, own: &[PathBuf]) -> Result<Lis
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         local => local.map_err(|error| format!("cannot read '{}': {error}", shown(&place_of(path)))),
     };
-    let (mut files, mut directories) = (BTreeMap::new(), vec![root.clone()]);
+    let (mut files, mut directories) = (SortedMap::new(), vec![root.clone()]);
     for entry in walk.build() {
         let entry = match entry {
             Ok(entry) if entry.depth() > 0 => entry,

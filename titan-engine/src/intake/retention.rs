@@ -1,9 +1,9 @@
 //! Tracks which chunks of a split pipe are still needed, so that the disk space of the others can be freed.
 
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::ops::Range;
 
+use titan_collections::SortedMap;
 use titan_config::values::records::MAX_DETECTED_BYTES;
 use titan_config::values::split::{Chunk, shown_range};
 
@@ -18,7 +18,7 @@ const MAX_SHOWN_RANGES: usize = 8;
 #[derive(Debug, Default)]
 pub(super) struct Retention {
     /// The end of each chunk that has not completed, by its start.
-    needed: BTreeMap<u64, u64>,
+    needed: SortedMap<u64, u64>,
     header_bytes: u64,
     /// The offset at which the next chunk starts.
     split_bytes: u64,

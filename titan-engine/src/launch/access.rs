@@ -3,13 +3,13 @@
 //! This state is global, because one command may reach a host in several phases, each with its own launchers. None of them may repeat a
 //! refused login, for which sshd (`PerSourcePenalties`) and fail2ban lock the user out, or ask for the same password again.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use titan_collections::SortedMap;
 use titan_config::cluster::SshOptions;
 
 use super::binaries::sha256;
@@ -24,7 +24,7 @@ const FIRST_PAUSE: Duration = Duration::from_secs(60);
 const PAUSE_FACTOR: u32 = 4;
 const MAX_PAUSE: Duration = Duration::from_secs(3_600);
 
-static DESTINATIONS: Mutex<BTreeMap<String, State>> = Mutex::new(BTreeMap::new());
+static DESTINATIONS: Mutex<SortedMap<String, State>> = Mutex::new(SortedMap::new());
 
 #[derive(Default)]
 struct State {

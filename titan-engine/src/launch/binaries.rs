@@ -8,13 +8,13 @@
 //! The files are next to this program or in the data directory. The whole program contains the agent, and is sent in its place unless
 //! an agent was built from the same sources. A host's `agent` key overrides both.
 
-use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use sha2::{Digest, Sha256};
+use titan_collections::SortedMap;
 use titan_platform::{directories, executable};
 use tokio::sync::OnceCell;
 
@@ -78,7 +78,7 @@ const MAX_LIBRARY_BYTES: u64 = 256 << 20;
 pub struct Binaries {
     agents: OnceCell<Vec<Binary>>,
     programs: OnceCell<Vec<Binary>>,
-    named: tokio::sync::Mutex<BTreeMap<PathBuf, Binary>>,
+    named: tokio::sync::Mutex<SortedMap<PathBuf, Binary>>,
 }
 
 impl Binaries {

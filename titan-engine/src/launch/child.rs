@@ -14,6 +14,7 @@ use tokio::process::{Child, Command};
 use super::control::{GENTLE, Noted};
 use super::{BoxFuture, ControlDirectory, LaunchError, LinkGuard, Shell};
 use crate::faults::lock;
+use crate::system::boxed;
 
 /// Bytes of stderr that are kept. These are the last ones, where reasons stand.
 const TAIL_BYTES: usize = 8 << 10;
@@ -41,7 +42,7 @@ impl StderrTail {
         let bytes = Arc::new(Mutex::new(Vec::new()));
         let (end, ended) = tokio::sync::watch::channel(false);
         let kept = Arc::clone(&bytes);
-        tokio::spawn(async move {
+        tokio::spawn(boxed(async move {
             let mut buffer = [0; 1 << 10];
             while let Ok(length @ 1..) = stream.read(&mut buffer).await {
                 let mut kept = lock(&kept);
@@ -50,7 +51,7 @@ impl StderrTail {
                 kept.drain(..surplus);
             }
             let _ = end.send(true);
-        });
+        }));
         Self { bytes, ended }
     }
 

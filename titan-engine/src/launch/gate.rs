@@ -1,11 +1,11 @@
 //! Limits how many logins to one sshd, or through one jump host, are under way at once. sshd drops logins beyond about
 //! ten (MaxStartups 10:30:100).
 
-use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use titan_collections::SortedMap;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::faults::lock;
@@ -20,7 +20,7 @@ pub fn jittered(span: Duration) -> Duration {
 /// One gate for each sshd or jump host.
 #[derive(Debug, Default)]
 pub struct Gates {
-    gates: Mutex<BTreeMap<String, Arc<Semaphore>>>,
+    gates: Mutex<SortedMap<String, Arc<Semaphore>>>,
 }
 
 /// A place at a gate. It is free again when this is dropped.

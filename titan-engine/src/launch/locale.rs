@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use titan_agent::serve::surroundings;
+use titan_collections::SortedMap;
 
 use titan_config::cluster::{Cluster, Reach};
 
@@ -42,7 +43,7 @@ impl Locale {
     /// Returns the variables for a host as an agent is told them, one a line. The host's own variables win.
     pub fn lines_for(&self, host: &BTreeMap<String, String>) -> String {
         let own = host.iter().filter(|(name, value)| is_locale(name) && !value.contains('\n'));
-        let all: BTreeMap<&String, &String> = self.0.iter().chain(own).collect();
+        let all: SortedMap<&String, &String> = self.0.iter().chain(own).collect();
         all.into_iter().map(|(name, value)| format!("{name}={value}\n")).collect()
     }
 }

@@ -13,6 +13,8 @@ use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::sync::{OnceCell, oneshot};
 use tokio::task::{JoinHandle, spawn_blocking};
 
+use crate::system::boxed;
+
 /// Size of the first piece, which is sent as it is, and of the parts in which the rest is compressed.
 const PIECE_BYTES: usize = 1 << 20;
 /// Time within which the first piece arrives on a fast link. The host needs some twenty milliseconds of it to find a
@@ -165,12 +167,12 @@ impl Upload {
     fn compress_soon(&self) -> oneshot::Sender<()> {
         let (parcel, fast_span) = (self.parcel.clone(), self.fast_span);
         let (is_wanted, gone) = oneshot::channel();
-        tokio::spawn(async move {
+        tokio::spawn(boxed(async move {
             parcel.cksum().await;
             if tokio::time::timeout(fast_span, gone).await.is_err() {
                 parcel.compressed().await;
             }
-        });
+        }));
         is_wanted
     }
 }

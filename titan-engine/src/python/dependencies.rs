@@ -1,10 +1,11 @@
 //! Finds a project's dependency files, and the Python version that they ask for.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
+
+use titan_collections::SortedMap;
 
 use pep440_rs::{Version, VersionSpecifiers};
 use sha2::{Digest, Sha256};
@@ -115,7 +116,7 @@ pub(super) fn read_project(directory: &Path) -> Result<Table, Error> {
 
 /// Hashes these paths and the local files that they refer to: included requirements, wheels, and the metadata of local packages.
 fn hash_files(root: &Path, mut pending: Vec<PathBuf>) -> Result<BlobId, Error> {
-    let mut hashes = BTreeMap::new();
+    let mut hashes = SortedMap::new();
     while let Some(path) = pending.pop().filter(|_| hashes.len() < MAX_FILES) {
         let Ok(real) = fs::canonicalize(root.join(&path)) else { continue };
         if real.is_dir() {

@@ -1,11 +1,11 @@
 //! Runs uv on this machine, to resolve and download the packages for a host's platform.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::Arc;
 use std::{fs, io};
 
+use titan_collections::SortedMap;
 use titan_config::Error;
 use titan_config::text::printable;
 use titan_proto::helper::Python;
@@ -30,8 +30,8 @@ type Platform = (String, String);
 pub(super) struct Uv<'a> {
     dependencies: &'a Dependencies,
     directory: PathBuf,
-    locks: Mutex<BTreeMap<Platform, Arc<Lock>>>,
-    downloads: Mutex<BTreeMap<Platform, PathBuf>>,
+    locks: Mutex<SortedMap<Platform, Arc<Lock>>>,
+    downloads: Mutex<SortedMap<Platform, PathBuf>>,
 }
 
 /// The resolved dependencies.

@@ -1,7 +1,7 @@
 //! The sink of a command's job. It commits the tasks' output files and reports each end, either immediately or in task
 //! order. Results that have to wait stay in the spool.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
@@ -10,6 +10,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use kernels::SinkReport;
+use titan_collections::{SortedMap, SortedSet};
 use titan_manager::journal::{Entry, JobName, Past, PlacedContent, PlacedFile};
 use titan_manager::{Lifecycle, TaskEnd};
 use titan_proto::id::{AttemptId, JobId, TaskId};
@@ -61,14 +62,14 @@ pub(crate) struct CommandSink {
     undelivered: PathBuf,
     committed: Committed,
     /// Files in place of tasks that have completed, but whose end the sink hasn't heard yet.
-    in_place: BTreeMap<u32, Vec<PathBuf>>,
+    in_place: SortedMap<u32, Vec<PathBuf>>,
     keeps_order: bool,
     /// Ended tasks that are reported after others. Their values and commands are asked for only then.
-    held: BTreeMap<u32, Held>,
+    held: SortedMap<u32, Held>,
     /// Index of the next task in order.
     next: u32,
     /// Tasks whose end an earlier titan process has reported.
-    told_before: BTreeSet<u32>,
+    told_before: SortedSet<u32>,
     journal: Journal,
     /// Reported tasks. Their results are removed when the report is recorded on the disk.
     removable: VecDeque<Removable>,
@@ -129,7 +130,7 @@ impl CommandSink {
             committed: outlet.committed.clone(),
             in_place: placed.map(|(task, files)| (task.index, paths(files))).collect(),
             keeps_order: outlet.keeps_order,
-            held: BTreeMap::new(),
+            held: SortedMap::new(),
             next: 0,
             told_before,
             journal: outlet.directory.journal().clone(),

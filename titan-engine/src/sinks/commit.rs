@@ -2,7 +2,6 @@
 //! are synced; existing files stay until then. After a crash, the next process repeats this from the stored result.
 //! Only results that passed `files::check` get here.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fs::{self, DirBuilder, File, FileTimes, Metadata, OpenOptions, Permissions};
 use std::io::{self, BufWriter, Read, Write};
@@ -11,6 +10,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsE
 use std::path::{Path, PathBuf};
 
 use sha2::{Digest, Sha256};
+use titan_collections::{SortedMap, SortedSet};
 use titan_manager::journal::entry::MAX_ENTRY_FILES;
 use titan_manager::journal::{Entry as Noted, PlacedContent, PlacedFile};
 use titan_proto::capture::Channel;
@@ -132,7 +132,7 @@ impl Committer {
         let unpacked = self.unpack(result, &files.outputs, &mut pending);
         let put_all = |()| {
             sync_files(&pending.iter().filter_map(Pending::written).cloned().collect::<Vec<_>>())?;
-            let mut written = BTreeMap::new();
+            let mut written = SortedMap::new();
             for file in &mut pending {
                 // This comes right before the rename, so that an edit made meanwhile is seen.
                 conflicts.extend(self.resolve((task, files.is_synced), file, &written));
@@ -158,7 +158,7 @@ impl Committer {
             self.made.iter().rev().for_each(|folder| drop(fs::remove_dir(folder)));
             return Err(error);
         }
-        let holds_others: BTreeSet<PathBuf> =
+        let holds_others: SortedSet<PathBuf> =
             pending.iter().filter_map(|file| file.target.parent().map(Path::to_owned)).collect();
         // A folder that holds something isn't listed, since what it holds is.
         let is_placed = |file: &Pending| file.temporary.is_some() || !holds_others.contains(&file.target);
@@ -172,7 +172,7 @@ impl Committer {
         &self,
         task: (TaskId, bool),
         file: &mut Pending,
-        written: &BTreeMap<Inode, (PathBuf, PlacedContent)>,
+        written: &SortedMap<Inode, (PathBuf, PlacedContent)>,
     ) -> Option<Conflict> {
         file.temporary.as_ref()?;
         let twin = sole_inode(&at(&self.root, &file.target)).and_then(|inode| written.get(&inode));

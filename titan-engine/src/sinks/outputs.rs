@@ -1,7 +1,6 @@
 //! Local output files: written under a temporary name beside their destination, synced, and renamed when the batch
 //! succeeds. An existing file stays until then.
 
-use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufWriter, Write};
 use std::os::unix::fs::{FileTypeExt, OpenOptionsExt};
@@ -13,6 +12,7 @@ use std::time::{Duration, Instant};
 use kernels::OutputKind;
 use rustix::fs::OFlags;
 use rustix::io::Errno;
+use titan_collections::SortedMap;
 
 use super::video;
 use super::video::Encoder;
@@ -51,7 +51,7 @@ impl Target {
 /// The outputs of a batch. Clones share the same outputs.
 #[derive(Clone)]
 pub struct Outputs {
-    targets: BTreeMap<String, Target>,
+    targets: SortedMap<String, Target>,
     /// Folder that their paths are relative to.
     folder: PathBuf,
     batch: String,
@@ -73,7 +73,7 @@ struct Written {
 impl Outputs {
     /// Takes the targets by the name of their option.
     pub fn new(
-        targets: BTreeMap<String, Target>,
+        targets: SortedMap<String, Target>,
         folder: PathBuf,
         batch: String,
         temporaries: Temporaries,

@@ -1,8 +1,8 @@
 //! The values of reported tasks that the user may still retry. The job's task table no longer has them.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use titan_collections::SortedMap;
 use titan_manager::journal::Past;
 use titan_proto::id::JobId;
 
@@ -10,7 +10,7 @@ use crate::tasks::JobTasks;
 
 pub(crate) struct Retryable {
     tasks: Arc<dyn JobTasks>,
-    values: BTreeMap<u32, Vec<Vec<u8>>>,
+    values: SortedMap<u32, Vec<Vec<u8>>>,
 }
 
 impl Retryable {

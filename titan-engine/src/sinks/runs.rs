@@ -1,11 +1,12 @@
 //! The sink of an array of kernel runs. Each run has an output of its own, which is written when all of the run's tasks have completed.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use kernels::{OutputKind, SinkReport};
+use titan_collections::{SortedMap, SortedSet};
 use titan_manager::journal::{Entry, PlacedContent, PlacedFile};
 use titan_manager::{Lifecycle, TaskEnd};
 use titan_proto::id::{JobId, TaskId};
@@ -33,16 +34,16 @@ pub(crate) struct RunsSink {
     temporaries: Temporaries,
     spool: Spool,
     committed: Committed,
-    runs_under_way: BTreeMap<u32, Run>,
+    runs_under_way: SortedMap<u32, Run>,
     /// Tasks that were committed, and whose end the sink hasn't heard yet.
-    told: BTreeSet<u32>,
+    told: SortedSet<u32>,
     journal: Journal,
     /// Written runs, each after the journal position that records it. When the journal is on the disk up to there, the results of the run's
     /// tasks are removed.
     removable: VecDeque<(u64, u32)>,
     reuse: Reuse,
     /// Runs whose output is already in its place.
-    in_place: BTreeSet<u32>,
+    in_place: SortedSet<u32>,
 }
 
 struct Run {
@@ -82,8 +83,8 @@ impl RunsSink {
             temporaries: outlet.directory.temporaries(),
             spool: outlet.directory.spool(),
             committed: outlet.committed.clone(),
-            runs_under_way: BTreeMap::new(),
-            told: BTreeSet::new(),
+            runs_under_way: SortedMap::new(),
+            told: SortedSet::new(),
             journal: outlet.directory.journal().clone(),
             removable: VecDeque::new(),
             reuse: outlet.reuse.clone(),
@@ -102,7 +103,7 @@ impl RunsSink {
             }
             OutputKind::Folder => Target::Folder(path),
         };
-        let targets = BTreeMap::from([(output.name.to_owned(), target)]);
+        let targets = SortedMap::from([(output.name.to_owned(), target)]);
         let outputs = Outputs::new(targets, PathBuf::new(), self.batch.clone(), self.temporaries.clone(), None);
         let sink = plan.sink(Box::new(outputs.clone()))?;
         Ok(Open { sink, outputs })

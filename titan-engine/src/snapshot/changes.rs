@@ -1,8 +1,8 @@
 //! Finds the inputs that have changed since a batch started.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+use titan_collections::{SortedMap, SortedSet};
 use titan_manager::journal::Past;
 
 use super::{File, Kind, Snapshot, Source, list_job};
@@ -16,10 +16,10 @@ use crate::python::Dependencies;
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct InputChanges {
     /// Files that were modified or deleted.
-    pub modified: BTreeSet<Vec<u8>>,
-    pub added: BTreeSet<Vec<u8>>,
+    pub modified: SortedSet<Vec<u8>>,
+    pub added: SortedSet<Vec<u8>>,
     /// Those of `modified` whose old content only hosts may still have.
-    pub unavailable: BTreeSet<Vec<u8>>,
+    pub unavailable: SortedSet<Vec<u8>>,
 }
 
 impl Snapshot {
@@ -29,7 +29,7 @@ impl Snapshot {
         for set in &self.sets {
             let current = list_job(batch, &batch.jobs[set.jobs[0].0 as usize], Some(directory))?.files;
             let current = current.into_iter().filter(|local| local.kind != LocalKind::Folder);
-            let mut current: BTreeMap<Vec<u8>, Local> = current.map(|local| (local.place.clone(), local)).collect();
+            let mut current: SortedMap<Vec<u8>, Local> = current.map(|local| (local.place.clone(), local)).collect();
             for file in set.files.iter().filter(|file| file.kind != Kind::Directory) {
                 if current.remove(&file.place).is_some_and(|local| is_unchanged(file, &local)) {
                     continue;
@@ -63,12 +63,12 @@ fn is_unchanged(file: &File, local: &Local) -> bool {
     }
 }
 
-fn outputs(past: &Past) -> BTreeSet<&[u8]> {
+fn outputs(past: &Past) -> SortedSet<&[u8]> {
     past.placed().flat_map(|(_, files)| files).map(|file| &file.path[..]).collect()
 }
 
 /// Returns the per-task inputs without placeholders that were modified after the batch started. They are not in the snapshot.
-pub fn modified_task_inputs(batch: &Batch, past: &Past) -> BTreeSet<Vec<u8>> {
+pub fn modified_task_inputs(batch: &Batch, past: &Past) -> SortedSet<Vec<u8>> {
     let fixed = |input: &InputSpec| match input {
         InputSpec::Path(path) if !path.has_holes() => Input::new(&path.path(&[], 1), path.has_glob()).ok(),
         _ => None,

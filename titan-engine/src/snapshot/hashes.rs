@@ -1,9 +1,9 @@
 //! Remembers the hashes of a project's files between batches, so that unchanged files are not read again.
 
-use std::collections::BTreeMap;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
+use titan_collections::SortedMap;
 use titan_proto::files::BlobId;
 
 use super::{read_checked, write_checked};
@@ -18,7 +18,7 @@ const COARSE_RESOLUTION_NS: i64 = 2_000_000_000;
 
 pub(super) struct HashCache {
     name: String,
-    known: BTreeMap<Stamp, BlobId>,
+    known: SortedMap<Stamp, BlobId>,
     opened_ns: i64,
 }
 
@@ -39,7 +39,7 @@ impl HashCache {
             let resolution = if stamp.changed_ns % 1_000_000 == 0 { COARSE_RESOLUTION_NS } else { FINE_RESOLUTION_NS };
             stamp.changed_ns < self.opened_ns - resolution
         };
-        let hashes: BTreeMap<Stamp, BlobId> = hashes.filter(is_settled).collect();
+        let hashes: SortedMap<Stamp, BlobId> = hashes.filter(is_settled).collect();
         if !hashes.is_empty() && hashes != self.known {
             let _ =
                 titan_agent::cache::subdirectory(DIRECTORY).and_then(|it| write_checked(&it.join(&self.name), &hashes));

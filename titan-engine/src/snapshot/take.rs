@@ -1,6 +1,5 @@
 //! Takes a snapshot: lists the shared inputs, copies some into the batch directory, and hashes the others.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, BufWriter, Write};
 use std::os::unix::ffi::OsStringExt;
@@ -8,6 +7,7 @@ use std::path::Path;
 
 use rayon::prelude::*;
 use sha2::{Digest, Sha256};
+use titan_collections::SortedMap;
 use titan_config::paths::named;
 use titan_proto::files::BlobId;
 use titan_proto::id::JobId;
@@ -75,7 +75,7 @@ pub fn take(batch: &Batch, directory: &Path, listed: &mut dyn FnMut(&Job, &Share
 }
 
 /// The offset, length and hash of each stored file.
-type Stored = BTreeMap<Stamp, (u64, u64, BlobId)>;
+type Stored = SortedMap<Stamp, (u64, u64, BlobId)>;
 
 /// Copies files into the data file. One that is still growing, such as a log, is stored as it was read.
 fn store<'f>(

@@ -1,11 +1,11 @@
 //! Incoming results of one session. A small result stays in memory until it is complete or has to be acknowledged.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, OpenOptions};
 use std::io::{self, Cursor, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 
+use titan_collections::{SortedMap, SortedSet};
 use titan_proto::id::AttemptId;
 use titan_proto::message::ResultSummary;
 
@@ -36,9 +36,9 @@ impl SpoolError {
 #[derive(Debug)]
 pub struct Writer {
     spool: Spool,
-    parts: BTreeMap<AttemptId, Part>,
+    parts: SortedMap<AttemptId, Part>,
     /// Attempts of which some bytes are only in memory.
-    unwritten: BTreeSet<AttemptId>,
+    unwritten: SortedSet<AttemptId>,
     max_result_bytes: u64,
     max_parts: usize,
 }
@@ -58,7 +58,7 @@ struct Part {
 
 impl Writer {
     pub(super) fn new(spool: Spool, max_result_bytes: u64, max_parts: usize) -> Self {
-        Self { spool, parts: BTreeMap::new(), unwritten: BTreeSet::new(), max_result_bytes, max_parts }
+        Self { spool, parts: SortedMap::new(), unwritten: SortedSet::new(), max_result_bytes, max_parts }
     }
 
     /// Takes the next bytes of an attempt's result. Those of a small one may be only in memory until [`Writer::settle`].
@@ -315,7 +315,7 @@ mod tests {
             writer.settle();
             assert!(!is_whole || writer.finish(attempt, summary(data)).unwrap());
         }
-        let mut left = BTreeMap::new();
+        let mut left = SortedMap::new();
         let take = |attempt, result| io::read_to_string(result).map(|text| drop(left.insert(attempt, text)));
         // A handover reads the spool from another process, while the session is open.
         self::spool(&folder).each_unrecorded(|attempt| attempt.number == 3, take).unwrap();

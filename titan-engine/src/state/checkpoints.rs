@@ -1,11 +1,11 @@
 //! The latest checkpoint of each unfinished task, as an archive in the batch directory. A newer one replaces it atomically.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
+use titan_collections::SortedMap;
 use titan_proto::id::{AttemptId, TaskId};
 
 use super::dir::SPOOL;
@@ -26,7 +26,7 @@ pub fn path(batch: &Path, task: TaskId) -> PathBuf {
 pub(crate) struct Checkpoints {
     batch: PathBuf,
     /// The newest attempt that has saved each task's checkpoint. An older one may still run on a host that was unreachable.
-    writers: Arc<Mutex<BTreeMap<TaskId, AttemptId>>>,
+    writers: Arc<Mutex<SortedMap<TaskId, AttemptId>>>,
 }
 
 /// A checkpoint that is arriving. It is deleted on drop.

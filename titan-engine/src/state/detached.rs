@@ -1,11 +1,11 @@
 //! The local record of a batch that runs on its hosts. Writing it commits a handover.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, Write};
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
+use titan_collections::SortedMap;
 use titan_config::cluster::{Host, SshOptions};
 
 use super::live::Live;
@@ -65,7 +65,7 @@ impl Detached {
         Self::leftover_files(batch).into_values().collect()
     }
 
-    fn leftover_files(batch: &Path) -> BTreeMap<String, Self> {
+    fn leftover_files(batch: &Path) -> SortedMap<String, Self> {
         let names =
             fs::read_dir(batch).into_iter().flatten().flatten().filter_map(|it| it.file_name().into_string().ok());
         let names = names.filter(|name| name.starts_with(LEFTOVER_PREFIX) && name.ends_with(".json"));

@@ -1,6 +1,5 @@
 //! Syncs files that must survive a power failure.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -8,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::thread;
 
 use rustix::io::{Errno, retry_on_intr};
+use titan_collections::{SortedMap, SortedSet};
 use titan_platform::fs::{FSYNC_FLUSHES_DISK, sync_file_system};
 
 use titan_config::paths::{folder_of, named};
@@ -20,13 +20,13 @@ const MAX_SINGLE: usize = 200;
 
 /// Syncs files, each once. A file that isn't there is skipped, since nobody needs it any more.
 pub fn sync_files<'p>(files: impl IntoIterator<Item = &'p PathBuf>) -> io::Result<()> {
-    let files: BTreeSet<&Path> = files.into_iter().map(PathBuf::as_path).collect();
+    let files: SortedSet<&Path> = files.into_iter().map(PathBuf::as_path).collect();
     sync_each(&files.into_iter().collect::<Vec<_>>())
 }
 
 /// Syncs the folders that files are in, so that the files' names stay.
 pub fn sync_folders_of<'p>(files: impl IntoIterator<Item = &'p PathBuf>) -> io::Result<()> {
-    let folders: BTreeSet<&Path> = files.into_iter().map(|path| folder_of(path)).collect();
+    let folders: SortedSet<&Path> = files.into_iter().map(|path| folder_of(path)).collect();
     sync_each(&folders.into_iter().collect::<Vec<_>>())
 }
 
@@ -44,7 +44,7 @@ fn sync_each(paths: &[&Path]) -> io::Result<()> {
     }
     // A flush is slow, but covers everything that was written to its device.
     let device = |path: &Path| File::open(path).and_then(|file| file.metadata()).ok().map(|metadata| metadata.dev());
-    let by_device: BTreeMap<Option<u64>, &Path> = paths.iter().map(|path| (device(path), *path)).collect();
+    let by_device: SortedMap<Option<u64>, &Path> = paths.iter().map(|path| (device(path), *path)).collect();
     by_device.into_values().try_for_each(sync)
 }
 

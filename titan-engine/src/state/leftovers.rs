@@ -1,9 +1,9 @@
 //! What the journal says about files that hosts keep because they were not downloaded.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use sha2::{Digest, Sha256};
+use titan_collections::{SortedMap, SortedSet};
 use titan_config::Error;
 use titan_manager::journal::{Aside, Entry, JobName};
 use titan_manager::{Lifecycle, Record};
@@ -30,7 +30,7 @@ pub struct Leftovers {
     /// Each report, with the name of its host.
     pub reports: Vec<(String, KeptFiles)>,
     /// The attempt that completed each task.
-    completed: BTreeMap<TaskId, Option<AttemptId>>,
+    completed: SortedMap<TaskId, Option<AttemptId>>,
 }
 
 /// Totals of the kept files.
@@ -39,7 +39,7 @@ pub struct LeftoverTotals {
     pub tasks: u64,
     pub files: u64,
     pub bytes: u64,
-    pub hosts: BTreeSet<String>,
+    pub hosts: SortedSet<String>,
     /// The path of one large file.
     pub example: String,
 }
@@ -72,7 +72,7 @@ impl Leftovers {
         let current = || reports.clone().filter(|(_, kept)| !self.is_superseded(kept.task, kept.attempt));
         let largest = current().min_by_key(|(_, kept)| (std::cmp::Reverse(kept.bytes), kept.task));
         LeftoverTotals {
-            tasks: current().map(|(_, kept)| kept.task).collect::<BTreeSet<_>>().len() as u64,
+            tasks: current().map(|(_, kept)| kept.task).collect::<SortedSet<_>>().len() as u64,
             files: current().fold(0, |sum, (_, kept)| kept.files.saturating_add(sum)),
             bytes: current().fold(0, |sum, (_, kept)| kept.bytes.saturating_add(sum)),
             hosts: current().map(|(host, _)| host.clone()).collect(),

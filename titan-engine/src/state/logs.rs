@@ -1,12 +1,12 @@
 //! Logs of services, in the batch's directory. Each replica has two files of bounded length; the older one is dropped when the newer one is
 //! full.
 
-use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
+use titan_collections::SortedMap;
 use titan_proto::id::TaskId;
 
 use super::live::LiveLog;
@@ -23,12 +23,12 @@ const MAX_ENDS: u64 = 1 << 20;
 #[derive(Debug)]
 pub(crate) struct Logs {
     folder: PathBuf,
-    open: BTreeMap<TaskId, (File, u64)>,
+    open: SortedMap<TaskId, (File, u64)>,
 }
 
 impl Logs {
     pub(crate) fn of(batch: &Path) -> Self {
-        Self { folder: batch.join(FOLDER), open: BTreeMap::new() }
+        Self { folder: batch.join(FOLDER), open: SortedMap::new() }
     }
 
     /// Adds to the log of a replica, of which `missing` bytes were left out before this text.

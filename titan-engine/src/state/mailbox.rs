@@ -3,7 +3,6 @@
 //! Unlike a socket, this also works between machines that share the directory, such as a cluster's login nodes. A client
 //! creates `ID.request`. The server creates `ID.response` and then removes the request. Both appear by a rename.
 
-use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::fs;
 use std::hash::{BuildHasher, RandomState};
@@ -12,11 +11,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use serde::Serialize;
+use titan_collections::SortedSet;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use super::{lock, make_folders, replace_file};
 use crate::request::{Refusal, Request, Requester, Response};
+use crate::system::boxed;
 
 const DIRECTORY: &str = "requests";
 const REQUEST: &str = "request";
@@ -63,14 +64,14 @@ pub(crate) async fn serve_during<T>(batch: &Path, driver: Requester, run: impl F
 
 /// Passes requests to the driver until the future is dropped.
 pub(crate) async fn serve(batch: &Path, driver: Requester) -> Infallible {
-    let (mut calls, mut in_progress) = (JoinSet::new(), BTreeSet::new());
+    let (mut calls, mut in_progress) = (JoinSet::new(), SortedSet::new());
     loop {
         tokio::select! {
             Some(Ok(path)) = calls.join_next() => drop(in_progress.remove(&path)),
             () = sleep(SERVER_POLL_INTERVAL) => {
                 for path in pending(batch) {
                     if in_progress.len() < MAX_IN_PROGRESS && in_progress.insert(path.clone()) {
-                        calls.spawn(answer(path, driver.clone()));
+                        calls.spawn(boxed(answer(path, driver.clone())));
                     }
                 }
             }
@@ -78,7 +79,7 @@ pub(crate) async fn serve(batch: &Path, driver: Requester) -> Infallible {
     }
 }
 
-fn pending(batch: &Path) -> BTreeSet<PathBuf> {
+fn pending(batch: &Path) -> SortedSet<PathBuf> {
     let paths = fs::read_dir(batch.join(DIRECTORY)).into_iter().flatten().flatten().map(|entry| entry.path());
     paths.filter(|path| path.extension().is_some_and(|extension| extension == REQUEST)).collect()
 }

@@ -1,13 +1,14 @@
 //! Pack files, which hold many small results each. Results are appended as they arrive, with their attempt, length and
 //! CRC. A pack is deleted when none of its results is needed or retained. Only the journal maps attempts to tasks.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use titan_collections::SortedMap;
 use titan_proto::id::{AttemptId, Epoch, TaskId};
 
 use super::make_folders;
@@ -27,7 +28,7 @@ const NAME: &str = "pack-";
 #[derive(Debug)]
 pub(super) struct Packs {
     folder: PathBuf,
-    packs: BTreeMap<u32, Pack>,
+    packs: SortedMap<u32, Pack>,
     /// The file that gets the next results.
     open: Option<Open>,
     /// Number of the next file.
@@ -72,7 +73,7 @@ impl Packs {
     pub(super) fn new(folder: PathBuf) -> Self {
         Self {
             folder,
-            packs: BTreeMap::new(),
+            packs: SortedMap::new(),
             open: None,
             next: 1,
             attempts: HashMap::new(),
@@ -278,7 +279,7 @@ pub(crate) fn find(folder: &Path, wanted: AttemptId) -> Option<Vec<u8>> {
 }
 
 /// Returns the files of a folder by their numbers.
-fn files(folder: &Path) -> BTreeMap<u32, PathBuf> {
+fn files(folder: &Path) -> SortedMap<u32, PathBuf> {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
     let number = |entry: &fs::DirEntry| entry.file_name().to_str()?.strip_prefix(NAME)?.parse().ok();
     entries.filter_map(|entry| Some((number(&entry)?, entry.path()))).collect()

@@ -5,7 +5,6 @@
 //! after its task. Only the first bytes of incoming results are held in memory.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Cursor, Read, Seek, SeekFrom};
 use std::os::unix::fs::FileExt;
@@ -13,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use titan_collections::SortedMap;
 use titan_proto::capture::{Channel, Splitter};
 use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::message::ResultSummary;
@@ -186,7 +186,7 @@ impl Spool {
         }
         let mut packs = self.packs();
         packs.load()?;
-        let small: BTreeMap<AttemptId, Vec<u8>> = packs.unnoted(has_ended)?.into_iter().collect();
+        let small: SortedMap<AttemptId, Vec<u8>> = packs.unnoted(has_ended)?.into_iter().collect();
         small.into_iter().try_for_each(|(attempt, result)| take(attempt, StoredResult::Small(Cursor::new(result))))
     }
 

@@ -1,7 +1,6 @@
 //! Temporary files outside the batch directory. Each is registered in the directory before it is created, and removed
 //! on exit or by the next process that opens the batch.
 
-use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -9,6 +8,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
+use titan_collections::SortedSet;
 use titan_proto::id::BatchId;
 
 use super::make_file;
@@ -24,7 +24,7 @@ pub struct Temporaries(Arc<Mutex<Noted>>);
 #[derive(Debug)]
 struct Noted {
     list: File,
-    paths: BTreeSet<PathBuf>,
+    paths: SortedSet<PathBuf>,
     /// True if the batch is over: nothing more is made.
     closed: bool,
 }
@@ -32,7 +32,7 @@ struct Noted {
 impl Temporaries {
     pub(super) fn begin(directory: &Path) -> io::Result<Self> {
         let list = make_file(&directory.join(TEMPORARIES))?;
-        Ok(Self(Arc::new(Mutex::new(Noted { list, paths: BTreeSet::new(), closed: false }))))
+        Ok(Self(Arc::new(Mutex::new(Noted { list, paths: SortedSet::new(), closed: false }))))
     }
 
     /// Notes a path, and makes what is to be there. The path's last name must hold the batch's id, or the next titan

@@ -1,15 +1,14 @@
 //! Bytes exchanged with each host, according to a batch's journal.
 
-use std::collections::BTreeMap;
-
+use titan_collections::SortedMap;
 use titan_manager::Record;
 use titan_manager::journal::{Aside, Entry, Traffic};
 
 #[derive(Debug, Default)]
 pub struct Traffics {
-    counted: BTreeMap<u32, Traffic>,
+    counted: SortedMap<u32, Traffic>,
     /// Bytes of the results of COMPLETED tasks.
-    results: BTreeMap<u32, u64>,
+    results: SortedMap<u32, u64>,
 }
 
 impl Traffics {

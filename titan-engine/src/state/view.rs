@@ -1,10 +1,10 @@
 //! A read-only view of a batch's status for other processes: from the live snapshot if the batch is running, otherwise
 //! from the journal.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
+use titan_collections::SortedMap;
 use titan_manager::journal::past::PastEnd;
 use titan_manager::journal::{self, Entry, JobName, Past, Traffic};
 use titan_manager::{Control, Lifecycle, Record, TaskEnd};
@@ -210,13 +210,13 @@ pub fn find_task(jobs: &[JobName], tasks_of: impl Fn(JobId) -> u32, word: &str) 
 pub struct History {
     past: Past,
     /// Number of tasks that each host has completed.
-    done: BTreeMap<u32, u64>,
+    done: SortedMap<u32, u64>,
     /// Number of times that something went wrong on each host that was no task's own fault.
-    faults: BTreeMap<u32, u64>,
+    faults: SortedMap<u32, u64>,
     traffics: Traffics,
     /// Number of tries of each task that failed by themselves.
-    failures: BTreeMap<TaskId, u64>,
-    failed: BTreeMap<TaskId, TaskEnd>,
+    failures: SortedMap<TaskId, u64>,
+    failed: SortedMap<TaskId, TaskEnd>,
     times: [Option<u64>; 2],
 }
 
@@ -266,7 +266,7 @@ impl History {
 
     fn live(&self) -> Live {
         let counts = self.past.counts();
-        let mut kinds: BTreeMap<&str, Vec<TaskId>> = BTreeMap::new();
+        let mut kinds: SortedMap<&str, Vec<TaskId>> = SortedMap::new();
         for end in self.failed.values() {
             kinds.entry(end.reason.as_deref().unwrap_or_default()).or_default().push(end.task);
         }

@@ -20,6 +20,11 @@ pub use network::Network;
 
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
+/// Erases the type of a future that is to be spawned. Tokio compiles a task's code four times for each type of future.
+pub fn boxed<T>(future: impl Future<Output = T> + Send + 'static) -> BoxFuture<'static, T> {
+    Box::pin(future)
+}
+
 /// The services that one process gets from its machine.
 pub trait System: Send + Sync + Debug {
     /// Returns an ID that changes when the machine reboots, or an empty string if there is none.

@@ -1,8 +1,8 @@
 //! The state of a running batch, as it is written for others who ask about it.
 
-use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use titan_collections::SortedMap;
 use titan_config::text::counted;
 use titan_config::units::human_duration;
 use titan_manager::{Controls, HostId, LeaseWait, Lifecycle, Manager, ReplicaView};
@@ -90,7 +90,7 @@ pub fn describe_idle_hosts(tally: &Tally, manager: &Manager) -> Vec<String> {
 /// Collects everything that is known at this moment.
 pub fn live(tally: &Tally, manager: &Manager, label: impl Fn(TaskId) -> String) -> Live {
     let counts = manager.counts();
-    let mut running: BTreeMap<HostId, Vec<LiveTask>> = BTreeMap::new();
+    let mut running: SortedMap<HostId, Vec<LiveTask>> = SortedMap::new();
     for (&(task, host), (attempt, since)) in tally.running.iter().take(MAX_RUNNING) {
         running.entry(host).or_default().push(LiveTask {
             job: task.job.0,

@@ -7,9 +7,10 @@ mod host;
 pub mod live;
 pub mod names;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
+use titan_collections::{SortedMap, SortedSet};
 use titan_manager::{Controls, HostId, Lifecycle, Report, TaskEnd};
 use titan_proto::id::{AttemptId, TaskId};
 
@@ -31,7 +32,7 @@ pub struct FailureKind {
     pub is_varied: bool,
     pub tasks: Vec<TaskId>,
     /// Hosts on which they were tried last.
-    pub hosts: BTreeSet<HostId>,
+    pub hosts: SortedSet<HostId>,
 }
 
 impl FailureKind {
@@ -63,7 +64,7 @@ pub struct Tally {
     /// True if the batch was asked to stop.
     pub is_stopping: bool,
     /// Attempts that run, and since when, by task, and then by host.
-    pub running: BTreeMap<(TaskId, HostId), (AttemptId, Instant)>,
+    pub running: SortedMap<(TaskId, HostId), (AttemptId, Instant)>,
 }
 
 impl Tally {
@@ -83,7 +84,7 @@ impl Tally {
             failures: Vec::new(),
             kinds: HashMap::new(),
             is_stopping: false,
-            running: BTreeMap::new(),
+            running: SortedMap::new(),
         }
     }
 
@@ -281,7 +282,7 @@ impl Tally {
         }
     }
 
-    fn remove_missed(&mut self, tasks: &BTreeSet<TaskId>) {
+    fn remove_missed(&mut self, tasks: &SortedSet<TaskId>) {
         for kind in &mut self.failures {
             let before = kind.tasks.len();
             kind.tasks.retain(|task| !tasks.contains(task));

@@ -1,8 +1,8 @@
 //! The input files that hosts need to run a detached batch.
 
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+use titan_collections::SortedSet;
 use titan_manager::journal::Past;
 use titan_proto::id::{JobId, TaskId};
 
@@ -13,9 +13,9 @@ use crate::tasks::command;
 /// The input files of a set of tasks.
 #[derive(Debug, Default)]
 pub struct Inputs {
-    pub files: BTreeSet<PathBuf>,
+    pub files: SortedSet<PathBuf>,
     /// Inputs that do not exist. Another job may still create them.
-    pub missing: BTreeSet<PathBuf>,
+    pub missing: SortedSet<PathBuf>,
 }
 
 /// Returns the files that the unfinished tasks of a batch need, besides its snapshot. All of their values must be in the log.
@@ -47,7 +47,7 @@ pub fn of_added(batch: &Batch, job: &Job, added: &[Vec<Vec<u8>>], first: u32) ->
 }
 
 /// Returns the files that the services of a batch are given.
-pub fn of_services(batch: &Batch) -> BTreeSet<PathBuf> {
+pub fn of_services(batch: &Batch) -> SortedSet<PathBuf> {
     let made = Committed::default();
     let mut needed = Needed::new(&batch.root, &made);
     batch.jobs.iter().filter(|job| job.service.is_some()).for_each(|job| needed.add_array(job));

@@ -1,9 +1,9 @@
 //! Parts of kernel runs that a program submits while the batch runs. They are not logged, since the submitter exits
 //! with titan.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
+use titan_collections::SortedMap;
 use titan_manager::JobSpec;
 use titan_proto::id::{JobId, TaskId};
 use titan_proto::message::{Part, Work};
@@ -32,7 +32,7 @@ pub struct Parts {
 #[derive(Debug, Default)]
 struct Table {
     /// Parameters and number of each part, by its task.
-    open: BTreeMap<u32, (Params, u32)>,
+    open: SortedMap<u32, (Params, u32)>,
     /// Number of parts that were ever asked for.
     added: u32,
 }

@@ -1,12 +1,12 @@
 //! A job as the manager and the agents see it.
 
-use std::collections::BTreeSet;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use kernels::{Plan, Request};
+use titan_collections::SortedSet;
 use titan_manager::{Condition, JobSpec, Rerun, Serves};
 use titan_proto::command::{self, CommandJob, ProjectId, SETUP_DIRECTORY, Secret, VENV_DIRECTORY};
 use titan_proto::files::OutputPattern;
@@ -244,7 +244,7 @@ fn needs(batch: &Batch, job: &Job) -> Vec<String> {
 
 /// Returns the services whose places stand in the words or variables of a job.
 fn named(batch: &Batch, job: &Job) -> Vec<JobId> {
-    let names: BTreeSet<&str> = job.run.services().chain(job.env.iter().flat_map(|it| it.value.services())).collect();
+    let names: SortedSet<&str> = job.run.services().chain(job.env.iter().flat_map(|it| it.value.services())).collect();
     let services = batch.jobs.iter().zip(0..).filter(|(job, _)| names.contains(job.name.as_str()));
     services.map(|(_, number)| JobId(number)).collect()
 }

@@ -1,9 +1,9 @@
 //! Values of tasks, held from when they are read until their task's end is reported. The table is bounded: a producer
 //! waits until there is room.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 
+use titan_collections::{SortedMap, SortedSet};
 use tokio::sync::Notify;
 
 use crate::faults::lock;
@@ -22,14 +22,14 @@ pub struct Table {
 
 #[derive(Debug, Default)]
 struct Inner {
-    values: BTreeMap<u32, Values>,
+    values: SortedMap<u32, Values>,
     /// Number of tasks whose end isn't reported yet.
     open: usize,
     /// Number of tasks that were ever added.
     added: u32,
     is_unbounded: bool,
     /// The tasks that count towards `max_waiting`.
-    waiting: BTreeSet<u32>,
+    waiting: SortedSet<u32>,
 }
 
 impl Table {

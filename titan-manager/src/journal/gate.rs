@@ -2,8 +2,9 @@
 //! undo. Starts of attempts and messages that only stop something pass immediately, since losing them in a crash is
 //! harmless. Where starts are held, the messages that stop them queue behind them.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 
+use titan_collections::SortedSet;
 use titan_proto::id::{AttemptId, JobId};
 use titan_proto::message::ToAgent;
 
@@ -18,7 +19,7 @@ pub struct Gate {
     /// True if starts wait too, because another manager may follow that has to know of each.
     holds_starts: bool,
     /// Attempts whose starts wait.
-    held: BTreeSet<AttemptId>,
+    held: SortedSet<AttemptId>,
 }
 
 impl Gate {

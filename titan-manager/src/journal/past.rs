@@ -3,8 +3,7 @@
 mod mark;
 mod values;
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use titan_collections::{SortedMap, SortedSet};
 use titan_proto::files::BlobId;
 use titan_proto::id::{AttemptId, Epoch, JobId, TaskId};
 use titan_proto::message::ResultSummary;
@@ -43,34 +42,34 @@ pub struct Past {
     /// Positions up to which results and entries of the replicated log have been downloaded.
     pub downloaded: (u64, u64),
     /// Services that run otherwise than the batch said at first.
-    pub changed: BTreeMap<JobId, Vec<u8>>,
+    pub changed: SortedMap<JobId, Vec<u8>>,
     /// True if the user has ever asked to cancel the batch.
     pub is_cancel_requested: bool,
     /// True if a host has reported that it keeps files.
     pub has_kept_files: bool,
     /// The latest digest of each service's input files.
-    pub service_files: BTreeMap<JobId, BlobId>,
+    pub service_files: SortedMap<JobId, BlobId>,
     /// The user's changes.
     pub controls: Controls,
     /// The hosts that the user has added, in order.
     pub added_hosts: Vec<AddedHost>,
     /// Tasks that the user has retried. The result of their failure may still be in the spool.
-    retried: BTreeSet<TaskId>,
+    retried: SortedSet<TaskId>,
     /// The latest rolling update of each service.
-    pub(crate) updates: BTreeMap<JobId, PastUpdate>,
+    pub(crate) updates: SortedMap<JobId, PastUpdate>,
     /// The newest attempt that was given to a host.
     last_given: Option<AttemptId>,
     plan: Option<BlobId>,
-    jobs: BTreeMap<JobId, PastJob>,
-    pub(crate) tasks: BTreeMap<TaskId, PastTask>,
+    jobs: SortedMap<JobId, PastJob>,
+    pub(crate) tasks: SortedMap<TaskId, PastTask>,
     /// Attempts that may still run somewhere.
-    pub(crate) given: BTreeMap<AttemptId, (TaskId, HostId)>,
+    pub(crate) given: SortedMap<AttemptId, (TaskId, HostId)>,
     /// Attempts that have failed, or whose end says nothing of their tasks. Their agents may tell of them again.
-    pub(crate) noted: BTreeSet<AttemptId>,
+    pub(crate) noted: SortedSet<AttemptId>,
     /// Values of tasks whose end isn't told yet.
-    values: BTreeMap<TaskId, Values>,
-    taken: BTreeMap<JobId, Taken>,
-    placed: BTreeMap<TaskId, Vec<PlacedFile>>,
+    values: SortedMap<TaskId, Values>,
+    taken: SortedMap<JobId, Taken>,
+    placed: SortedMap<TaskId, Vec<PlacedFile>>,
 }
 
 /// A rolling update of a service, which may or may not have finished.
@@ -79,7 +78,7 @@ pub(crate) struct PastUpdate {
     /// Attempts up to and including this one run an older version. Attempt ids only grow, also across managers.
     pub(crate) last_outdated: AttemptId,
     /// Why the new version last failed, by replica.
-    pub(crate) failures: BTreeMap<u32, String>,
+    pub(crate) failures: SortedMap<u32, String>,
 }
 
 /// End of a manager.
@@ -188,7 +187,7 @@ impl Past {
             Entry::Changed { job, service } => {
                 self.changed.insert(job, service);
                 if let Some(last_outdated) = self.last_given {
-                    self.updates.insert(job, PastUpdate { last_outdated, failures: BTreeMap::new() });
+                    self.updates.insert(job, PastUpdate { last_outdated, failures: SortedMap::new() });
                 }
             }
             Entry::HostAdded(host) => {
@@ -343,7 +342,7 @@ impl Past {
     }
 
     /// Returns the tasks of a job of which there is nothing more to tell.
-    pub fn told(&self, job: JobId) -> BTreeSet<u32> {
+    pub fn told(&self, job: JobId) -> SortedSet<u32> {
         let of_job = self.tasks.range(TaskId { job, index: 0 }..=TaskId { job, index: u32::MAX });
         of_job.filter(|(_, task)| task.is_told()).map(|(task, _)| task.index).collect()
     }

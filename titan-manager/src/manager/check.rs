@@ -1,7 +1,6 @@
 //! Checks every cross-reference of the state. Tests call this after each step.
 
-use std::collections::BTreeSet;
-
+use titan_collections::SortedSet;
 use titan_proto::id::{AttemptId, JobId, TaskId};
 
 use super::{Ended, Manager};
@@ -96,7 +95,7 @@ impl Manager {
         assert_eq!(self.hosts.expected(), expected, "hosts that are there, or may be");
         let recalling = self.attempts.values().filter(|attempt| attempt.phase == Phase::Recalling).count();
         assert_eq!(self.recalling as usize, recalling, "attempts that were asked back");
-        let mut seen: BTreeSet<AttemptId> = BTreeSet::new();
+        let mut seen: SortedSet<AttemptId> = SortedSet::new();
         for (id, worker) in self.workers.iter() {
             assert_eq!(self.hosts[&worker.host], HostState::Up(id), "{id:?}'s host");
             let is_recalled = |attempt: &&AttemptId| self.attempts[attempt].phase == Phase::Recalling;

@@ -3,8 +3,7 @@
 //! A running task fails if it loses its service. So before a replica moves, the tasks that use its service stop being scheduled, and the
 //! running ones finish. They are scheduled again once the service is back at full strength.
 
-use std::collections::BTreeSet;
-
+use titan_collections::SortedSet;
 use titan_proto::id::{AttemptId, JobId};
 
 use super::Manager;
@@ -15,9 +14,9 @@ use crate::worker::{Health, Worker};
 #[derive(Debug, Default)]
 pub(super) struct Drain {
     /// The hosts that a handover drains. Those that the user drains are in the manager's controls.
-    hosts: BTreeSet<HostId>,
+    hosts: SortedSet<HostId>,
     /// Services that are moving off these hosts, and the services that depend on them.
-    moving: BTreeSet<JobId>,
+    moving: SortedSet<JobId>,
 }
 
 impl Manager {
@@ -28,7 +27,7 @@ impl Manager {
     }
 
     /// Returns the name of a stateful service that has a replica on one of these hosts. Such a replica cannot move without losing data.
-    pub fn stateful_service_on(&self, hosts: &BTreeSet<HostId>) -> Option<&str> {
+    pub fn stateful_service_on(&self, hosts: &SortedSet<HostId>) -> Option<&str> {
         let live = self.attempts.values().filter(|held| held.phase.is_live());
         let running = live.filter(|held| hosts.contains(&self.workers[&held.worker].host)).map(|held| held.task);
         // A replica on a disconnected host may still be running.
@@ -37,7 +36,7 @@ impl Manager {
         tasks.find(|task| self.is_stateful(task.job)).map(|task| self.job(task.job).spec.name.as_str())
     }
 
-    pub(super) fn on_drain(&mut self, hosts: BTreeSet<HostId>) {
+    pub(super) fn on_drain(&mut self, hosts: SortedSet<HostId>) {
         self.drain.hosts = hosts;
         self.review_drain();
     }

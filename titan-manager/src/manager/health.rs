@@ -1,7 +1,6 @@
 //! Workers that join, fall silent, speak again and are lost; hosts that are started and given up.
 
-use std::collections::BTreeSet;
-
+use titan_collections::SortedSet;
 use titan_proto::id::TaskId;
 
 use super::Manager;
@@ -152,7 +151,7 @@ impl Manager {
         let lost = self.workers.remove(worker)?;
         let host = lost.host;
         self.recheck = true;
-        let (mut given_back, mut held) = (0, BTreeSet::new());
+        let (mut given_back, mut held) = (0, SortedSet::new());
         let cut_off = self.cut_off(&lost);
         for &attempt in &lost.attempts {
             let cut = cut_off.as_ref().filter(|(whole, _)| self.ran_for_most_of(*whole, &self.attempts[&attempt]));

@@ -1,8 +1,8 @@
 //! Tasks that may not run twice and whose agent was lost. No worker gets them until the old attempt is known to be dead.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
+use titan_collections::SortedSet;
 use titan_proto::id::{AttemptId, TaskId};
 use titan_proto::time::Timestamp;
 
@@ -48,7 +48,7 @@ pub(super) struct Hold {
     /// Host of that agent.
     pub(super) host: HostId,
     pub(super) until: Timestamp,
-    pub(super) tasks: BTreeSet<TaskId>,
+    pub(super) tasks: SortedSet<TaskId>,
     /// Time at which the wait is reported; None: it has been. A resumed batch reports it later, because most hosts are
     /// there a moment after its beginning.
     told_at: Option<Timestamp>,
@@ -57,7 +57,7 @@ pub(super) struct Hold {
 impl Manager {
     /// Returns the tasks that wait for the lease of a silent or lost agent, if there are any.
     pub fn lease_wait(&self) -> Option<LeaseWait> {
-        let (mut hosts, mut tasks, mut until) = (BTreeSet::new(), BTreeSet::new(), self.now);
+        let (mut hosts, mut tasks, mut until) = (SortedSet::new(), SortedSet::new(), self.now);
         for (holder, hold) in &self.held {
             if hold.told_at.is_none() && !matches!(holder, Holder::Reconnect(_)) {
                 hosts.insert(hold.host);
@@ -96,7 +96,7 @@ impl Manager {
 
     /// Keeps tasks back until the lost agent's lease is over, of which so much is left. This includes SCHEDULED tasks, which may have begun
     /// unheard.
-    pub(super) fn hold(&mut self, holder: Holder, host: HostId, tasks: BTreeSet<TaskId>, lease_left: Duration) {
+    pub(super) fn hold(&mut self, holder: Holder, host: HostId, tasks: SortedSet<TaskId>, lease_left: Duration) {
         if tasks.is_empty() {
             return;
         }
@@ -116,7 +116,7 @@ impl Manager {
             }
         };
         let hold = self.held.entry(holder);
-        let hold = hold.or_insert_with(|| Hold { host, until: self.now + span, tasks: BTreeSet::new(), told_at });
+        let hold = hold.or_insert_with(|| Hold { host, until: self.now + span, tasks: SortedSet::new(), told_at });
         hold.until = hold.until.max(self.now + span);
         hold.tasks.extend(tasks);
     }

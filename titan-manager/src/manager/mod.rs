@@ -26,8 +26,7 @@ mod stragglers;
 mod updates;
 mod view;
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use titan_collections::{SortedMap, SortedSet};
 use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::time::Timestamp;
 
@@ -70,29 +69,29 @@ pub struct Manager {
     smallest_task_bytes: Option<u64>,
     queue: Queue,
     /// Tasks that failed, each with the time before which it isn't tried again.
-    delayed: BTreeSet<(Timestamp, TaskId)>,
+    delayed: SortedSet<(Timestamp, TaskId)>,
     /// PENDING tasks that may still run on an agent that was lost.
-    held: BTreeMap<Holder, Hold>,
+    held: SortedMap<Holder, Hold>,
     /// Attempts of earlier managers that are being stopped, at tasks that may not run twice.
-    leftovers: BTreeSet<(TaskId, AttemptId)>,
+    leftovers: SortedSet<(TaskId, AttemptId)>,
     /// Tasks that wait only for their files to be put in their places.
-    commits: BTreeMap<TaskId, Kept>,
-    troubles: BTreeMap<TaskId, Trouble>,
+    commits: SortedMap<TaskId, Kept>,
+    troubles: SortedMap<TaskId, Trouble>,
     /// True if there was a manager before this one.
     is_resumed: bool,
     /// States that tasks reached under earlier managers, until their job has these tasks.
-    past: BTreeMap<TaskId, PastTask>,
+    past: SortedMap<TaskId, PastTask>,
     /// Attempts of earlier managers whose ends are noted, though they haven't counted for their tasks.
-    past_noted: BTreeSet<AttemptId>,
+    past_noted: SortedSet<AttemptId>,
     /// Tasks whose attempt under an earlier manager may still run, with its host.
-    past_given: BTreeMap<TaskId, HostId>,
+    past_given: SortedMap<TaskId, HostId>,
     /// Hosts on which earlier managers may have started any task, because their journal may lack starts.
-    past_places: BTreeSet<HostId>,
+    past_places: SortedSet<HostId>,
     /// Ends that others wait for, until those others have been looked at.
     just_ended: Vec<Turn>,
     /// True if a task may be waiting that no host can ever take.
     recheck: bool,
-    attempts: BTreeMap<AttemptId, Attempt>,
+    attempts: SortedMap<AttemptId, Attempt>,
     /// Number of attempts that were asked back and for which no answer has come.
     recalling: u32,
     /// Number of attempts that were started.
@@ -100,9 +99,9 @@ pub struct Manager {
     hosts: Hosts,
     workers: Roster,
     /// Number of jobs whose setup fails, for each host.
-    failed_setups: BTreeMap<HostId, usize>,
+    failed_setups: SortedMap<HostId, usize>,
     /// Faults of each host.
-    faults: BTreeMap<HostId, HostFaults>,
+    faults: SortedMap<HostId, HostFaults>,
     last_tick: Option<Timestamp>,
     last_start: Option<Timestamp>,
     /// Time until which the next start has to wait, because another task has just started.
@@ -112,19 +111,19 @@ pub struct Manager {
     drain: Drain,
     controls: Controls,
     /// PENDING tasks that had ended, and whose sink may still be using their previous result.
-    reopening: BTreeSet<TaskId>,
+    reopening: SortedSet<TaskId>,
     /// Tasks that ended while an attempt on a lost host may have been running, with the end of that host's lease.
-    unfenced: BTreeMap<TaskId, (HostId, Timestamp)>,
+    unfenced: SortedMap<TaskId, (HostId, Timestamp)>,
     /// Hosts that are lent when tasks wait.
-    lent: BTreeSet<HostId>,
+    lent: SortedSet<HostId>,
     /// Hosts that aren't there at the moment. They were there before, or are waited for from the beginning.
-    away: BTreeMap<HostId, Away>,
+    away: SortedMap<HostId, Away>,
     /// True if it was reported that no host is up.
     is_absence_told: bool,
     /// True if `min_workers` were HEALTHY at once; stays true.
     begun: bool,
     /// Number of jobs for each depth: the number of attempts that a worker may hold for each slot beyond its slots.
-    depths: BTreeMap<u32, usize>,
+    depths: SortedMap<u32, usize>,
     /// End of the manager that this one follows.
     followed: Option<End>,
     /// Reason why no more tasks start.

@@ -6,8 +6,7 @@
 //! in that order don't start there until it fits. There is one reservation at a time, and it stays where it is as long
 //! as that makes sense. So at most one worker runs dry, and only as long as its attempts take.
 
-use std::collections::BTreeSet;
-
+use titan_collections::SortedSet;
 use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::message::{Part, ToAgent};
 
@@ -73,7 +72,7 @@ impl Manager {
     /// task before it that found no room.
     fn find_placement(&self, prefill: u32) -> (Option<(TaskId, WorkerId)>, Option<Reservation>) {
         let mut reservation: Option<Reservation> = None;
-        let mut without_room: BTreeSet<JobId> = BTreeSet::new();
+        let mut without_room: SortedSet<JobId> = SortedSet::new();
         for task in self.queue.heads() {
             if without_room.contains(&task.job) || self.is_service(task.job) || !self.is_served(task.job) {
                 continue;

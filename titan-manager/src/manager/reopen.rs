@@ -2,8 +2,7 @@
 //!
 //! A task has one place in the spool. So a reopened task starts only after its sink has let go of the previous result.
 
-use std::collections::BTreeSet;
-
+use titan_collections::SortedSet;
 use titan_proto::id::{JobId, TaskId};
 
 use super::Manager;
@@ -29,7 +28,7 @@ impl Manager {
         if self.is_stopping() || self.service_jobs().next().is_some() {
             return;
         }
-        let mut reopened = BTreeSet::new();
+        let mut reopened = SortedSet::new();
         for &task in tasks {
             if self.task(task).state == TaskState::Failed {
                 self.reopen(task);
@@ -56,7 +55,7 @@ impl Manager {
     }
 
     /// Reevaluates the dependencies of a job's tasks after tasks of earlier jobs were reopened.
-    fn reopen_dependents(&mut self, job: JobId, reopened: &mut BTreeSet<TaskId>) {
+    fn reopen_dependents(&mut self, job: JobId, reopened: &mut SortedSet<TaskId>) {
         if self.job(job).gate != Gate::Open {
             self.jobs[job.0 as usize].passed = 0;
             self.jobs[job.0 as usize].gate = self.find_gate(job);
@@ -91,7 +90,7 @@ impl Manager {
         self.reopening.insert(task);
         self.effects.push(Effect::Reopen { task });
         if let Some((host, lease_end)) = self.unfenced.remove(&task) {
-            self.hold(Holder::Past(host), host, BTreeSet::from([task]), lease_end.since(self.now));
+            self.hold(Holder::Past(host), host, SortedSet::from([task]), lease_end.since(self.now));
         }
         if !self.may_run_twice(task) {
             let stopping = self.attempts.iter().filter(|(_, held)| held.task == task);

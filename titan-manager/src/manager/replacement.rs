@@ -3,9 +3,9 @@
 //! The replacement is a second attempt at the same task. The original keeps its place if its host responds before the replacement is
 //! ready, so a short network outage restarts nothing. Either way, the surplus copy is stopped.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
+use titan_collections::SortedSet;
 use titan_proto::id::{AttemptId, TaskId};
 use titan_proto::message::ToAgent;
 
@@ -26,7 +26,7 @@ impl Manager {
     pub(super) fn await_reconnect(&mut self, task: TaskId, host: HostId) {
         let may_reconnect = !matches!(self.hosts.get(&host), Some(HostState::Up(_) | HostState::Down));
         if may_reconnect && self.is_service(task.job) && !self.task(task).state.is_over() && !self.is_stopping() {
-            self.hold(Holder::Reconnect(host), host, BTreeSet::from([task]), Duration::ZERO);
+            self.hold(Holder::Reconnect(host), host, SortedSet::from([task]), Duration::ZERO);
         }
     }
 

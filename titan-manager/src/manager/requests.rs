@@ -1,7 +1,6 @@
 //! Tasks that ask for something that no host has or will have. They FAIL, and their reason says what is missing and where.
 
-use std::collections::BTreeMap;
-
+use titan_collections::SortedMap;
 use titan_proto::command::WHOLE_GPU;
 use titan_proto::id::TaskId;
 use titan_proto::message::MAX_REASON_CHARS;
@@ -61,7 +60,7 @@ impl Manager {
     }
 
     /// Returns the hosts that are excluded for a task, each with the reason that it gave.
-    fn exclusions(&self, task: TaskId) -> BTreeMap<HostId, &str> {
+    fn exclusions(&self, task: TaskId) -> SortedMap<HostId, &str> {
         let own = self.troubles.get(&task).into_iter().flat_map(|trouble| &trouble.lacks);
         own.chain(&self.job(task.job).unusable).map(|(host, reason)| (*host, reason.as_str())).collect()
     }

@@ -1,8 +1,8 @@
 //! Tasks with a past. A manager that resumes a batch takes over what earlier ones have noted of a task, when its job has the task again.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
+use titan_collections::{SortedMap, SortedSet};
 use titan_proto::id::{JobId, TaskId};
 use titan_proto::message::{Held, HeldState, ToAgent};
 
@@ -52,12 +52,12 @@ impl Manager {
             return false;
         }
         let of_range = TaskId { job, index: tasks.start }..TaskId { job, index: tasks.end };
-        for (task, past) in self.past.extract_if(of_range.clone(), |_, _| true).collect::<Vec<_>>() {
+        for (task, past) in self.past.extract(of_range.clone(), |_, _| true) {
             self.recall_task(task, past);
         }
         self.cancel_again(job, tasks.clone());
-        let mut held: BTreeMap<HostId, BTreeSet<TaskId>> = BTreeMap::new();
-        for (task, host) in self.past_given.extract_if(of_range, |_, _| true).collect::<Vec<_>>() {
+        let mut held: SortedMap<HostId, SortedSet<TaskId>> = SortedMap::new();
+        for (task, host) in self.past_given.extract(of_range, |_, _| true) {
             if self.must_hold(task) {
                 held.entry(host).or_default().insert(task);
             } else {

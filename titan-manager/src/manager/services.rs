@@ -1,9 +1,9 @@
 //! Services: jobs whose tasks, their replicas, run for as long as something needs them. A replica takes no slot. When it ends it is started
 //! again. Jobs that need a service begin when enough replicas are ready, and are told where these are.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use titan_collections::{SortedMap, SortedSet};
 use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::message::ToAgent;
 use titan_proto::service::Endpoint;
@@ -28,9 +28,9 @@ pub(super) const EMPTIED: &str =
 /// All services of a batch, and what else there is.
 #[derive(Debug, Default)]
 pub(super) struct Services {
-    pub(super) all: BTreeMap<JobId, Service>,
+    pub(super) all: SortedMap<JobId, Service>,
     /// Updates from earlier managers, until their services are submitted.
-    past_updates: BTreeMap<JobId, Update>,
+    past_updates: SortedMap<JobId, Update>,
     /// Number of other jobs, and of those that aren't over.
     jobs: usize,
     open_jobs: usize,
@@ -38,7 +38,10 @@ pub(super) struct Services {
 
 impl Services {
     /// Restores the updates of earlier managers. `given` holds the attempts that may still run.
-    pub(super) fn resumed(updates: BTreeMap<JobId, PastUpdate>, given: &BTreeMap<AttemptId, (TaskId, HostId)>) -> Self {
+    pub(super) fn resumed(
+        updates: SortedMap<JobId, PastUpdate>,
+        given: &SortedMap<AttemptId, (TaskId, HostId)>,
+    ) -> Self {
         let past_updates = updates.into_iter().map(|(job, past)| (job, Update::resumed(job, past, given))).collect();
         Self { past_updates, ..Self::default() }
     }
@@ -48,7 +51,7 @@ impl Services {
 #[derive(Debug, Default)]
 pub(super) struct Service {
     /// Replicas that are ready.
-    pub(super) ready: BTreeMap<u32, Ready>,
+    pub(super) ready: SortedMap<u32, Ready>,
     /// Number of jobs that name it, and of those that aren't over.
     named_by: usize,
     needed_by: usize,
@@ -59,12 +62,12 @@ pub(super) struct Service {
     /// Reason why a replica can't be kept up.
     pub(super) failure: Option<String>,
     /// Attempts that were told to stop so that another attempt can take their place.
-    pub(super) leaving: BTreeSet<AttemptId>,
+    pub(super) leaving: SortedSet<AttemptId>,
     pub(super) update: Update,
     /// Place where each replica was ready last.
-    last: BTreeMap<u32, Endpoint>,
+    last: SortedMap<u32, Endpoint>,
     /// Reason of each replica's last failure.
-    failures: BTreeMap<u32, String>,
+    failures: SortedMap<u32, String>,
 }
 
 #[derive(Debug)]
@@ -233,7 +236,7 @@ impl Manager {
     /// Tells where services are that have replicas on a worker which has fallen silent, or speaks again.
     pub(super) fn tell_serving_of(&mut self, worker: WorkerId) {
         let held = self.workers[&worker].attempts.iter().map(|attempt| self.attempts[attempt].task.job);
-        let services: BTreeSet<JobId> = held.filter(|job| self.is_service(*job)).collect();
+        let services: SortedSet<JobId> = held.filter(|job| self.is_service(*job)).collect();
         services.into_iter().for_each(|service| self.tell_serving(service));
     }
 

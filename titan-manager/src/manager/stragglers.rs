@@ -1,9 +1,9 @@
 //! The tail of a batch: when nothing waits and slots are idle, the slowest tasks that may run twice get a second attempt. The
 //! first completion counts, and ends the other.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
+use titan_collections::SortedMap;
 use titan_proto::id::{AttemptId, JobId, TaskId};
 
 use super::Manager;
@@ -36,7 +36,7 @@ impl Manager {
     /// Returns tasks that run much longer than others of their job, each with the time that it has run. Only tasks with
     /// a single attempt on a HEALTHY worker count.
     fn stragglers(&self) -> Vec<(TaskId, Duration)> {
-        let mut limits: BTreeMap<JobId, Option<Duration>> = BTreeMap::new();
+        let mut limits: SortedMap<JobId, Option<Duration>> = SortedMap::new();
         let mut limit = |job: JobId| *limits.entry(job).or_insert_with(|| self.job(job).pace.straggles_after());
         let straggler = |(_, attempt): (&AttemptId, &crate::worker::Attempt)| {
             let task = attempt.task;

@@ -6,8 +6,7 @@
 //! FAILED is final: it is delivered, counted and journaled. So during an update, a replica that has used up its restarts is *suspended*
 //! instead. It stays PENDING until the next change restarts it, and fails only when no other replicas keep the service alive.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use titan_collections::{SortedMap, SortedSet};
 use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::message::ToAgent;
 
@@ -26,20 +25,20 @@ pub(super) struct Update {
     /// Attempts up to and including this one were given an address that is no longer valid.
     last_before_move: Option<AttemptId>,
     /// Replicas that may run an older version on an agent that is not connected.
-    unreached: BTreeSet<TaskId>,
+    unreached: SortedSet<TaskId>,
     /// True from a change until all replicas are ready with the new version.
     is_unfinished: bool,
     /// Why the new version last failed, by replica. Any entry stops the update.
-    failures: BTreeMap<u32, String>,
+    failures: SortedMap<u32, String>,
     /// Suspended replicas, each with the reason that it fails with if no change comes.
-    suspended: BTreeMap<u32, String>,
+    suspended: SortedMap<u32, String>,
 }
 
 impl Update {
     /// Restores the update of an earlier manager. `given` holds the attempts that may still run.
-    pub(super) fn resumed(job: JobId, past: PastUpdate, given: &BTreeMap<AttemptId, (TaskId, HostId)>) -> Self {
+    pub(super) fn resumed(job: JobId, past: PastUpdate, given: &SortedMap<AttemptId, (TaskId, HostId)>) -> Self {
         let outdated = given.range(..=past.last_outdated).map(|(_, (task, _))| *task);
-        let unreached: BTreeSet<TaskId> = outdated.filter(|task| task.job == job).collect();
+        let unreached: SortedSet<TaskId> = outdated.filter(|task| task.job == job).collect();
         Self {
             last_before_change: Some(past.last_outdated),
             is_unfinished: !unreached.is_empty(),
@@ -83,7 +82,9 @@ impl Manager {
         // Failures of the previous version say nothing about this one.
         self.jobs[job.0 as usize].lacks.clear();
         for host in std::mem::take(&mut self.jobs[job.0 as usize].unusable).into_keys() {
-            self.failed_setups.entry(host).and_modify(|jobs| *jobs -= 1);
+            if let Some(jobs) = self.failed_setups.get_mut(&host) {
+                *jobs -= 1;
+            }
         }
         for task in self.replicas_of(job) {
             if self.task(task).state.is_final() {
@@ -105,7 +106,7 @@ impl Manager {
     /// Outdates the replicas that were given the address of a service that has moved: all, or only those of earlier managers.
     pub(super) fn outdate_those_who_name(&mut self, moved: JobId, only_earlier: bool) {
         let last = AttemptId { epoch: self.config.epoch, number: if only_earlier { 0 } else { self.started } };
-        for (job, service) in &mut self.services.all {
+        for (job, service) in self.services.all.iter_mut() {
             if self.jobs[job.0 as usize].spec.service.as_ref().is_some_and(|serves| serves.names.contains(&moved)) {
                 service.update.last_before_move = service.update.last_before_move.max(Some(last));
             }

@@ -1,7 +1,6 @@
 //! Questions that the manager answers, for progress and for tests.
 
-use std::collections::BTreeSet;
-
+use titan_collections::SortedSet;
 use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::service::Endpoint;
 use titan_proto::time::Timestamp;
@@ -230,7 +229,7 @@ impl Manager {
         let is_delayed = |view: &ReplicaView| self.is_delayed(view.task);
         let replicas: Vec<JobId> =
             self.replicas().iter().filter(|view| is_delayed(view)).map(|view| view.task.job).collect();
-        for service in replicas.iter().collect::<BTreeSet<_>>().into_iter().take(MOST_NAMED) {
+        for service in replicas.iter().collect::<SortedSet<_>>().into_iter().take(MOST_NAMED) {
             let name = &self.job(*service).spec.name;
             waits.push(format!("{name} failed and is waiting to be restarted (see the service's 'restart' setting)"));
         }

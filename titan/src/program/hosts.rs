@@ -1,9 +1,9 @@
 //! The hosts of a running batch, as a program may want to show them.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use titan_collections::SortedMap;
 use titan_manager::{Health, HostId, Manager, Report};
 
 use titan_engine::driver::Observer;
@@ -31,7 +31,7 @@ pub struct HostState {
 
 /// Keeps the states of all hosts. Clones share them.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Hosts(Arc<Mutex<BTreeMap<HostId, HostState>>>);
+pub(super) struct Hosts(Arc<Mutex<SortedMap<HostId, HostState>>>);
 
 impl Hosts {
     /// Gives the hosts their names.

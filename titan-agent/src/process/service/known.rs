@@ -1,12 +1,12 @@
 //! Places of the services that tasks on this host need. Tasks find them in variables, and in files that are kept true.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::thread;
 
+use titan_collections::SortedMap;
 use titan_proto::message::Outcome;
 use titan_proto::service::Endpoint;
 
@@ -19,7 +19,7 @@ use crate::panics::lock;
 pub(crate) struct Known {
     scratch: Arc<ScratchRoot>,
     /// The ready replicas of each.
-    places: Mutex<BTreeMap<String, Vec<Endpoint>>>,
+    places: Mutex<SortedMap<String, Vec<Endpoint>>>,
     /// Held while a file is written, so that the last state comes last.
     writes: Mutex<()>,
 }

@@ -8,11 +8,11 @@
 pub(super) mod checks;
 pub(crate) mod known;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 use std::sync::Mutex;
 
+use titan_collections::{SortedMap, SortedSet};
 use titan_proto::command::Blank;
 use titan_proto::id::TaskId;
 use titan_proto::message::Outcome;
@@ -37,9 +37,9 @@ pub(super) struct Replica {
 }
 
 /// Ports that replicas of this agent have, or had a moment ago.
-static TAKEN: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
+static TAKEN: Mutex<SortedSet<u16>> = Mutex::new(SortedSet::new());
 /// Ports at which replicas were ready. They get them again, so that those who know them needn't look again.
-static KNOWN: Mutex<BTreeMap<TaskId, Vec<(String, u16)>>> = Mutex::new(BTreeMap::new());
+static KNOWN: Mutex<SortedMap<TaskId, Vec<(String, u16)>>> = Mutex::new(SortedMap::new());
 
 impl Replica {
     /// Chooses the place where a replica is to listen.

@@ -1,7 +1,6 @@
 //! What services write, on its way to their logs. It must never keep anything else waiting, so what is too much is left out and counted.
 
-use std::collections::BTreeMap;
-
+use titan_collections::SortedMap;
 use titan_proto::id::TaskId;
 use titan_proto::message::ToManager;
 use titan_proto::time::Timestamp;
@@ -17,12 +16,12 @@ pub(super) struct Said {
     left: u64,
     counted_at: Timestamp,
     /// Number of bytes of each replica that were left out since the last message.
-    missing: BTreeMap<TaskId, u64>,
+    missing: SortedMap<TaskId, u64>,
 }
 
 impl Default for Said {
     fn default() -> Self {
-        Self { left: MOST_BYTES, counted_at: Timestamp::default(), missing: BTreeMap::new() }
+        Self { left: MOST_BYTES, counted_at: Timestamp::default(), missing: SortedMap::new() }
     }
 }
 

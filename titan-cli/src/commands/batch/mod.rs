@@ -10,11 +10,11 @@ pub(super) mod changed;
 mod dry_run;
 pub(super) mod earlier;
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use titan_collections::SortedSet;
 use titan_config::text::{counted, printable};
 use titan_config::toml_file::Problems;
 use titan_engine::batch::{Batch, InputSpec, Job, Kind, Printing, Run, Values};
@@ -218,7 +218,7 @@ fn only(mut file: BatchFile, name: Option<&str>) -> Result<BatchFile, Failure> {
 
 /// Returns the positions of the services that a job needs, directly or through others, in order.
 fn needed_services(entries: &[Entry], job: usize) -> Vec<usize> {
-    let (mut found, mut next) = (BTreeSet::new(), vec![job]);
+    let (mut found, mut next) = (SortedSet::new(), vec![job]);
     while let Some(at) = next.pop() {
         let after = entries[at].job.after.iter().map(|after| after.job.0 as usize);
         next.extend(after.filter(|other| entries[*other].job.service.is_some() && found.insert(*other)));

@@ -1,7 +1,6 @@
 //! The output of a task's attempts that did not complete.
 
-use std::collections::BTreeMap;
-
+use titan_collections::SortedMap;
 use titan_config::text::printable;
 use titan_engine::state::live::Live;
 use titan_engine::state::{kept, view};
@@ -17,7 +16,7 @@ use crate::exit::Failure;
 /// Prints the output of the last attempts that were retried, interrupted or lost. Returns false if there is none.
 pub(super) fn print(source: &Source, task: TaskId, max_attempts: usize, json: bool) -> Result<bool, Failure> {
     let (batch, mut names, mut ended) = (source.seen(), Names::default(), None);
-    let mut hosts: BTreeMap<AttemptId, HostId> = BTreeMap::new();
+    let mut hosts: SortedMap<AttemptId, HostId> = SortedMap::new();
     view::read(&batch.path, |entry| {
         names.take(&entry);
         match entry {

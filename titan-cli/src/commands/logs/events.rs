@@ -1,10 +1,11 @@
 //! Lists the events in the journal of a batch.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::HashSet;
 use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use titan_collections::SortedMap;
 use titan_config::text::printable;
 use titan_config::units::human_duration;
 use titan_engine::state::view::{self, label};
@@ -63,7 +64,7 @@ pub(super) struct Names {
     hosts: Vec<String>,
     lives: u32,
     /// Tasks that hosts have, with the attempts and the hosts.
-    given: BTreeMap<AttemptId, (TaskId, u32)>,
+    given: SortedMap<AttemptId, (TaskId, u32)>,
 }
 
 #[derive(Default)]

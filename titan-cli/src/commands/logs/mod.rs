@@ -5,7 +5,6 @@ mod events;
 mod managers;
 mod services;
 
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::path::Path;
@@ -13,6 +12,7 @@ use std::time::Duration;
 
 use clap::Args;
 use serde_json::json;
+use titan_collections::SortedMap;
 use titan_manager::Record;
 use titan_manager::journal::{Entry, Past};
 use titan_proto::capture::{Channel, Splitter};
@@ -141,7 +141,7 @@ async fn written(args: &LogsArgs, mut source: Source, word: &str) -> Result<u8, 
         return tell_logs(args, source, logs, signals).await;
     }
     let mut has_printed = args.all_attempts && attempts::print(&source, task, usize::MAX, args.json)?;
-    let mut sources: BTreeMap<String, Tail> = BTreeMap::new();
+    let mut sources: SortedMap<String, Tail> = SortedMap::new();
     loop {
         let (is_running, batch) = (source.is_running(), source.seen());
         let counted = counted_attempt(&batch, task)?;

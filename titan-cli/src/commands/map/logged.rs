@@ -1,8 +1,7 @@
 //! `--resume` and `--resume-failed`: skip tasks that the job log has already. As in GNU parallel, a task is known by its number alone, so
 //! that a log can be continued while a list grows. A warning tells if the log has another command under that number.
 
-use std::collections::BTreeMap;
-
+use titan_collections::SortedMap;
 use titan_manager::journal::{Entry, Past};
 use titan_manager::{Lifecycle, Record, TaskEnd};
 use titan_proto::id::{JobId, TaskId};
@@ -23,7 +22,7 @@ const JOB: JobId = JobId(0);
 const MAX_SHOWN_CHARS: usize = 80;
 
 /// Tasks that aren't run again: their index, and the command that the log has for them.
-pub(super) type Done = BTreeMap<u32, Vec<u8>>;
+pub(super) type Done = SortedMap<u32, Vec<u8>>;
 
 /// Reads the job log if `--resume` or `--resume-failed` is given.
 pub(super) fn done(options: &PrintingOptions) -> Result<Done, Failure> {

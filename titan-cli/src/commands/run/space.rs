@@ -1,10 +1,10 @@
 //! Checks before anything starts whether there is enough disk space for what a batch will write.
 
-use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use kernels::Plan;
+use titan_collections::SortedMap;
 
 use crate::exit::{self, Failure};
 use titan_config::paths::folder_of;
@@ -14,7 +14,7 @@ use titan_engine::batch::job::{KernelRun, Target};
 /// Compares the space that the spool and the outputs will take with the free space, for each file system.
 pub(super) fn check(plan: &dyn Plan, batch: &Path, run: &KernelRun, folder: &Path) -> Result<(), Failure> {
     let spool: u64 = (0..plan.tasks()).map(|task| plan.result_bytes(task)).fold(0, u64::saturating_add);
-    let mut needs: BTreeMap<u64, (PathBuf, u64)> = BTreeMap::new();
+    let mut needs: SortedMap<u64, (PathBuf, u64)> = SortedMap::new();
     add(&mut needs, batch, spool);
     for (name, bytes) in plan.output_bytes() {
         match run.outputs.get(name).map(|target| (target, target.path().map(|path| folder.join(path)))) {
@@ -47,7 +47,7 @@ pub(super) fn check(plan: &dyn Plan, batch: &Path, run: &KernelRun, folder: &Pat
     Ok(())
 }
 
-fn add(needs: &mut BTreeMap<u64, (PathBuf, u64)>, folder: &Path, bytes: u64) {
+fn add(needs: &mut SortedMap<u64, (PathBuf, u64)>, folder: &Path, bytes: u64) {
     let Ok(data) = std::fs::metadata(folder) else { return };
     let need = needs.entry(data.dev()).or_insert_with(|| (folder.to_owned(), 0));
     need.1 = need.1.saturating_add(bytes);

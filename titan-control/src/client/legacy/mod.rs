@@ -6,10 +6,10 @@
 mod local;
 mod protocol;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use titan_collections::SortedMap;
 use titan_config::Error;
 use titan_config::cluster::Host;
 use titan_engine::driver::handshake::rendezvous_name;
@@ -100,7 +100,7 @@ impl LegacyGroup {
                 (host.name.clone(), wait_for_leader(&connector, host, &name, accepts_follower).await)
             });
         }
-        let (mut follower, mut problems) = (None, BTreeMap::new());
+        let (mut follower, mut problems) = (None, SortedMap::new());
         let mut deadline = Instant::now() + self.detached.ssh.start_timeout * 2 + ELECTION_PATIENCE;
         while let Ok(Some(Ok((host, answer)))) = timeout_at(deadline, calls.join_next()).await {
             match answer {

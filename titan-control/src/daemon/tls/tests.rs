@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use rcgen::date_time_ymd;
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::pki_types::UnixTime;

@@ -31,7 +31,7 @@ fn connection(
         clock,
         events,
         commands,
-        have: BTreeMap::new(),
+        have: SortedMap::new(),
         waiting: VecDeque::from([WorkerCommand::Send(ToAgent::Cancel {
             attempt: AttemptId { epoch: Epoch(1), number: 2 },
         })]),

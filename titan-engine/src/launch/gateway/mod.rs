@@ -20,6 +20,7 @@ use tokio::task::JoinSet;
 use super::prompt::Deadline;
 use super::{BoxFuture, LaunchError, Launcher, Launching, LinkGuard, Shell, StderrTail};
 use crate::faults::lock;
+use crate::system::boxed;
 use mux::{Control, Mux};
 pub use server::main;
 
@@ -79,7 +80,7 @@ impl Gateway {
         let ((mux, outbox), mut connection) = (Mux::new(), JoinSet::new());
         let exits: Arc<Mutex<HashMap<u32, watch::Sender<Exit>>>> = Arc::default();
         let (running, waiting) = (mux.clone(), Arc::clone(&exits));
-        connection.spawn(async move {
+        connection.spawn(boxed(async move {
             let on_control = |control| {
                 if let Control::Exited { process, code } = control {
                     running.forget(process);
@@ -90,7 +91,7 @@ impl Gateway {
             tracing::info!(%error, "lost the connection to a login node");
             lock(&waiting).clear();
             drop(guard);
-        });
+        }));
         Self { mux, exits, next_process: AtomicU32::new(0), _connection: connection }
     }
 
@@ -100,11 +101,11 @@ impl Gateway {
         let [(stdin, to_stdin), (stdout, from_stdout), (stderr, from_stderr)] = [(); 3].map(|()| duplex(BUFFER_BYTES));
         let guard = ProcessGuard { gateway: Arc::clone(self), id, exit };
         lock(&self.exits).insert(id, exited);
-        tokio::spawn(self.mux.download((id, 1), from_stdout));
-        tokio::spawn(self.mux.download((id, 2), from_stderr));
+        tokio::spawn(boxed(self.mux.download((id, 1), from_stdout)));
+        tokio::spawn(boxed(self.mux.download((id, 2), from_stderr)));
         let upload = self.mux.upload((id, 0), to_stdin);
         self.mux.send(Control::Start { process: id, script }).await;
-        tokio::spawn(upload);
+        tokio::spawn(boxed(upload));
         if self.mux.is_closed() {
             guard.forget();
         }
@@ -168,7 +169,7 @@ impl Drop for ProcessGuard {
         let (mux, process) = (self.gateway.mux.clone(), self.id);
         // Without a runtime, the connection is closed as well.
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
-            runtime.spawn(async move { mux.send(Control::Stop { process }).await });
+            runtime.spawn(boxed(async move { mux.send(Control::Stop { process }).await }));
         }
     }
 }

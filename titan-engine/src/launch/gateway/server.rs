@@ -14,6 +14,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::mux::{Control, Mux};
+use crate::system::boxed;
 
 /// Time between SIGTERM and SIGKILL.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -46,7 +47,7 @@ pub(super) async fn serve(reader: impl AsyncRead + Unpin, writer: impl AsyncWrit
             while processes.try_join_next().is_some() {}
             let (stop, stopped) = oneshot::channel::<()>();
             stops.insert(process, stop);
-            processes.spawn(start(mux.clone(), process, &script, stopped));
+            processes.spawn(boxed(start(mux.clone(), process, &script, stopped)));
         }
         Control::Stop { process } => drop(stops.remove(&process)),
         Control::Exited { .. } => {}
@@ -70,7 +71,7 @@ fn start(mux: Mux, process: u32, script: &str, stopped: oneshot::Receiver<()>) -
         let Some((mut child, stdin, (stdout, stderr))) = started else {
             return mux.send(Control::Exited { process, code: Some(CANNOT_RUN) }).await;
         };
-        let stdin = tokio::spawn(stdin);
+        let stdin = tokio::spawn(boxed(stdin));
         let exited = tokio::select! {
             status = async { tokio::join!(stdout, stderr); child.wait().await } => status.ok(),
             _ = stopped => None,

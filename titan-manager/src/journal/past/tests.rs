@@ -131,7 +131,7 @@ fn a_cancel_request_outlasts_managers_and_the_last_service_files_win() {
     assert!(!past_of(&[]).is_cancel_requested);
     let past = past_of(&[files(1), Entry::CancelRequested, files(2), over(End::Cancelled, 130, false), began(2, true)]);
     assert!(past.is_cancel_requested);
-    assert_eq!(past.service_files, BTreeMap::from([(JobId(0), BlobId([2; 32]))]));
+    assert_eq!(past.service_files, SortedMap::from([(JobId(0), BlobId([2; 32]))]));
 }
 
 #[test]

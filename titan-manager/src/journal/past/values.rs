@@ -1,7 +1,6 @@
 //! The values that tasks were made of: those read from a job's sources, and those that the user added.
 
-use std::collections::BTreeMap;
-
+use titan_collections::SortedMap;
 use titan_proto::id::{JobId, TaskId};
 
 use super::{Past, ValuesMark};
@@ -60,7 +59,7 @@ impl Past {
     }
 
     /// Returns the values of those FAILED tasks of a job whose end has been reported, by index.
-    pub fn failed_values(&self, job: JobId) -> BTreeMap<u32, Values> {
+    pub fn failed_values(&self, job: JobId) -> SortedMap<u32, Values> {
         let of_job = self.values.range(TaskId { job, index: 0 }..=TaskId { job, index: u32::MAX });
         of_job.filter(|(task, _)| self.is_told(**task)).map(|(task, values)| (task.index, values.clone())).collect()
     }

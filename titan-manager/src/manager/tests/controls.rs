@@ -75,7 +75,7 @@ fn a_drain_outlives_a_handover_and_its_manager() {
     cluster.join(1, 1).submit(1).begins(1, 1).controls(Control::Drain(vec![HostId(1)]));
     assert_eq!(cluster.manager.draining_attempts(), 0, "a handover can adopt the task");
     let mut cluster = cluster.dies(false);
-    assert_eq!(cluster.submit(1).join(1, 1).on(Event::Drain { hosts: BTreeSet::new() }).starts(), []);
+    assert_eq!(cluster.submit(1).join(1, 1).on(Event::Drain { hosts: SortedSet::new() }).starts(), []);
     assert_eq!(cluster.manager.waits(), ["every host is being drained"]);
     assert_eq!(cluster.controls(Control::Undrain(vec![HostId(1)])).tasks_started(), [(0, 0)]);
 }

@@ -4,7 +4,7 @@ use super::services::{needing, service};
 use super::*;
 use crate::event::Serves;
 
-fn hosts(numbers: &[u32]) -> BTreeSet<HostId> {
+fn hosts(numbers: &[u32]) -> SortedSet<HostId> {
     numbers.iter().copied().map(HostId).collect()
 }
 

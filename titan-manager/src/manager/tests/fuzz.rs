@@ -146,7 +146,7 @@ fn services_stay_consistent_through_updates_drains_and_a_failover() {
             let mut jobs = vec![web.clone()];
             jobs.extend(chance.once_in(2).then(|| services::needing(6, 0)));
             let mut cluster = Cluster::new();
-            let mut survivors: BTreeMap<HostId, Vec<Held>> = BTreeMap::new();
+            let mut survivors: SortedMap<HostId, Vec<Held>> = SortedMap::new();
             // Most cases are short, to keep the default run quick.
             let steps = if chance.once_in(12) { 80 } else { chance.below(15) };
             let mut workers = 0;

@@ -1,0 +1,25 @@
+//! An ordered map and set with the interface, iteration order and serialized form of `BTreeMap` and `BTreeSet`.
+//!
+//! Titan iterates in key order so that its decisions are deterministic, and has well over a hundred types of maps. The compiler
+//! generates a whole B-tree for each of them, which would be a fifth of Titan's code and build time. These collections are sorted
+//! vectors of bounded length, and need a fraction of that code.
+//!
+//! A lookup is two binary searches. An insertion or a removal moves at most one chunk's entries, and the list of chunks when a chunk
+//! is split or emptied. That list is short enough for tens of millions of entries.
+//!
+//! The public API and the agent protocol use the standard types.
+
+#![forbid(unsafe_code)]
+
+mod entry;
+mod iter;
+mod map;
+mod serialization;
+mod set;
+#[cfg(test)]
+mod tests;
+
+pub use entry::{Entry, OccupiedEntry, VacantEntry};
+pub use iter::{Iter, Keys};
+pub use map::SortedMap;
+pub use set::SortedSet;
