@@ -74,5 +74,5 @@ install_test_programs() {
 stage_build() {
     cargo test --workspace --locked --no-run
     cargo test --workspace --locked --no-run --test cluster
-    cargo build --workspace --locked --bin titan --examples
+    cargo build --workspace --locked --bin titan --bin titan-agent --examples
 }

@@ -14,9 +14,23 @@ need_tool() {
     "$target/packaging-tools/bin/pip" install --quiet --disable-pip-version-check "${@:2}"
 }
 
-# Builds titan for a Rust target, with Zig as the C compiler and linker. That needs neither root nor an SDK.
+# The build of raft runs protoc. It has none for Apple silicon, and refuses every version after 3, although it only asks for a descriptor
+# set, which all versions write alike. So it gets the protoc of gRPC's Python package, which is made to report version 3.
+provide_protoc() {
+    need_tool python-grpc-tools-protoc 'grpcio-tools>=1.70,<2'
+    export PROTOC=$target/packaging-tools/bin/protoc-3
+    cat >"$PROTOC" <<'END'
+#!/bin/sh
+[ "$1" != --version ] || exec echo libprotoc 3.21.0
+exec "$(dirname "$0")/python" -m grpc_tools.protoc "$@"
+END
+    chmod +x "$PROTOC"
+}
+
+# Builds titan and titan-agent for a Rust target, with Zig as the C compiler and linker. That needs neither root nor an SDK.
 cross_build() {
     need_tool cargo-zigbuild ziglang==0.15.2 'cargo-zigbuild>=0.20,<1'
+    case $1 in *-linux-*) [ -n "${PROTOC:-}" ] || provide_protoc ;; esac
     [ -d "$(rustc --print sysroot)/lib/rustlib/$1" ] || rustup --quiet target add "$1"
-    cargo-zigbuild zigbuild --release --locked --package titan-cli --bin titan --target "$1"
+    cargo-zigbuild zigbuild --release --locked --package titan-cli --target "$1"
 }

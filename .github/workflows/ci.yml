@@ -30,12 +30,11 @@ jobs:
     timeout-minutes: 45
     steps:
       - uses: actions/checkout@v4
-      - uses: arduino/setup-protoc@v1
-        with:
-          version: 3.20.x
-          repo-token: ${{ github.token }}
-      - run: rustup default 1.95
-      - run: cargo test --locked --package titan-platform --package kernels --lib -- --skip escape::tests
+      - name: Run the README's commands, with nothing installed first
+        run: |
+          cargo run --release -- run mandelbrot
+          file mandelbrot.png | grep 'PNG image'
+          cargo test --workspace
       - run: cargo install --locked --path titan-cli
       - name: Run kernels and commands
         run: |
