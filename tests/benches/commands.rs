@@ -2,6 +2,8 @@
 //!
 //! `cargo bench --workspace --bench commands [-- OTHER_TITAN…]` runs them in turn, so that a change in the machine's speed
 //! affects all alike.
+//!
+//! Target: at least 0.85 of the loop's speed.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};

@@ -2,6 +2,8 @@
 //!
 //! `cargo bench --workspace --bench hosts [-- KIND…]` measures the named kinds of [`LINKS`], or all of them. Options
 //! such as `--check` go on to `titan bench`.
+//!
+//! At 1 Gbit/s on two cores, transfers are limited by the CPU, because both ends share it.
 
 use std::env;
 use std::process::{Command, ExitCode};
@@ -19,10 +21,11 @@ struct Link {
     hosts: usize,
 }
 
-const LINKS: [Link; 5] = [
+const LINKS: [Link; 6] = [
     Link { name: "loopback", delay: Duration::ZERO, kbit_per_second: None, hosts: 1 },
     Link { name: "gigabit", delay: Duration::ZERO, kbit_per_second: Some(1_000_000), hosts: 1 },
     Link { name: "100-mbit", delay: Duration::ZERO, kbit_per_second: Some(100_000), hosts: 4 },
+    Link { name: "10-mbit", delay: Duration::ZERO, kbit_per_second: Some(10_000), hosts: 1 },
     Link { name: "20-ms", delay: Duration::from_millis(20), kbit_per_second: Some(100_000), hosts: 1 },
     Link { name: "50-ms-10-mbit", delay: Duration::from_millis(50), kbit_per_second: Some(10_000), hosts: 1 },
 ];

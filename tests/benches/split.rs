@@ -2,6 +2,9 @@
 //! namespace. The ssh rows need root.
 //!
 //! `cargo bench --workspace --bench split [-- GIGABYTES…]` measures inputs of the given sizes, or of 1 and 10 GB.
+//!
+//! Targets, as the baseline's time over Titan's: 1.5 for `--pipe`, 1 for `--pipepart`, 0.85 over ssh. Titan stores each result so that a
+//! batch can resume. Plain ssh neither hashes nor caches, so it wins if the link is faster than the CPUs.
 
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Write};

@@ -1,6 +1,9 @@
 //! Compares `titan map --sync` with `rsync -a` over the same sshd, in a network namespace. Needs root.
 //!
 //! `cargo bench --workspace --bench sync [-- FILESxBYTES…]` measures the named projects, or those of [`PROJECTS`].
+//!
+//! Targets for 10,000 files of 1 GB: a first sync within 1.2 times rsync's time, an unchanged one no slower than rsync, under 50 ms per
+//! further task, and under 200 MB. Unlike rsync, both ends hash every file, and the host writes it twice.
 
 use std::fs::{self, File};
 use std::io::{self, Read};

@@ -31,7 +31,8 @@ pub fn titan() -> &'static Path {
 
 /// Path of the executable that titan uploads to a host of its own architecture.
 pub fn agent() -> PathBuf {
-    Some(titan().with_file_name(AGENT)).filter(|agent| agent.is_file()).unwrap_or_else(|| titan().to_owned())
+    let names = [AGENT.to_owned(), format!("{AGENT}-{}", titan_agent::machine::target())];
+    names.map(|name| titan().with_file_name(name)).into_iter().find(|path| path.is_file()).unwrap_or(titan().to_owned())
 }
 
 /// Under `nohup` or `&` the tests start with signals ignored, and titan would inherit that. An empty handler has the same effect on

@@ -1,5 +1,7 @@
 //! Measures the Mandelbrot kernel on one core: the iterations of each view, against the speed of the bare iteration, which is the
 //! floating-point limit.
+//!
+//! Views A and D are limited by replacing escaped pixels in their SIMD lanes, at about 70 cycles each. B and E skip interior points.
 
 use std::io;
 use std::time::Duration;

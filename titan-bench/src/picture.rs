@@ -1,4 +1,6 @@
 //! Measures a whole picture made by one command, against its iterations at the limit of all cores, and the encoding of PNG.
+//!
+//! In view C, a few slow tiles leave one core idle.
 
 use std::io;
 use std::time::Duration;

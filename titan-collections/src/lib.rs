@@ -5,7 +5,7 @@
 //! vectors of bounded length, and need a fraction of that code.
 //!
 //! A lookup is two binary searches. An insertion or a removal moves at most one chunk's entries, and the list of chunks when a chunk
-//! is split or emptied. That list is short enough for tens of millions of entries.
+//! is split or emptied. With a million entries, that list has about 20,000 elements.
 //!
 //! The public API and the agent protocol use the standard types.
 

@@ -1,6 +1,7 @@
 //! The map: a sorted list of sorted chunks.
 
 use std::borrow::Borrow;
+use std::cmp::Ordering;
 use std::iter::Flatten;
 use std::ops::{Bound, Index, RangeBounds};
 use std::{fmt, mem, vec};
@@ -9,7 +10,7 @@ use crate::entry::{Entry, OccupiedEntry, VacantEntry};
 use crate::iter::{Iter, Keys};
 
 /// Maximum number of entries in a chunk. Tests use a small one to reach the boundaries between chunks.
-pub(crate) const MAX_CHUNK_ENTRIES: usize = if cfg!(test) { 4 } else { 128 };
+pub(crate) const MAX_CHUNK_ENTRIES: usize = if cfg!(test) { 4 } else { 64 };
 
 /// A map that iterates in the order of its keys.
 #[derive(Clone)]
@@ -280,7 +281,16 @@ impl<K: Ord, V> SortedMap<K, V> {
     where
         K: Borrow<Q>,
     {
-        let Some((_, earlier)) = self.chunks.split_last() else { return Err(Position::default()) };
+        let Some((last, earlier)) = self.chunks.split_last() else { return Err(Position::default()) };
+        // Most maps are used like queues: new keys are the highest, and the lowest is the next to be needed.
+        match self.at(Position::default()).0.borrow().cmp(key) {
+            Ordering::Equal => return Ok(Position::default()),
+            Ordering::Greater => return Err(Position::default()),
+            Ordering::Less if last[last.len() - 1].0.borrow() < key => {
+                return Err(Position { chunk: earlier.len(), offset: last.len() });
+            }
+            Ordering::Less => {}
+        }
         // The first chunk whose last key is not lower, or else the last chunk.
         let chunk = earlier.partition_point(|entries| entries[entries.len() - 1].0.borrow() < key);
         match self.chunks[chunk].binary_search_by(|(other, _)| other.borrow().cmp(key)) {

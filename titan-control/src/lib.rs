@@ -16,7 +16,10 @@
     rustdoc::private_intra_doc_links,
     reason = "module overviews link to private files, which keeps the links checked"
 )]
-#![cfg_attr(not(target_os = "linux"), expect(dead_code, reason = "the shared modules also have the daemon's side"))]
+#![cfg_attr(
+    not(target_os = "linux"),
+    expect(dead_code, unreachable_pub, reason = "the shared modules also have the daemon's side")
+)]
 
 mod certificates;
 pub mod client;

@@ -2,15 +2,19 @@
 //!
 //! Each host has its own state directory, which tells its processes from those of the other hosts.
 
-use std::fs;
+use std::fs::{self, DirBuilder};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
+use std::sync::LazyLock;
 
 use rustix::process::Signal;
 use serde_json::Value;
+use sha2::{Digest, Sha256};
 
 use super::batches::begun;
 use super::running::send_signal;
 use super::{Desk, PATIENCE, Running};
+use crate::program::titan;
 use crate::rig::wait_until;
 
 /// Host names for a cluster in which every host is a manager replica.
@@ -29,6 +33,19 @@ pub fn write_cluster(desk: &Desk, hosts: &[&str], slots: u32) {
     };
     let tables: String = hosts.iter().map(table).collect();
     desk.write("c.toml", format!("[scheduler]\ntick = '100ms'\nheartbeat = '300ms'\nspeculate = 'off'\n{tables}"));
+    cache_program(desk);
+}
+
+/// Puts titan into the hosts' cache, because uploading a debug build for a daemon would take most of a test's CPU time. If the link
+/// cannot be made, titan uploads the file.
+fn cache_program(desk: &Desk) {
+    static HASH: LazyLock<String> = LazyLock::new(|| {
+        let hash = Sha256::digest(fs::read(titan()).expect("titan is built"));
+        hash.iter().map(|byte| format!("{byte:02x}")).collect()
+    });
+    let cache = desk.home().join(".cache/titan");
+    DirBuilder::new().recursive(true).mode(0o700).create(&cache).expect("the home directory is writable");
+    let _ = fs::hard_link(titan(), cache.join(format!("agent-{}", *HASH)));
 }
 
 /// A script for `titan map -s` that records its start for [`begun`], blocks, and prints its value.

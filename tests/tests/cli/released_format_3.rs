@@ -130,6 +130,6 @@ fn changes_to_a_running_batch_still_hold_after_a_resume() {
     resumed.wait_for("paused");
     assert_eq!(fixture.run("status --json BATCH").expect(0).one_object()["tasks"]["completed"], 1);
     fixture.run("unpause BATCH").expect(0);
-    assert_eq!(resumed.wait().expect(1).says("1 cancelled").text(), "out 1\nout 3\nout 5\nout 6\n");
+    assert_eq!(resumed.wait().expect(1).says("1 task CANCELLED").text(), "out 1\nout 3\nout 5\nout 6\n");
     assert_eq!(fixture.task_states(), ["COMPLETED", "COMPLETED", "COMPLETED", "CANCELLED", "COMPLETED", "COMPLETED"]);
 }

@@ -34,7 +34,7 @@ fn detach(desk: &Desk, version: &str) -> String {
     let script = format!("{}; echo file {{}} >{{}}.txt", task_script(desk, 2));
     let options = "--detach --managers 3 --cluster c.toml -k -o {}.txt";
     let batch = run_released(desk, version, &format!("map {options} -s '{script}' ::: 1 2 3 4 5"));
-    // This uploads the current agent, which on a busy machine takes longer than `titan status` waits.
+    // This may upload the current program, which on a busy machine takes longer than `titan status` waits.
     desk.run(&format!("export {batch}")).expect(0);
     wait_for_counts(desk, 2, 3);
     batch

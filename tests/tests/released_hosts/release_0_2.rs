@@ -4,6 +4,7 @@ use std::fs;
 
 use titan_tests::cli::Desk;
 use titan_tests::cli::hosts::{THREE_HOSTS, assert_each_ran_once, attach};
+use titan_tests::program;
 
 use super::{TASKS, assert_nothing_is_left, daemon_directories, detach, reboot};
 
@@ -35,8 +36,10 @@ fn status_names_the_remedy_if_the_old_executable_is_gone() {
     reboot(&desk);
     let agents = fs::read_dir(desk.home().join(".cache/titan")).unwrap().flatten();
     let agents = agents.filter(|entry| entry.file_name().to_string_lossy().starts_with("agent-"));
-    let oldest = agents.min_by_key(|agent| agent.metadata().unwrap().modified().unwrap()).unwrap();
-    fs::remove_file(oldest.path()).unwrap();
+    let current_bytes = [program::titan(), &program::agent()].map(|path| path.metadata().unwrap().len());
+    for old in agents.filter(|agent| !current_bytes.contains(&agent.metadata().unwrap().len())) {
+        fs::remove_file(old.path()).unwrap();
+    }
     let status = desk.run("status --json").one_object();
     assert!(status.to_string().contains("no longer in the host's agent cache"), "{status}");
     assert_eq!(status["tasks"]["completed"], 2);

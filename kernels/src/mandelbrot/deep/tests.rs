@@ -1,4 +1,6 @@
 //! Compares pixels with orbits computed in full precision, and with the f64 kernel where that is accurate.
+//!
+//! The view `dragon` is not compared, because its full-precision orbits take minutes.
 
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;

@@ -1,9 +1,8 @@
 //! The kernel from options to files, through the traits alone, with results and outputs in memory.
 
-mod in_memory;
-
-use in_memory::Files;
 use kernels::{Cancel, ComputeError, Plan, SinkReport};
+
+use crate::in_memory::{self, Files};
 
 /// Columns and rows of the small grid.
 const GRID: (usize, usize) = (40, 24);

@@ -1,12 +1,11 @@
 //! The kernel from options to files, through the traits alone, with results and outputs in memory.
 
-mod in_memory;
-
-use in_memory::Files;
 use kernels::mandelbrot::Tiles;
 use kernels::mandelbrot::escape::Simd;
 use kernels::mandelbrot::params::Params;
 use kernels::{Cancel, Compute, ComputeError, Plan, SinkReport};
+
+use crate::in_memory::{self, Files};
 
 fn plan(options: &[(&str, &str)], outputs: &[&str]) -> Box<dyn Plan> {
     in_memory::plan("mandelbrot", options, outputs)
