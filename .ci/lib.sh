@@ -3,7 +3,7 @@
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
-export CARGO_TERM_COLOR=never CARGO_INCREMENTAL="${CARGO_INCREMENTAL:-0}" TITAN_TEST_NO_SKIP=1
+export CARGO_TERM_COLOR=never TITAN_TEST_NO_SKIP=1
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 tools=$target/ci-tools
 PATH=$tools/bin:$PATH
