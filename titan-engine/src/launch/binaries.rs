@@ -128,6 +128,7 @@ pub fn find(executable: Executable) -> Result<Vec<Binary>, LaunchError> {
     let mut found = Vec::new();
     for target in &TARGETS {
         let Some(binary) = installation.find(target, executable)? else { continue };
+        tracing::debug!(?executable, path = %binary.path.display(), target = target.name, "chose the file to upload");
         // An agent that was built with this program uses a subset of its libraries.
         let libraries = if installation.own_image(target).is_some() { read_libraries() } else { Vec::new() };
         found.push(Binary { libraries, ..binary });
@@ -177,9 +178,14 @@ impl Installation {
 
     /// Returns the trusted files of this name.
     fn files(&self, name: &str) -> impl Iterator<Item = PathBuf> {
-        let is_trusted = |metadata: fs::Metadata| self.owners.contains(&metadata.uid());
         let paths = self.directories.iter().map(move |directory| directory.join(name));
-        paths.filter(move |path| path.is_file() && path.symlink_metadata().is_ok_and(is_trusted))
+        paths.filter(|path| path.is_file()).filter(|path| {
+            let is_trusted = path.symlink_metadata().is_ok_and(|metadata| self.owners.contains(&metadata.uid()));
+            if !is_trusted {
+                tracing::debug!(path = %path.display(), "ignored an executable that belongs to another user");
+            }
+            is_trusted
+        })
     }
 }
 
@@ -240,6 +246,9 @@ fn read_binary(path: &Path) -> Result<Binary, LaunchError> {
     let Some(target) = target_of(&bytes) else {
         return Err(failed("not a Linux executable for x86-64 or aarch64".to_owned()));
     };
+    if is_truncated(&bytes) {
+        return Err(failed("the file is truncated".to_owned()));
+    }
     Ok(Binary {
         path: path.to_owned(),
         hash: sha256(&bytes),
@@ -254,6 +263,15 @@ fn target_of(bytes: &[u8]) -> Option<&'static Target> {
     const LITTLE_64_BIT: &[u8] = b"\x7fELF\x02\x01";
     let machine = u16::from_le_bytes([*bytes.get(18)?, *bytes.get(19)?]);
     TARGETS.iter().find(|target| bytes.starts_with(LITTLE_64_BIT) && target.elf_machine == machine)
+}
+
+/// Checks whether a 64-bit ELF file ends before its section headers do. Linkers put them last.
+fn is_truncated(elf: &[u8]) -> bool {
+    const SECTION_HEADER_BYTES: u64 = 64;
+    let Some(header) = elf.first_chunk::<64>() else { return true };
+    let offset = u64::from_le_bytes(std::array::from_fn(|index| header[40 + index]));
+    let count = u16::from_le_bytes([header[60], header[61]]);
+    offset.saturating_add(u64::from(count) * SECTION_HEADER_BYTES) > elf.len() as u64
 }
 
 /// Returns the name of the target where `uname -sm` prints this, if agents can be built for it.
@@ -276,7 +294,13 @@ mod tests {
     fn install(files: &[(&str, &Target, &str)]) -> (TempDir, Installation) {
         let directory = tempfile::tempdir().unwrap();
         for (name, target, source_hash) in [("titan", OWN, CURRENT)].iter().chain(files) {
-            let elf = [&b"\x7fELF\x02\x01"[..], &[0; 12], &target.elf_machine.to_le_bytes(), source_hash.as_bytes()];
+            let elf = [
+                &b"\x7fELF\x02\x01"[..],
+                &[0; 12],
+                &target.elf_machine.to_le_bytes(),
+                &[0; 44],
+                source_hash.as_bytes(),
+            ];
             fs::write(directory.path().join(name), elf.concat()).unwrap();
         }
         let installation = Installation {
@@ -341,6 +365,20 @@ mod tests {
         let installation = Installation { owners: Vec::new(), ..installation };
         assert_eq!(chosen(&installation, OWN), ["titan", "titan"]);
         assert_eq!(chosen(&installation, OTHER), ["", ""]);
+    }
+
+    #[test]
+    fn a_truncated_executable_is_refused() {
+        let (directory, installation) = install(&[("titan-agent", OWN, CURRENT)]);
+        let path = directory.path().join("titan-agent");
+        let mut bytes = fs::read(&path).unwrap();
+        // One section header, which starts where the file ends.
+        (bytes[40], bytes[60]) = (bytes.len() as u8, 1);
+        fs::write(&path, &bytes).unwrap();
+        assert!(read_binary(&path).unwrap_err().reason.contains("the file is truncated"));
+        assert_eq!(chosen(&installation, OWN), ["titan", "titan"]);
+        fs::write(&path, [&bytes[..], &[0; 64]].concat()).unwrap();
+        assert_eq!(chosen(&installation, OWN), ["titan-agent", "titan"]);
     }
 
     #[test]
