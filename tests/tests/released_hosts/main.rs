@@ -21,11 +21,17 @@ const RELEASES: [&str; 2] = [release_0_2::VERSION, release_0_3::VERSION];
 const TASKS: usize = 5;
 const OUTPUT: &str = "1\n2\n3\n4\n5\n";
 
+/// Returns the path of a release's executable, quoted for the shell.
+#[track_caller]
+fn released(version: &str) -> String {
+    let directory = std::env::var(VARIABLE).unwrap_or_else(|_| panic!("{VARIABLE} is not set; run: .ci/full released"));
+    format!("'{directory}/titan-{version}'")
+}
+
 /// Runs a release, and returns the batch ID that it prints.
 #[track_caller]
 fn run_released(desk: &Desk, version: &str, arguments: &str) -> String {
-    let directory = std::env::var(VARIABLE).unwrap_or_else(|_| panic!("{VARIABLE} is not set; run: .ci/full released"));
-    desk.sh(&format!("'{directory}/titan-{version}' {arguments}")).expect(0).text().trim().to_owned()
+    desk.sh(&format!("{} {arguments}", released(version))).expect(0).text().trim().to_owned()
 }
 
 /// Detaches a batch of which two tasks complete and three block. Each task also writes a file.

@@ -2,12 +2,14 @@
 
 use rustix::process::Signal;
 use titan_tests::cli::Desk;
+use titan_tests::cli::batches::start;
 use titan_tests::cli::hosts::{
-    THREE_HOSTS, assert_each_ran_once, attach, daemon_pids, kill_leader, leader, wait_for_status,
+    THREE_HOSTS, assert_each_ran_once, attach, daemon_pids, kill_leader, leader, task_script, wait_for_counts,
+    wait_for_starts, wait_for_status, write_cluster,
 };
 use titan_tests::cli::running::send_signal;
 
-use super::{OUTPUT, TASKS, assert_has_all_files, assert_nothing_is_left, detach};
+use super::{TASKS, assert_has_all_files, assert_nothing_is_left, detach, released};
 
 pub(super) const VERSION: &str = "0.3.0";
 
@@ -39,7 +41,21 @@ fn a_batch_completes_when_one_daemon_restarts_as_this_build() {
     });
     kill_leader(&desk);
     desk.unblock();
-    assert_eq!(desk.run(&format!("attach {batch}")).expect(0).text(), OUTPUT);
+    assert_each_ran_once(&desk, TASKS, &desk.run(&format!("attach {batch}")).expect(0).text());
     assert_has_all_files(&desk);
     assert_nothing_is_left(&desk);
+}
+
+#[test]
+fn detaching_a_batch_that_the_release_runs_interrupts_no_command() {
+    let desk = Desk::new();
+    write_cluster(&desk, &THREE_HOSTS, 1);
+    let script = task_script(&desk, 0);
+    let running = start(&desk, &format!("{} map --cluster c.toml -k -s '{script}' ::: 1 2 3 4 5", released(VERSION)));
+    wait_for_starts(&desk, 3);
+    desk.run("detach").expect(0);
+    running.wait().expect(1);
+    wait_for_counts(&desk, 0, 3);
+    desk.unblock();
+    assert_each_ran_once(&desk, TASKS, &desk.run("attach").expect(0).text());
 }

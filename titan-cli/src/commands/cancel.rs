@@ -24,7 +24,7 @@ use titan_config::Error;
 use titan_config::cluster::Host;
 use titan_config::text::printable;
 use titan_control::client::{Client, Delivery};
-use titan_engine::driver::handshake::{read_hello, rendezvous_name, shut_down_agent};
+use titan_engine::driver::handshake::{AcceptedBuilds, read_hello, rendezvous_name, shut_down_agent};
 use titan_engine::launch::{LaunchError, Launching, launcher_for};
 use titan_engine::request::{Action, Request};
 use titan_engine::state::detached::Detached;
@@ -210,7 +210,7 @@ fn stop_agents(batch: &Stored, Opened { directory, specification, past }: &Opene
             return if is_gone { Ok(()) } else { Err(LaunchError::lost("cannot cancel the allocation")) };
         }
         let mut link = launcher.launch(&launching, &rendezvous_name(secret, &host.name)).await?;
-        let (agent, _) = read_hello(&mut link).await?;
+        let (agent, _) = read_hello(&mut link, AcceptedBuilds::OwnOrRunning).await?;
         shut_down_agent(link, agent, epoch).await;
         Ok(())
     };

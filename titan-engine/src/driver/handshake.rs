@@ -47,26 +47,39 @@ pub fn rendezvous_name(secret: u64, host: &str) -> String {
     hash.iter().take(RENDEZVOUS_BYTES).map(|byte| format!("{byte:02x}")).collect()
 }
 
+/// The builds of agents that a manager works with. All of them speak its protocol.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AcceptedBuilds {
+    /// Only its own, because the kernels of another build could compute different bits.
+    Own,
+    /// Also that of an agent which is already running the batch, so that an upgrade interrupts no command.
+    OwnOrRunning,
+}
+
 /// Reads an agent's hello. Fails if none arrives, or if the agent is incompatible, in which case it is shut down.
-pub async fn read_hello(link: &mut Link) -> Result<(Hello, Decoder), LaunchError> {
+pub async fn read_hello(link: &mut Link, accepted: AcceptedBuilds) -> Result<(Hello, Decoder), LaunchError> {
     let mut bytes = Vec::new();
     loop {
         let opening = Opening::decode(&bytes).map_err(|error| LaunchError::handshake(&error))?;
         if let Some((Opening::Hello(hello), length)) = opening {
-            if let Err(error) = hello.check(&titan_agent::build()) {
+            let is_adopted = accepted == AcceptedBuilds::OwnOrRunning && hello.session.is_some();
+            let build = if is_adopted { hello.build.clone() } else { titan_agent::build() };
+            if let Err(error) = hello.check(&build) {
                 // Agents of other versions understand this goodbye too.
                 let _ = link.writer.write_all(GOODBYE).await;
                 // Closing the connection immediately could lose the goodbye.
                 let _ = timeout(REJECT_TIMEOUT, link.guard.closed()).await;
                 let refusal = LaunchError::handshake(&error);
-                // An agent with a session was left by another build of titan. It exits now, and the next one is of this
-                // build.
-                let kind = if hello.session.is_some() { LaunchErrorKind::Busy } else { refusal.kind };
+                if hello.session.is_some() {
+                    // The agent exits now, and the next one is of this build.
+                    let reason = "stopped the running agent, which is from another build of Titan".to_owned();
+                    return Err(LaunchError { kind: LaunchErrorKind::Busy, reason, ..refusal });
+                }
                 // An installed agent is left over from another version.
-                let is_installed = hello.target != titan_agent::machine::target() && hello.session.is_none();
+                let is_installed = hello.target != titan_agent::machine::target();
                 let target =
                     ["x86_64-linux", "aarch64-linux"].into_iter().find(|it| is_installed && *it == hello.target);
-                return Err(LaunchError { kind, hint: target.map(install_hint), ..refusal });
+                return Err(LaunchError { hint: target.map(install_hint), ..refusal });
             }
             let mut decoder = Decoder::default();
             decoder.push(&bytes[length..]);
@@ -139,7 +152,7 @@ impl HostTask {
         let attempt = async {
             let mut link =
                 self.launcher.launch(&common.launching, &rendezvous_name(common.secret, &self.host.name)).await?;
-            let (hello, decoder) = read_hello(&mut link).await?;
+            let (hello, decoder) = read_hello(&mut link, common.accepted_builds).await?;
             Ok(Agent { link, hello, decoder, took: started_at.elapsed() })
         };
         deadline.run(attempt).await.unwrap_or_else(|_| Err(LaunchError::too_slow(common.start_timeout)))
@@ -165,12 +178,12 @@ impl HostTask {
         titan_proto::codec::encode(&ToAgent::Configure(configure)).expect("a host's name was checked to be short")
     }
 
-    /// Returns titan's own hello.
-    pub(super) fn hello(&self, session: SessionId, last_seen: u64, adopts: bool) -> Hello {
+    /// Returns the reply to an accepted agent's hello. It names the agent's build, since an agent refuses any other.
+    pub(super) fn hello(&self, agent: &Hello, session: SessionId, last_seen: u64, adopts: bool) -> Hello {
         Hello {
             version: PROTOCOL_VERSION,
             role: Role::Manager,
-            build: titan_agent::build(),
+            build: agent.build.clone(),
             target: titan_agent::machine::target(),
             cores: titan_agent::machine::cores(),
             memory_bytes: titan_agent::machine::memory_bytes(),

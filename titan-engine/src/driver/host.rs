@@ -18,7 +18,7 @@ use super::ack_gate::AckGate;
 use super::allocations::Wanted;
 use super::backoff::{History, RetryPolicy};
 use super::clock::Clock;
-use super::handshake::{Agent, CLOSE_TIMEOUT, new_session_id, shut_down_agent};
+use super::handshake::{AcceptedBuilds, Agent, CLOSE_TIMEOUT, new_session_id, shut_down_agent};
 use super::messages::HostEvent;
 use super::notification::Notification;
 use super::session::{INITIAL_DELAY, SessionEnd};
@@ -59,6 +59,7 @@ pub(crate) struct Common {
     pub reports_load: bool,
     /// Whether agents report their GPUs.
     pub reports_gpus: bool,
+    pub accepted_builds: AcceptedBuilds,
     pub next_worker: Arc<AtomicU32>,
     /// Resource names of the services' fixed ports. Each host has one of each.
     pub ports: Vec<String>,
@@ -220,7 +221,7 @@ impl HostTask {
             if session.is_none() || epoch < self.common.epoch || session == unreported {
                 return Ok(agent);
             }
-            let hello = self.hello(new_session_id(), 0, false);
+            let hello = self.hello(&agent.hello, new_session_id(), 0, false);
             let _ = agent.link.writer.write_all(&hello.encode()).await;
             let _ = deadline.run(agent.link.guard.closed()).await;
         }

@@ -63,7 +63,7 @@ impl HostTask {
         let mut session = Session::new(common.clock.now(), common.heartbeat);
         session.send(self.configuration(&capacity));
         let adopts = hello.session.is_some();
-        if let Err(error) = link.writer.write_all(&self.hello(id, 0, adopts).encode()).await {
+        if let Err(error) = link.writer.write_all(&self.hello(&hello, id, 0, adopts).encode()).await {
             return SessionEnd::Unreported(LaunchError::ended(&error.to_string(), ""), id);
         }
         let mut connection = Connection {
@@ -228,7 +228,7 @@ impl HostTask {
                 Ok(mut agent) if agent.hello.session == Some(id) && agent.hello.epoch == self.common.epoch => {
                     // The hello acknowledges output too.
                     connection.gate.opened(connection.results.log_position()).await;
-                    let hello = self.hello(id, connection.state.session.last_seen(), false);
+                    let hello = self.hello(&agent.hello, id, connection.state.session.last_seen(), false);
                     let is_written = agent.link.writer.write_all(&hello.encode()).await.is_ok();
                     let now = self.common.clock.now();
                     match connection.state.session.resume(now, agent.hello.last_seen) {

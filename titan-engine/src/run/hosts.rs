@@ -11,14 +11,15 @@ use titan_proto::message::Work;
 use tokio::sync::{mpsc, watch};
 
 use super::Ready;
-use crate::batch::Batch;
 use crate::batch::service::fixed_ports;
+use crate::batch::{Batch, Run};
 use crate::driver::Hosts;
 use crate::driver::ack_gate::AckGate;
 use crate::driver::additions::Additions;
 use crate::driver::allocations::Allocations;
 use crate::driver::clock::Clock;
 use crate::driver::connection::fits_in_message;
+use crate::driver::handshake::AcceptedBuilds;
 use crate::driver::host::{Common, HostTask};
 use crate::driver::messages::HostEvent;
 use crate::launch::Launching;
@@ -77,6 +78,7 @@ impl<'a> Ready<'a> {
         let journal = self.directory.journal().clone();
         let cluster = &self.batch.cluster;
         let launching = self.launching();
+        let has_kernels = self.batch.jobs.iter().any(|job| matches!(job.run, Run::Kernel(_) | Run::Kernels { .. }));
         let common = Arc::new(Common {
             launching: launching(cluster, "")?,
             gate: AckGate { committed: journal.committed(), is_paused: pause.subscribe() },
@@ -98,6 +100,7 @@ impl<'a> Ready<'a> {
             cache_bytes: CACHE_BYTES,
             reports_load: config.max_load.is_some() || config.min_free_memory_bytes.is_some(),
             reports_gpus: self.batch.jobs.iter().any(|job| job.request.gpu_thousandths > 0),
+            accepted_builds: if has_kernels { AcceptedBuilds::Own } else { AcceptedBuilds::OwnOrRunning },
             next_worker: Arc::new(AtomicU32::new(0)),
             ports: self.batch.jobs.iter().filter_map(|job| job.service.as_ref()).flat_map(fixed_ports).collect(),
         });

@@ -23,7 +23,8 @@ titan_tests::matrix_tests! {
     titan_gets_sighup_resumed: commands, kernels;
     titans_terminal_closed_resumed: commands, kernels;
     titan_sigkilled_resumed_twice_at_once: commands, kernels;
-    titan_sigkilled_resumed_by_another_version: commands, kernels;
+    titan_sigkilled_resumed_by_another_version: commands;
+    titan_sigkilled_resumed_by_a_version_with_other_kernels: kernels;
     titan_sigkilled_resumed_after_the_lease: commands, kernels;
     titan_sigstopped_continued_before_the_lease: commands, kernels;
     titan_sigstopped_continued_after_the_lease: commands, kernels;
@@ -54,6 +55,10 @@ fn titan_sigkilled_resumed_twice_at_once() -> Row {
 }
 
 fn titan_sigkilled_resumed_by_another_version() -> Row {
+    Row::new(resume_with_another_version)
+}
+
+fn titan_sigkilled_resumed_by_a_version_with_other_kernels() -> Row {
     Row { recovery: Recovery::NewAttempt, ..Row::new(resume_with_another_version) }
 }
 
