@@ -85,12 +85,12 @@ fn a_first_line_that_ends_in_cr_lf_is_said_with_a_remedy_that_works() {
     for first in ["#!/bin/sh", "#!/usr/bin/env bash", "#!/bin/bash -e"] {
         let desk = desk(&[("run it", 0o755, &format!("{first}\r\necho $1\r\n"))]);
         let line = "$titan map './run it' ::: 1";
-        fails(&desk, line, &["the shebang line ends in CRLF", "sed -i 's/\\r$//' './run it'"]);
-        prints(&desk, &format!("sed -i 's/\\r$//' './run it'; {line}"), "1\n");
+        fails(&desk, line, &["the shebang line ends in CRLF", "perl -pi -e 's/\\r$//' './run it'"]);
+        prints(&desk, &format!("perl -pi -e 's/\\r$//' './run it'; {line}"), "1\n");
     }
     let desk = desk(&[("run.sh", 0o755, "#!/bin/bash\r\necho $1\r\n")]);
     let problem = "exit 127: ./run.sh: the shebang line ends in CRLF";
-    fails(&desk, "$titan map -s 'cd . && ./run.sh {}' ::: 1", &[problem, "sed -i 's/\\r$//' ./run.sh"]);
+    fails(&desk, "$titan map -s 'cd . && ./run.sh {}' ::: 1", &[problem, "perl -pi -e 's/\\r$//' ./run.sh"]);
 }
 
 #[test]

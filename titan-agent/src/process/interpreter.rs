@@ -40,7 +40,8 @@ impl RunBy {
         match self {
             Self::Interpreter(line) if line.ends_with(b"\r") => {
                 let interpreter = String::from_utf8_lossy(line.trim_ascii_end());
-                let remedy = format!("sed -i 's/\\r$//' {}", for_paste(name));
+                // Not sed: its option -i differs between Linux and macOS, and the user may fix the file on either.
+                let remedy = format!("perl -pi -e 's/\\r$//' {}", for_paste(name));
                 let why = format!(
                     "the shebang line ends in CRLF, so the interpreter is read as '{interpreter}\\r'; fix it \
                      with: {remedy}"
@@ -141,7 +142,7 @@ mod tests {
         {
             let problem = problem(line.as_bytes()).unwrap();
             assert!(problem.contains(&format!("'{interpreter}\\r'")), "{problem}");
-            assert!(problem.ends_with("sed -i 's/\\r$//' './run it.sh'"), "{problem}");
+            assert!(problem.ends_with("perl -pi -e 's/\\r$//' './run it.sh'"), "{problem}");
         }
     }
 
