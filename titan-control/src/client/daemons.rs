@@ -108,7 +108,7 @@ impl Daemons {
         }
         if members.is_empty() {
             let error = Error::of_hosts("no usable workers: no host can run the detached batch");
-            return Err(error.with_remedy("for details, run: titan hosts"));
+            return Err(error.with_remedy("for details, run 'titan hosts' with the same host options"));
         }
         let connectivity = Connectivity {
             hosts: members.iter().map(|member| member.host.name.clone()).collect(),
