@@ -66,6 +66,23 @@ fn a_tree_includes_descendants_in_other_process_groups() {
 }
 
 #[test]
+#[cfg(all(target_os = "linux", not(feature = "portable")))]
+fn a_monitor_finishes_removing_a_container_that_has_exited() {
+    let directory = tempfile::tempdir().unwrap();
+    let monitor = directory.path().join("conmon");
+    std::os::unix::fs::symlink("/bin/sh", &monitor).unwrap();
+    // The helper removes the container once the root has exited, which the signal causes.
+    let helper = "(echo started; while read -r _; do :; done; sleep 0.1; echo removed); echo exited";
+    let script = format!("exec 3> >(exec setsid {} -c '{helper}'); exec sleep 600", monitor.display());
+    for signal in [Signal::TERM, Signal::KILL] {
+        let (process, tree, stdout) = start(&std::ffi::CString::new(script.as_str()).unwrap());
+        tree.signal(signal);
+        assert_eq!(std::io::read_to_string(stdout).unwrap(), "removed\nexited\n", "{signal:?}");
+        assert!(!process.wait().unwrap().status.success());
+    }
+}
+
+#[test]
 fn an_exit_is_reported_but_a_stop_is_not() {
     let mut child = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
     let pid = Pid::from_child(&child);

@@ -48,8 +48,7 @@ impl ProcessTree {
 
     /// Returns the names of the living processes other than the root.
     pub fn names(&self) -> io::Result<BTreeSet<String>> {
-        let name = |pid| Some(fs::read_to_string(format!("/proc/{pid}/comm")).ok()?.trim_end().to_owned());
-        Ok(self.members().into_iter().filter(|pid| *pid != self.root && !is_zombie(*pid)).filter_map(name).collect())
+        Ok(self.members().into_iter().filter(|pid| *pid != self.root && !is_zombie(*pid)).filter_map(name_of).collect())
     }
 
     /// Returns the resident memory of all processes. Shared memory counts for each of them.
@@ -64,10 +63,11 @@ impl ProcessTree {
     pub fn signal(&self, signal: Signal) {
         // Listed first, so that the signal does not hit the commands that a handler of it starts.
         let mut members = self.members();
-        if signal != Signal::KILL && !is_zombie(self.root) {
-            // A client such as `podman run` forwards the signal, and so would the container's monitor.
-            let monitors = self.orphans().into_iter().filter(|pid| is_container_monitor(*pid));
-            with_all_below(monitors.collect()).for_each(|pid| _ = members.remove(&pid));
+        if signal != Signal::KILL {
+            // A client such as `podman run` forwards the signal to its container. Without one, the container gets it from here.
+            let monitors = members.iter().copied().filter(|pid| is_container_monitor(*pid)).collect();
+            let spared = if is_zombie(self.root) { with_helpers(monitors) } else { with_all_below(monitors).collect() };
+            members.retain(|pid| !spared.contains(pid));
         }
         let _ = kill_process_group(self.root, signal);
         let others = members.into_iter().filter(|pid| stat_of(*pid).is_some_and(|stat| stat.group != self.root));
@@ -155,6 +155,10 @@ fn stat_of(pid: Pid) -> Option<Stat> {
     Some(Stat { is_zombie, is_busy, group, leads_session })
 }
 
+fn name_of(pid: Pid) -> Option<String> {
+    Some(fs::read_to_string(format!("/proc/{pid}/comm")).ok()?.trim_end().to_owned())
+}
+
 fn is_zombie(pid: Pid) -> bool {
     stat_of(pid).is_none_or(|stat| stat.is_zombie)
 }
@@ -221,25 +225,33 @@ pub fn reap_orphans() {
     }
 }
 
-/// Kills processes. The monitors of containers come last, once they have had time to exit by themselves: a monitor that is killed
-/// together with its container neither records the exit nor removes the container.
+/// Kills processes. The monitors of containers and their helpers come last, once they have had time to exit by themselves. If they
+/// are killed together with the container, nothing records its exit or removes it.
 fn kill_all(processes: Vec<Pid>) {
-    let (mut monitors, others): (Vec<Pid>, Vec<Pid>) =
-        processes.into_iter().partition(|pid| is_container_monitor(*pid));
-    others.into_iter().for_each(|pid| _ = kill_process(pid, Signal::KILL));
+    let mut monitors: Vec<Pid> = processes.iter().copied().filter(|pid| is_container_monitor(*pid)).collect();
+    let spared = with_helpers(monitors.clone());
+    processes.into_iter().filter(|pid| !spared.contains(pid)).for_each(|pid| _ = kill_process(pid, Signal::KILL));
     let deadline = Instant::now() + MONITOR_TIMEOUT;
     while !monitors.is_empty() && Instant::now() < deadline {
         std::thread::sleep(LEFTOVER_INTERVAL);
         monitors.retain(|pid| !is_zombie(*pid));
     }
-    monitors.into_iter().for_each(|pid| _ = kill_process(pid, Signal::KILL));
+    with_all_below(monitors).for_each(|pid| _ = kill_process(pid, Signal::KILL));
 }
 
-/// Returns true for a daemon, such as Podman's `conmon`, that has a child in another mount namespace.
+/// Returns true for Podman's `conmon`. Only its name identifies it while it removes a container that has exited.
 fn is_container_monitor(pid: Pid) -> bool {
+    name_of(pid).is_some_and(|name| name == "conmon") && stat_of(pid).is_some_and(|stat| stat.leads_session)
+}
+
+/// Returns the monitors and their descendants outside the containers, such as `podman container cleanup`.
+fn with_helpers(monitors: Vec<Pid>) -> HashSet<Pid> {
     let namespace = |pid: Pid| fs::read_link(format!("/proc/{pid}/ns/mnt")).ok();
-    let has_container = |own| children(pid).into_iter().filter_map(namespace).any(|other| other != own);
-    stat_of(pid).is_some_and(|stat| stat.leads_session) && namespace(pid).is_some_and(has_container)
+    let in_same_namespace = |monitor: Pid| {
+        let own = namespace(monitor);
+        with_all_below(vec![monitor]).filter(move |pid| namespace(*pid) == own)
+    };
+    monitors.into_iter().flat_map(in_same_namespace).collect()
 }
 
 /// Kills everything that this process has started.
