@@ -1,4 +1,4 @@
-//! Passes the installed agent from one run to the next, because its upload would take most of a run's CPU time.
+//! Passes the installed programs from one run to the next, because their upload would take most of a run's CPU time.
 
 use std::fs::{self, DirEntry};
 use std::path::Path;
@@ -18,12 +18,12 @@ impl AgentCache {
         Self(TempDir::with_prefix_in("chaos-", "/tmp").unwrap())
     }
 
-    /// Keeps the agent of a host on which nothing runs any more.
+    /// Keeps the agents of a host on which nothing runs any more. A host that ran a daemon also has the whole program.
     pub(super) fn save(&self, host: &Host) {
         link_agents(&host.home_source().join(HOST_CACHE), self.0.path());
     }
 
-    /// Installs the agent on a new host, if an earlier run has saved it.
+    /// Installs on a new host what earlier runs have saved.
     pub(super) fn install(&self, host: &Host) {
         host.exec_as_worker(&format!("umask 77; mkdir -p {HOST_CACHE}"));
         link_agents(self.0.path(), &host.home_source().join(HOST_CACHE));

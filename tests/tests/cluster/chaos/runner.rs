@@ -40,7 +40,7 @@ pub(super) fn run(schedule: &Schedule, agents: &AgentCache) -> Result<(), String
     }));
     let problem = match verdict {
         Ok(violations) if violations.is_empty() => {
-            agents.save(scene.rig.host(WORKER));
+            scene.rig.hosts().iter().for_each(|host| agents.save(host));
             return Ok(());
         }
         Ok(violations) => format!("violations: {violations:?}"),
@@ -281,8 +281,13 @@ impl<'scope, 'env, 'user, 'scene> Runner<'scope, 'env, 'user, 'scene> {
     /// Waits until nothing is going on that could make a request fail.
     fn wait_for_manager(&mut self) {
         self.faults.wait_until_healed();
-        self.user.wait_for_detach(DISTURBED_DETACH_TIMEOUT);
-        self.poll();
+        wait_until(PATIENCE, "no detach is running", || {
+            if self.user.detach_waits_for_tasks() {
+                self.release_started_tasks();
+            }
+            self.poll();
+            !self.user.is_detaching()
+        });
         if self.user.is_detached() {
             self.user.reattach();
         }
@@ -303,11 +308,16 @@ impl<'scope, 'env, 'user, 'scene> Runner<'scope, 'env, 'user, 'scene> {
         let from = tasks::now();
         // Running tasks end late in the hold, which frees their slots.
         thread::sleep(duration);
-        let started = tasks::records(&self.scene.rig).iter().map(|record| record.task).max().unwrap_or(0);
-        tasks::set_limit(&self.scene.rig, started.min(self.schedule.tasks() - 2));
+        self.release_started_tasks();
         thread::sleep(duration / 2);
         self.holds.push(Hold { host, from, until: tasks::now() });
         self.control(&release, None);
+    }
+
+    /// Lets the tasks that have started end, except for the last two, which later steps need.
+    fn release_started_tasks(&self) {
+        let started = tasks::records(&self.scene.rig).iter().map(|record| record.task).max().unwrap_or(0);
+        tasks::set_limit(&self.scene.rig, started.min(self.schedule.tasks() - 2));
     }
 
     fn find(&mut self, target: Target) -> &'env Host {

@@ -73,6 +73,15 @@ impl<'s> User<'s> {
         self.is_detached
     }
 
+    pub(super) fn is_detaching(&self) -> bool {
+        self.detach.is_some()
+    }
+
+    /// True if `titan detach` has said that it waits for the tasks of a host that it cannot take over.
+    pub(super) fn detach_waits_for_tasks(&self) -> bool {
+        self.detach.as_ref().is_some_and(|detach| detach.process.stderr().contains("cannot take over tasks"))
+    }
+
     /// Runs a command to its end.
     pub(super) fn run(&mut self, arguments: &[&str]) -> Outcome {
         let command = self.spawn(arguments);
