@@ -97,6 +97,58 @@ fn the_map_follows_the_hand_and_shows_what_the_command_line_draws() {
     titan.wait().expect(0).says("the page was closed");
 }
 
+/// Script that defers the page's short timers until `releaseTimers()`, and counts the views that the page has read to their end.
+const HOLD_TIMERS: &str = "{
+    const [realTimeout, realFetch, held] = [setTimeout, fetch, []];
+    window.setTimeout = (callback, ms, ...rest) => (ms <= 100 ? -held.push(callback) : realTimeout(callback, ms, ...rest));
+    window.releaseTimers = () => {
+        window.setTimeout = realTimeout;
+        held.forEach((callback) => callback());
+    };
+    window.viewsRead = 0;
+    window.fetch = async (path, options) => {
+        const response = await realFetch(path, options);
+        if (path !== 'view') return response;
+        const reader = response.body.getReader();
+        const read = () => reader.read().then((part) => ((viewsRead += part.done), part));
+        return { ok: response.ok, body: { getReader: () => ({ read }) } };
+    };
+}";
+
+#[test]
+fn a_late_response_neither_completes_nor_changes_a_newer_view() {
+    let Some(_permit) = browser::permit() else { return };
+    let desk = Desk::new();
+    let nowhere = Nowhere::new(&desk);
+    let (mut titan, address) = start(nowhere.command(&desk, titan()).args(["explore", "--no-open"]));
+    let mut browser = Browser::start(nowhere.command(&desk, Path::new("/bin/sh")), SIZE);
+    browser.open(&address);
+    browser.wait_for(IS_DRAWN);
+    browser.wait_for("location.hash.includes('width=4')");
+
+    // The first change is requested at once. The others wait for a timer, because requests are rate-limited.
+    browser.run(HOLD_TIMERS);
+    browser.run(
+        "const now = performance.now();
+         performance.now = () => now;
+         auto.click();
+         iterations.value = 77;
+         iterations.dispatchEvent(new Event('change'));
+         document.querySelector('[name=samples][value=\"4\"]').click();
+         delete performance.now;",
+    );
+    browser.wait_for("viewsRead === 1");
+    browser.run("new Promise((resolve) => requestAnimationFrame(() => requestAnimationFrame(resolve)))");
+    assert_eq!(browser.run(IS_DRAWN), false, "the newest view was not requested yet");
+
+    browser.run("releaseTimers()");
+    assert_same_as_command(&desk, &mut browser);
+    browser.wait_for("/--iterations.77 .*--samples.4/.test(command.textContent)");
+    assert_eq!(browser.complaints(), [""; 0]);
+    titan.signal(Signal::TERM);
+    titan.wait().expect(143);
+}
+
 #[test]
 fn the_page_opens_files_takes_coordinates_and_finds_minibrots() {
     let Some(_permit) = browser::permit() else { return };

@@ -36,6 +36,8 @@ const look = { palette: startup.palette ?? 'ultra', samples: 1, iterations: 1000
 let request = null;
 /** Number of views that titan was asked for. It ignores one that arrives after a later one. */
 let turns = 0;
+/** True from a change of the view until its request. The open request describes an older view then, but its tiles are still useful. */
+let isRequestOutdated = false;
 let command = '';
 /** True if all has to be drawn again, and tiles that are to be added if it hasn't. */
 let isDirty = true;
@@ -49,9 +51,11 @@ async function ask() {
   request?.abort();
   const own = (request = new AbortController());
   turns += 1;
+  isRequestOutdated = false;
   const layer = layers.current(camera);
+  const requested = view(layer);
   try {
-    const answer = await fetch('view', { method: 'POST', body: JSON.stringify(view(layer)), signal: own.signal });
+    const answer = await fetch('view', { method: 'POST', body: JSON.stringify(requested), signal: own.signal });
     if (!answer.ok) {
       // What titan refuses once it refuses again.
       if (own === request) tell(await answer.text());
@@ -59,13 +63,13 @@ async function ask() {
     }
     for await (const [message, pixels] of messages(answer.body)) {
       if (own !== request) return;
-      take(message, pixels, layer);
+      take(message, pixels, layer, requested);
     }
   } catch (error) {
     if (own !== request || error.name === 'AbortError') return;
     tell(error.message);
   }
-  if (own === request && isDrawing) asks = setTimeout(ask, AGAIN_SPAN);
+  if (own === request && isDrawing && !isRequestOutdated) asks = setTimeout(ask, AGAIN_SPAN);
 }
 
 /** What titan needs to know of the view. */
@@ -108,20 +112,21 @@ async function* messages(body) {
   }
 }
 
-function take(message, pixels, layer) {
+function take(message, pixels, layer, requested) {
   if (message.tile) {
     const tile = layer.add(message, pixels);
     if (tile) fresh.push(tile);
     else isDirty = true;
     if (message.across === message.side) count(message.host);
   } else if (message.iterations) {
-    look.iterations = message.iterations;
+    // A limit that was set after the request takes precedence.
+    if (look.isAuto && look.iterations === requested.iterations) look.iterations = message.iterations;
     layer.fromCount = message.from_count;
     command = message.command;
     if (!byId('keep').hidden) showCommand();
     if (look.isAuto) byId('iterations').value = look.iterations;
   } else if (message.done) {
-    isDrawing = false;
+    isDrawing = isRequestOutdated;
   } else {
     tell(message.problem);
   }
@@ -136,6 +141,7 @@ let stays = 0;
 /** Has the new view drawn, soon and not too often, and remembers it when the hand rests. */
 function moved(record = 'pushState') {
   [isDirty, isDrawing, map.ariaBusy] = [true, true, 'true'];
+  isRequestOutdated = true;
   byId('depth').textContent = `${camera.width.withDigits(3).toShort()} wide`;
   const askNow = () => {
     asked = performance.now();
