@@ -157,7 +157,7 @@ impl Show<'_> {
                 http::check_reader(self.stream)?;
                 continue;
             };
-            left.retain(|key| !found.iter().any(|(there, _)| there == key));
+            left.retain(|key| !found.iter().any(|(there, _)| supersedes(there, key)));
             for (Key { grain, tile, .. }, Tile { heights, host }) in found {
                 let pixels = look.colour(&heights, grain.samples());
                 let side = grain.points / grain.samples();
@@ -172,6 +172,12 @@ impl Show<'_> {
         let lengths = [description.len() as u32, pixels.len() as u32].map(u32::to_le_bytes);
         http::write(self.stream, &[lengths.as_flattened(), description.as_bytes(), pixels].concat())
     }
+}
+
+/// True if `other` must not be sent after `sent`. The page keeps the last tile that it receives for an area, and a slow host can finish
+/// a tile after another host has finished the same area with more samples.
+fn supersedes(sent: &Key, other: &Key) -> bool {
+    sent.tile == other.tile && sent.grain.pixels == other.grain.pixels && sent.grain.points >= other.grain.points
 }
 
 /// End of a view before all of it was sent.
@@ -212,6 +218,17 @@ fn suiting_limit(counts: &[u32], limit: u32) -> u32 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_tile_supersedes_the_same_area_with_fewer_samples() {
+        let key = |grain, column| Key { sheet: 1, grain, tile: (column, 8) };
+        let sent = key(SHARP[1], 8);
+        assert!(supersedes(&sent, &sent));
+        assert!(supersedes(&sent, &key(SHARP[0], 8)));
+        assert!(!supersedes(&sent, &key(SHARP[2], 8)));
+        assert!(!supersedes(&sent, &key(SHARP[0], 9)));
+        assert!(!supersedes(&sent, &key(ROUGH, 8)), "the same index is another area");
+    }
 
     #[test]
     fn the_limit_follows_what_is_seen_and_then_stays() {
