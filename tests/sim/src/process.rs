@@ -141,6 +141,14 @@ impl System for Process {
         Ok(())
     }
 
+    fn spawn_blocking(&self, work: Box<dyn FnOnce() + Send>) {
+        let delay = lock(&self.random).millis(1, 1 + self.delays.thread_wake_ms);
+        self.spawn(async move {
+            sleep(delay).await;
+            work();
+        });
+    }
+
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
         Box::pin(sleep(duration))
     }

@@ -218,7 +218,7 @@ pub(crate) fn find(folders: &[PathBuf], id: BlobId) -> PathBuf {
 }
 
 /// Returns the path of a content in a store's folder.
-fn path_of(folder: &Path, id: BlobId) -> PathBuf {
+pub fn path_of(folder: &Path, id: BlobId) -> PathBuf {
     let name = id.to_string();
     folder.join(&name[..2]).join(name)
 }

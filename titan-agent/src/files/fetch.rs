@@ -26,7 +26,7 @@ const CHECK_INTERVAL_PER_BLOB: Duration = Duration::from_millis(1);
 
 /// State of the files and contents that attempts need.
 #[derive(Default)]
-pub(super) struct Fetcher {
+pub struct Fetcher {
     host: String,
     /// Folders for contents that weren't tried yet, the best first.
     places: VecDeque<PathBuf>,
@@ -90,12 +90,12 @@ struct Asked {
 
 impl Fetcher {
     /// Makes a fetcher that keeps at most `max_bytes` in each of these folders.
-    pub(super) fn new(host: String, places: Vec<PathBuf>, max_bytes: u64) -> Self {
+    pub fn new(host: String, places: Vec<PathBuf>, max_bytes: u64) -> Self {
         Self { host, places: places.into(), max_bytes, ..Self::default() }
     }
 
     /// Carries out an order, and returns what comes of it.
-    pub(super) fn handle(&mut self, order: Order) -> Vec<Told> {
+    pub fn handle(&mut self, order: Order) -> Vec<Told> {
         match order {
             Order::Files { set, entries } => self.sets.entry(set).or_default().extend(entries),
             Order::Stage { attempt, sets } => self.stage(attempt, sets),

@@ -31,24 +31,26 @@ use titan_proto::id::AttemptId;
 use titan_proto::message::Outcome;
 
 pub(crate) use blobs::clean_up;
-use fetch::Fetcher;
+pub use blobs::path_of as blob_path;
+pub use fetch::Fetcher;
 
 /// Entries for one task's folder, and the folders that hold their contents.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Staged {
+pub struct Staged {
     /// The inputs of all tasks of the job, sorted by path.
-    pub(crate) shared: Option<Arc<Vec<Entry>>>,
+    pub shared: Option<Arc<Vec<Entry>>>,
     /// The inputs of this task alone.
-    pub(crate) own: Arc<Vec<Entry>>,
+    pub own: Arc<Vec<Entry>>,
     /// The pieces of this task's stdin, if that is a chunk of a split file.
-    pub(crate) chunk: Vec<Entry>,
+    pub chunk: Vec<Entry>,
     /// Folders of the stores. Each content is in one of them.
-    pub(crate) stores: Vec<PathBuf>,
+    pub stores: Vec<PathBuf>,
 }
 
 /// Order from the deciding thread.
 #[derive(Debug)]
-pub(crate) enum Order {
+#[expect(missing_docs, reason = "the fields are what their names say")]
+pub enum Order {
     /// Adds entries to a set.
     Files { set: FileSet, entries: Vec<Entry> },
     /// Fetches the sets that an attempt needs.
@@ -65,7 +67,8 @@ pub(crate) enum Order {
 
 /// News for the deciding thread.
 #[derive(Debug)]
-pub(crate) enum Told {
+#[expect(missing_docs, reason = "the fields are what their names say")]
+pub enum Told {
     /// Requests a piece from the manager.
     Want { stream: u64, blob: BlobId, offset: u64, bytes: u64 },
     /// Reports that all files of an attempt are here, or the attempt's outcome if they can't be had.

@@ -4,6 +4,7 @@
 use std::collections::VecDeque;
 use std::io;
 use std::mem::take;
+use std::sync::Arc;
 use std::time::Duration;
 
 use titan_collections::SortedMap;
@@ -29,6 +30,7 @@ use super::result_writer::ResultWriter;
 use super::staging::FullStart;
 use crate::files::check::OutputCheck;
 use crate::state::spool::Spool;
+use crate::system::System;
 use titan_config::units::human_duration;
 
 /// Size of one read.
@@ -86,6 +88,7 @@ pub(crate) struct Connection {
     pub setup: Option<String>,
     /// Files that the agent may request.
     pub offers: Offers,
+    pub system: Arc<dyn System>,
     pub clock: Clock,
     pub events: mpsc::Sender<HostEvent>,
     pub commands: mpsc::UnboundedReceiver<Vec<WorkerCommand>>,
@@ -159,7 +162,7 @@ impl Connection {
                     Step::Read(checked(read)?)
                 }
                 commands = self.commands.recv(), if has_commands => Step::Commands(commands),
-                (stream, piece) = self.offers.next_piece(has_room) => Step::Piece { stream, piece },
+                (stream, piece) = self.offers.next_piece(&*self.system, has_room) => Step::Piece { stream, piece },
                 _ = self.stop.wait_for(|stop| *stop), if !stopping => Step::Stop,
                 _ = idle_checks.tick() => Step::IdleCheck,
                 // During a write no new frames can be added, so the session's deadline waits for its end.

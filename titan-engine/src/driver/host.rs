@@ -29,7 +29,7 @@ use crate::launch::{Allocator, LaunchError, Launcher, Launching};
 use crate::state::checkpoints::Checkpoints;
 use crate::state::journal::Journal;
 use crate::state::spool::Spool;
-use crate::system::Network;
+use crate::system::{Network, System};
 
 /// Settings and channels that the tasks of all hosts share.
 #[derive(Clone)]
@@ -46,6 +46,7 @@ pub(crate) struct Common {
     pub epoch: Epoch,
     /// Whether to wait for hosts that are unreachable at the start.
     pub waits_at_start: bool,
+    pub system: Arc<dyn System>,
     pub network: Network,
     /// Random secret of the batch, which makes the agents' rendezvous names unguessable.
     pub secret: u64,

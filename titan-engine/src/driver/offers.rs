@@ -7,9 +7,10 @@ use titan_collections::{SortedMap, SortedSet};
 use titan_proto::files::{BlobId, Content, Entry, EntryKind, FileSet, MAX_PIECE_BYTES};
 use titan_proto::id::AttemptId;
 use titan_proto::message::ToAgent;
-use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::sync::oneshot;
 
 use crate::files::contents::{HashedFile, Listing};
+use crate::system::{System, blocking};
 
 /// Size of the entries in one message, far below the message size limit.
 const MESSAGE_BYTES: usize = 256 << 10;
@@ -31,7 +32,7 @@ pub(crate) struct Offers {
     /// Sets that belong to a single attempt.
     attempts: SortedMap<AttemptId, Arc<Listing>>,
     wants: VecDeque<Want>,
-    reading: Option<(u64, JoinHandle<Piece>)>,
+    reading: Option<(u64, oneshot::Receiver<Piece>)>,
 }
 
 #[derive(Debug)]
@@ -82,14 +83,14 @@ impl Offers {
     }
 
     /// Waits for the next chunk. Never returns if there is no room for one. Cancel safe.
-    pub(crate) async fn next_piece(&mut self, has_room: bool) -> (u64, Piece) {
+    pub(crate) async fn next_piece(&mut self, system: &dyn System, has_room: bool) -> (u64, Piece) {
         if self.reading.is_none()
             && has_room
             && let Some(Want { stream, blob, offset, bytes }) = self.wants.pop_front()
         {
             let source = self.sources.get(&blob).map(|(source, _)| source.clone());
             let read = move || source.ok_or("the file is no longer needed")?.read(offset, bytes);
-            self.reading = Some((stream, spawn_blocking(read)));
+            self.reading = Some((stream, blocking(system, read)));
         }
         let Some((stream, reading)) = &mut self.reading else { return std::future::pending().await };
         let stream = *stream;

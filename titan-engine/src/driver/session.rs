@@ -3,6 +3,7 @@
 
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -77,6 +78,7 @@ impl HostTask {
             ),
             setup: self.host.setup.clone(),
             offers: Offers::default(),
+            system: Arc::clone(&self.common.system),
             clock: common.clock,
             events: common.events.clone(),
             commands: to_connection,

@@ -15,7 +15,6 @@ use titan_proto::files::{BlobId, FileSet};
 use titan_proto::id::{AttemptId, Epoch, JobId, TaskId};
 use titan_proto::message::{Part, ToAgent};
 use tokio::sync::{Semaphore, mpsc, oneshot};
-use tokio::task::spawn_blocking;
 
 use crate::faults::lock;
 use crate::files::check::OutputCheck;
@@ -24,7 +23,8 @@ use crate::files::contents::{Contents, Listing};
 use crate::files::{Committed, Input, Output, TaskFiles, listing};
 use crate::snapshot::Snapshot;
 use crate::state::checkpoints::Checkpoints;
-use crate::system::boxed;
+use crate::state::dir::BatchDir;
+use crate::system::{System, blocking, boxed};
 
 /// Maximum number of times an attempt's inputs are read while they are being modified.
 const MAX_READS: u32 = 4;
@@ -45,6 +45,7 @@ pub(crate) struct Staging {
 }
 
 struct Shared {
+    system: Arc<dyn System>,
     root: PathBuf,
     /// The batch directory.
     directory: PathBuf,
@@ -100,7 +101,7 @@ impl Staging {
     /// `committed`. With `identifies`, contents are hashed even for agents that read them in place.
     pub(crate) fn new(
         root: PathBuf,
-        directory: PathBuf,
+        directory: &BatchDir,
         (snapshot, checkpoints): (Result<Snapshot, String>, Checkpoints),
         committed: Committed,
         identifies: bool,
@@ -110,7 +111,8 @@ impl Staging {
             root,
             contents: Contents::new(identifies),
             divisions: Divisions::default(),
-            directory,
+            directory: directory.path().to_owned(),
+            system: Arc::clone(directory.system()),
             snapshot,
             checkpoints,
             committed,
@@ -276,7 +278,7 @@ impl Shared {
     async fn read_chunk(self: Arc<Self>, chunk: TaskChunk, purpose: Purpose) -> Result<Listing, String> {
         let shared = Arc::clone(&self);
         let _permit = shared.readers.acquire().await;
-        let read = spawn_blocking(move || chunk.describe(&self.root, &self.divisions, purpose));
+        let read = blocking(&*shared.system, move || chunk.describe(&self.root, &self.divisions, purpose));
         read.await.unwrap_or_else(|error| Err(format!("cannot read the task's chunk: {error}")))
     }
 
@@ -299,6 +301,8 @@ impl Shared {
                 }
             }
         };
-        spawn_blocking(read).await.unwrap_or_else(|error| Err(format!("cannot read the task's inputs: {error}")))
+        blocking(&*shared.system, read)
+            .await
+            .unwrap_or_else(|error| Err(format!("cannot read the task's inputs: {error}")))
     }
 }

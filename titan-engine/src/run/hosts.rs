@@ -91,6 +91,7 @@ impl<'a> Ready<'a> {
             batch: self.directory.id().clone(),
             epoch: config.epoch,
             waits_at_start: config.waits_at_start,
+            system: Arc::clone(self.directory.system()),
             network: self.directory.system().network_changes(),
             secret: self.directory.secret(),
             heartbeat: self.scheduler.heartbeat,

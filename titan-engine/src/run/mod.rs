@@ -361,8 +361,7 @@ impl<'a> Ready<'a> {
         let identifies = specs.iter().zip(&sources).any(|(spec, tasks)| spec.tasks > 0 && tasks.identity(0).is_some());
         let checkpoints = Checkpoints::new(self.directory.path());
         let inputs = (std::mem::replace(&mut self.snapshot, Ok(Snapshot::default())), checkpoints.clone());
-        let staging =
-            Staging::new(self.batch.root.clone(), self.directory.path().to_owned(), inputs, committed, identifies);
+        let staging = Staging::new(self.batch.root.clone(), self.directory, inputs, committed, identifies);
         let (config, is_cancelled) = (self.manager_config(), self.past.is_cancel_requested);
         let added = self.past.added_hosts.iter().map(|host| host.request).collect();
         let manager = Manager::resumed(config.clone(), std::mem::take(&mut self.past));

@@ -15,6 +15,7 @@ use std::thread::{self, Thread};
 use std::time::Duration;
 
 use titan_wal::Storage;
+use tokio::sync::oneshot;
 
 pub use network::Network;
 
@@ -23,6 +24,16 @@ pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 /// Erases the type of a future that is to be spawned. Tokio compiles a task's code four times for each type of future.
 pub fn boxed<T>(future: impl Future<Output = T> + Send + 'static) -> BoxFuture<'static, T> {
     Box::pin(future)
+}
+
+/// Runs `work` with [`System::spawn_blocking`]. Receiving its result fails if it has panicked.
+pub(crate) fn blocking<T: Send + 'static>(
+    system: &dyn System,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> oneshot::Receiver<T> {
+    let (sender, result) = oneshot::channel();
+    system.spawn_blocking(Box::new(move || drop(sender.send(work()))));
+    result
 }
 
 /// The services that one process gets from its machine.
@@ -36,6 +47,9 @@ pub trait System: Send + Sync + Debug {
     /// Runs `work` on its own thread, where it may block. That thread has no tokio runtime: it can use channels, but
     /// must use [`System::sleep`] instead of tokio's timers.
     fn spawn_thread(&self, name: &str, work: BoxFuture<'static, ()>) -> io::Result<()>;
+
+    /// Runs a short blocking call on a thread pool. The caller must be in a tokio runtime.
+    fn spawn_blocking(&self, work: Box<dyn FnOnce() + Send>);
 
     /// Pauses a thread that [`System::spawn_thread`] started.
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()>;
@@ -69,6 +83,10 @@ impl System for Os {
             }
         };
         thread::Builder::new().name(name.to_owned()).spawn(run).map(drop)
+    }
+
+    fn spawn_blocking(&self, work: Box<dyn FnOnce() + Send>) {
+        tokio::task::spawn_blocking(work);
     }
 
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {

@@ -28,6 +28,7 @@ fn connection(
         results: ResultWriter::new(spool.writer(1, 1), Journal::none(), Checkpoints::new(directory)),
         setup: None,
         offers: Offers::default(),
+        system: Arc::new(crate::system::Os),
         clock,
         events,
         commands,
