@@ -1,9 +1,13 @@
 //! A machine's disk. Logs are real files, wrapped to inject full disks and to lose unsynced data on power loss.
+//! Writes to other files fail through [`refuses_write`].
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::os::fd::RawFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 use std::{fs, io};
 
 use titan_wal::Storage;
@@ -12,6 +16,24 @@ use crate::random::Random;
 use crate::sync::lock;
 
 const HIDDEN: &str = "hidden";
+
+thread_local! {
+    /// The directories in which nothing can be written, with their disks.
+    static FULL: RefCell<Vec<(PathBuf, Arc<Disk>)>> = const { RefCell::new(Vec::new()) };
+}
+
+/// Returns true if a write to this file must fail because its disk is full.
+pub fn refuses_write(descriptor: RawFd) -> bool {
+    let refuses = |(directory, disk): &(PathBuf, Arc<Disk>)| {
+        // While the disk is locked, it is writing one of its logs.
+        let Ok(mut state) = disk.state.try_lock() else { return false };
+        let is_full =
+            fs::read_link(format!("/proc/self/fd/{descriptor}")).is_ok_and(|path| path.starts_with(directory));
+        state.failed_writes += u32::from(is_full);
+        is_full
+    };
+    FULL.try_with(|full| full.borrow().iter().any(refuses)).unwrap_or(false)
+}
 
 #[derive(Debug)]
 pub(crate) struct Disk {
@@ -24,7 +46,7 @@ struct State {
     random: Random,
     /// Number of faults that currently fill the disk.
     full: u32,
-    failed_appends: u32,
+    failed_writes: u32,
     is_hidden: bool,
     /// Logs by inode, which survives a rename. The open file keeps the inode from being reused.
     logs: BTreeMap<u64, Tracked>,
@@ -40,7 +62,7 @@ impl Disk {
     pub(crate) fn new(root: PathBuf, random: Random) -> Self {
         Self {
             root,
-            state: Mutex::new(State { random, full: 0, failed_appends: 0, is_hidden: false, logs: BTreeMap::new() }),
+            state: Mutex::new(State { random, full: 0, failed_writes: 0, is_hidden: false, logs: BTreeMap::new() }),
         }
     }
 
@@ -80,8 +102,15 @@ impl Disk {
         lock(&self.state).full -= 1;
     }
 
-    pub(crate) fn failed_appends(&self) -> u32 {
-        lock(&self.state).failed_appends
+    /// Makes writes below a directory fail for some time, except those to logs.
+    pub(crate) async fn fill_directory(self: Arc<Self>, directory: &Path, duration: Duration) {
+        FULL.with_borrow_mut(|full| full.push((directory.to_owned(), self)));
+        tokio::time::sleep(duration).await;
+        FULL.with_borrow_mut(|full| full.retain(|(path, _)| path != directory));
+    }
+
+    pub(crate) fn failed_writes(&self) -> u32 {
+        lock(&self.state).failed_writes
     }
 
     /// Cuts each log somewhere in its unsynced tail. The file may keep its length, with zeros for the lost data.
@@ -103,16 +132,21 @@ impl Disk {
 
     /// Returns all files on the disk, sorted.
     pub(crate) fn files(&self) -> Vec<PathBuf> {
-        let (mut files, mut directories) = (Vec::new(), vec![self.root.clone()]);
-        while let Some(directory) = directories.pop() {
-            for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
-                let is_directory = entry.file_type().is_ok_and(|kind| kind.is_dir());
-                if is_directory { &mut directories } else { &mut files }.push(entry.path());
-            }
-        }
-        files.sort();
-        files
+        files_below(&self.root)
     }
+}
+
+/// Returns all files in a directory tree, sorted.
+pub(crate) fn files_below(root: &Path) -> Vec<PathBuf> {
+    let (mut files, mut directories) = (Vec::new(), vec![root.to_owned()]);
+    while let Some(directory) = directories.pop() {
+        for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
+            let is_directory = entry.file_type().is_ok_and(|kind| kind.is_dir());
+            if is_directory { &mut directories } else { &mut files }.push(entry.path());
+        }
+    }
+    files.sort();
+    files
 }
 
 pub(crate) struct Hidden<'a> {
@@ -163,7 +197,7 @@ impl Storage for Log {
         if state.full == 0 || bytes.is_empty() {
             return self.file.append(bytes);
         }
-        state.failed_appends += 1;
+        state.failed_writes += 1;
         self.file.append(&bytes[..state.random.between(0, bytes.len() as u64 - 1) as usize])?;
         Err(io::ErrorKind::StorageFull.into())
     }

@@ -14,7 +14,7 @@ use crate::scenario::{Command, Fault, MachineId, Target};
 use crate::user::User;
 use crate::world::{Role, World};
 
-const RESTART_INTERVAL: Duration = Duration::from_secs(1);
+pub(crate) const RESTART_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns when the fault is repaired.
 pub(crate) async fn inject(world: Arc<World>, user: Arc<User>, fault: Fault, target: Target, duration: Duration) {
@@ -44,7 +44,7 @@ async fn inject_at(world: Arc<World>, fault: Fault, machine: MachineId, duration
     let incoming: Vec<Route> = others().map(|other| (other, machine)).collect();
     let all = [&outgoing[..], &incoming].concat();
     // The record of a delivery may be lost even after the process has exited.
-    if machine == MachineId::LOCAL && matches!(fault, Fault::PowerLoss | Fault::FullDisk) {
+    if machine == MachineId::LOCAL && matches!(fault, Fault::PowerLoss | Fault::FullDisk | Fault::FullLocalDisk) {
         world.oracle.allow_redelivery();
     }
     match fault {
@@ -78,6 +78,13 @@ async fn inject_at(world: Arc<World>, fault: Fault, machine: MachineId, duration
             sleep(duration).await;
             world.disk(machine).free();
         }
+        Fault::FullLocalDisk => {
+            let disk = world.disk(machine);
+            disk.fill();
+            world.disk(machine).fill_directory(disk.root(), duration).await;
+            disk.free();
+        }
+        Fault::FullProjectDisk => world.disk(machine).fill_directory(world.project.path(), duration).await,
         Fault::ResetConnections => world.network.reset(machine),
         Fault::Isolate => partition(&world, &all, duration).await,
         Fault::DropIncoming => partition(&world, &incoming, duration).await,

@@ -31,6 +31,12 @@ pub enum Rule {
     Result,
     /// A task gets its own value, and its output is whole and comes from one attempt.
     Output,
+    /// A task gets its inputs and its chunk, its output file comes from the reported attempt, and no other file appears.
+    Files,
+    /// Retry waits and the gaps of `--delay` are never shortened.
+    Wait,
+    /// With healthy hosts, a change of manager changes no execution, output, file, warning, outcome or exit code.
+    Difference,
     /// A task with side effects never runs twice at once.
     Overlap,
     /// A task starts again only if its agent failed, its lease expired, it has a retry left, or the user interrupted it.

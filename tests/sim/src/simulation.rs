@@ -10,13 +10,14 @@ use tokio::task::{JoinSet, spawn_local};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::info;
 
+use crate::oracle::Observation;
 use crate::outcome::{Outcome, Rule};
 use crate::process::kill;
 use crate::scenario::{Command, Control, MachineId, Scenario, Step};
 use crate::trace::Printer;
 use crate::user::User;
 use crate::world::{Role, World};
-use crate::{faults, idle};
+use crate::{changes, clock, faults, idle};
 
 /// Time after the last fault in which the batch must end: a lease, its margins, and all tasks with their retries.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(150);
@@ -41,28 +42,48 @@ pub enum Trace {
 /// Runs a scenario, with the machines' disks in `directory`. The run is reproducible only if it is the first in its
 /// process and `getrandom` is seeded, which the `simulate` binary ensures.
 pub fn simulate(scenario: Scenario, directory: &Path, trace: Trace) -> io::Result<Outcome> {
+    let mut expected = None;
+    if let Some(baseline) = scenario.baseline() {
+        match simulate_once(baseline, None, &directory.join("baseline"), trace)? {
+            (Outcome { violation: None, .. }, observation) => expected = Some(observation),
+            (failed, _) => return Ok(failed),
+        }
+    }
+    Ok(simulate_once(scenario, expected, directory, trace)?.0)
+}
+
+fn simulate_once(
+    scenario: Scenario,
+    expected: Option<Observation>,
+    directory: &Path,
+    trace: Trace,
+) -> io::Result<(Outcome, Observation)> {
     let mut builder = Builder::new_current_thread();
     let runtime = builder.enable_time().start_paused(true).on_thread_park(idle::on_park);
     let runtime = runtime.build_local(LocalOptions::default())?;
     let outcome = runtime.block_on(async {
         let _printing = (trace == Trace::Print).then(|| tracing::subscriber::set_default(Printer::new(directory)));
+        clock::start();
         let (world, started) = (World::new(scenario, directory)?, Instant::now());
         tokio::select! {
-            _ = spawn_local(run(Arc::clone(&world))) => {}
+            _ = spawn_local(run(Arc::clone(&world), expected)) => {}
             () = world.oracle.violated() => {}
         }
         let mut outcome = world.oracle.outcome();
         outcome.counts.insert("virtual seconds".to_owned(), started.elapsed().as_secs());
-        Ok(outcome)
+        Ok((outcome, world.oracle.observation()))
     });
     // After a violation, processes are still running, and their destructors must not hide it.
     std::mem::forget(runtime);
     outcome
 }
 
-async fn run(world: Arc<World>) {
+async fn run(world: Arc<World>, expected: Option<Observation>) {
     let user = User::new(Arc::clone(&world));
     play_schedule(&world, &user).await;
+    if let Some(expected) = &expected {
+        changes::play(&world, &user, expected.progress).await;
+    }
     info!("the schedule is over");
     if world.scenario.has_only_services() {
         settle_services(&world, &user).await;
@@ -73,7 +94,9 @@ async fn run(world: Arc<World>) {
             .fail(Rule::Liveness, format!("the batch is not over {FINISH_TIMEOUT:?} after the last fault"));
     }
     world.oracle.batch_finished(user.is_cancelled());
+    expected.inspect(|expected| world.oracle.compare(expected));
     check_cleanup(&world, &user).await;
+    world.oracle.check_project();
 }
 
 /// Returns when all faults are repaired and all scheduled kills have happened.

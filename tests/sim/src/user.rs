@@ -1,5 +1,6 @@
 //! The user's commands. Each is a process on the local machine that calls the engine and the client as the CLI does.
 
+use std::fs::File;
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -8,21 +9,20 @@ use std::time::Duration;
 use titan_config::Error;
 use titan_control::client::{Client, Delivery, Placement};
 use titan_engine::batch::change::changes;
-use titan_engine::driver::notification::Notification;
-use titan_engine::driver::{Ended, Observer};
+use titan_engine::batch::{Batch, Values};
+use titan_engine::driver::Ended;
 use titan_engine::ending::{Ending, Endings};
+use titan_engine::intake::Intake;
 use titan_engine::request::Request;
 use titan_engine::run::{Options, Ready};
-use titan_engine::sinks::Reporter;
-use titan_engine::sinks::record::TaskRecord;
+use titan_engine::snapshot::{self, Snapshot};
 use titan_engine::state::detached::Detached;
 use titan_engine::state::dir::{BatchDir, Conclusion, Opened};
 use titan_engine::state::ended::{BatchState, EndMark};
 use titan_engine::state::specification::{Heading, Specification, refuse};
-use titan_engine::state::spool::Spool;
 use titan_engine::state::{Store, Stored, now_ms};
+use titan_manager::End;
 use titan_manager::journal::Past;
-use titan_manager::{End, Manager};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tracing::info;
@@ -31,8 +31,10 @@ use crate::oracle::Oracle;
 use crate::outcome::Rule;
 use crate::platform::transport;
 use crate::process::Process;
+use crate::project::SOURCE_FILE;
 use crate::scenario::{Command, MachineId};
 use crate::sync::lock;
+use crate::terminal::Terminal;
 use crate::world::{Role, World};
 use crate::{controls, workload};
 
@@ -166,10 +168,14 @@ impl User {
     }
 
     async fn submit(&self, store: &Store, placement: Option<Placement>) -> Result<&'static str, Error> {
-        let batch = workload::batch(&self.world.scenario, self.world.disk(MachineId::LOCAL).root())?;
+        let batch = workload::batch(&self.world.scenario, self.world.project.path())?;
         let heading = Heading { name: batch.name.clone(), began_ms: now_ms(), ..Heading::default() };
         let specification = Specification { heading, secret: self.world.random().draw(), batch };
         let directory = store.create(&specification, specification.batch.cluster.state)?;
+        open_pipe(&specification.batch, &directory)?;
+        if Snapshot::is_needed(&specification.batch) {
+            snapshot::take(&specification.batch, directory.path(), &mut |_, _| ()).map_err(Error::asked)?;
+        }
         let ready = Ready::new(&specification.batch, &directory, Past::default(), self.options())?;
         let Some(placement) = placement else { return self.run(ready, &directory).await };
         let (client, mut guard) = (self.client(&store.named(directory.id().as_str())?), self.guard(Stake::Handover));
@@ -184,6 +190,7 @@ impl User {
             return Ok("already finished");
         }
         let Opened { directory, specification, past } = store.open(batch, &refuse)?;
+        open_pipe(&specification.batch, &directory)?;
         // The agents have been without a manager.
         self.world.oracle.disturbed(Duration::ZERO);
         self.run(Ready::new(&specification.batch, &directory, past, self.options())?, &directory).await
@@ -191,8 +198,8 @@ impl User {
 
     async fn run(&self, ready: Ready<'_>, directory: &BatchDir) -> Result<&'static str, Error> {
         let (mut endings, mut guard) = (self.take_foreground(), self.guard(Stake::Tasks));
-        let ended = ready.run(&mut Invariants, self.reporter(), &mut endings).await?;
-        let result = conclude(directory, &ended)?;
+        let ended = ready.run(&mut self.terminal(), Box::new(self.terminal()), &mut endings).await?;
+        let result = conclude(&self.world.oracle, directory, &ended)?;
         guard.has_exited = ended.write_error.is_none();
         if result == "stopped" && ended.ending.is_none() && !guard.has_disk_failed() {
             self.world.oracle.fail(Rule::Command, format!("the batch stopped without a reason: {ended:?}"));
@@ -226,11 +233,13 @@ impl User {
         if EndMark::read(&batch.path).is_none() {
             let (mut endings, mut guard) = (self.take_foreground(), self.guard(Stake::Results));
             let opened = (Ready::for_download(&specification.batch, &directory, past)?, &directory);
-            let ended = client.download(&detached, opened, &mut Invariants, self.reporter(), &mut endings).await?;
+            let ended = client
+                .download(&detached, opened, &mut self.terminal(), Box::new(self.terminal()), &mut endings)
+                .await?;
             if ended.is_lost {
                 self.world.oracle.fail(Rule::LostTask, "the hosts have lost the batch");
             }
-            let result = conclude(&directory, &ended)?;
+            let result = conclude(&self.world.oracle, &directory, &ended)?;
             guard.has_exited = ended.write_error.is_none();
             if result != "ok" {
                 return Ok(result);
@@ -278,14 +287,14 @@ impl User {
         endings
     }
 
-    fn reporter(&self) -> Box<dyn Reporter> {
-        Box::new(Terminal(Arc::clone(&self.world.oracle)))
+    fn terminal(&self) -> Terminal {
+        Terminal::new(&self.world)
     }
 
     fn guard(&self, stake: Stake) -> ExitGuard<'_> {
-        let failed_appends = self.world.disk(MachineId::LOCAL).failed_appends();
+        let failed_writes = self.world.disk(MachineId::LOCAL).failed_writes();
         let batch = self.batch().map(|batch| batch.path).unwrap_or_default();
-        ExitGuard { user: self, stake, failed_appends, batch, has_exited: false }
+        ExitGuard { user: self, stake, failed_writes, batch, has_exited: false }
     }
 }
 
@@ -293,8 +302,20 @@ fn report(message: &str) {
     info!("{message}");
 }
 
+/// Gives a `--pipe` batch its input. The pipe is read to its end first, because only a real thread can wait for one.
+fn open_pipe(batch: &Batch, directory: &BatchDir) -> io::Result<()> {
+    let Values::Lists(lists) = &batch.jobs[0].values else { return Ok(()) };
+    let Some(name) = lists.pipe() else { return Ok(()) };
+    if Intake::is_kept(directory.path()) {
+        return directory.take_in(Intake::go_on(name, lists.framing(), directory.path(), None)?);
+    }
+    let intake = Intake::begin(name, lists.framing(), File::open(batch.root.join(SOURCE_FILE))?);
+    io::copy(&mut intake.reader(), &mut io::sink())?;
+    directory.take_in(intake)
+}
+
 /// Records the end of a run or a download.
-fn conclude(directory: &BatchDir, ended: &Ended) -> io::Result<&'static str> {
+fn conclude(oracle: &Oracle, directory: &BatchDir, ended: &Ended) -> io::Result<&'static str> {
     let verdict = match (ended.verdict, &ended.write_error) {
         _ if ended.is_left => return Ok("left running"),
         (Some(verdict), None) => verdict,
@@ -303,11 +324,13 @@ fn conclude(directory: &BatchDir, ended: &Ended) -> io::Result<&'static str> {
     let is_stopped = ended.ending.is_some() || verdict.end == End::NoWorkers || ended.feed_error.is_some();
     let (state, exit_code) = match verdict.failed + verdict.cancelled {
         _ if ended.is_cancelled => (BatchState::Cancelled, 1),
+        _ if verdict.end == End::Halted(true) => (BatchState::Completed, 0),
         0 => (BatchState::Completed, 0),
         _ => (BatchState::Failed, 1),
     };
     let is_final = ended.is_cancelled || !is_stopped;
     directory.conclude(Conclusion { verdict, exit_code, is_final, state, ended_at_ms: ended.at_ms })?;
+    oracle.concluded(verdict, exit_code);
     Ok(if is_final { "ok" } else { "stopped" })
 }
 
@@ -325,14 +348,14 @@ enum Stake {
 struct ExitGuard<'a> {
     user: &'a User,
     stake: Stake,
-    failed_appends: u32,
+    failed_writes: u32,
     batch: std::path::PathBuf,
     has_exited: bool,
 }
 
 impl ExitGuard<'_> {
     fn has_disk_failed(&self) -> bool {
-        self.user.world.disk(MachineId::LOCAL).failed_appends() > self.failed_appends
+        self.user.world.disk(MachineId::LOCAL).failed_writes() > self.failed_writes
     }
 }
 
@@ -357,32 +380,5 @@ impl Drop for ExitGuard<'_> {
                 oracle.disturbed(Duration::ZERO);
             }
         }
-    }
-}
-
-/// Checks the manager's own invariants.
-struct Invariants;
-
-impl Observer for Invariants {
-    fn note(&mut self, _: &Notification) {}
-
-    fn wants_sessions(&self) -> bool {
-        false
-    }
-
-    fn tick(&mut self, manager: &Manager) {
-        manager.check();
-    }
-}
-
-/// Shows the oracle what the user would see.
-struct Terminal(Arc<Oracle>);
-
-impl Reporter for Terminal {
-    fn ended(&mut self, task: &TaskRecord, spool: &Spool) -> io::Result<()> {
-        let mut output = Vec::new();
-        task.each_piece(spool, |_, piece| io::Write::write_all(&mut output, piece))?;
-        self.0.delivered(&task.end, &output);
-        Ok(())
     }
 }

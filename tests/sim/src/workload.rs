@@ -9,21 +9,22 @@ use titan_config::cluster::{Cluster, Host, Reach, Scheduler};
 use titan_config::pattern::{Hole, Part as ValuePart, Pattern, Which};
 use titan_config::values::combine::{Filter, Reading};
 use titan_config::values::lines::End;
+use titan_config::values::records::Records;
+use titan_config::values::split::{HeaderRule, Splitting};
 use titan_engine::batch::service::Check;
-use titan_engine::batch::{Array, Batch, Job, Lists, Printing, Rules, Run, Service, Set, Source, SourceKind, Values};
+use titan_engine::batch::{
+    Array, Batch, InputSpec, Job, Lists, Printing, ProjectSync, Rules, Run, Service, Set, Source, SourceKind, Stdin,
+    Values,
+};
+use titan_engine::files::chunk::FileVersion;
 use titan_manager::{Dependency, Rerun};
 use titan_proto::id::JobId;
 use titan_proto::message::Part;
 
+use crate::project::{INPUT_PREFIX, LINES_PER_CHUNK, SOURCE_FILE, output_prefix, value_of, values};
 use crate::scenario::{JobKind, JobPlan, MachineId, Scenario, ValueSource};
 
-pub(crate) const UNHEALTHY_AFTER: Duration = Duration::from_secs(3);
-const VALUES_FILE: &str = "values";
 const STOP_TIMEOUT: Duration = Duration::from_millis(500);
-
-pub(crate) fn value_of(index: u32) -> String {
-    format!("value{index}")
-}
 
 /// Returns the version and the value of a command.
 pub(crate) fn parse_command(part: &Part) -> (u32, String) {
@@ -32,18 +33,29 @@ pub(crate) fn parse_command(part: &Part) -> (u32, String) {
     (argument(1).parse().expect("the first argument is a version"), argument(2))
 }
 
-/// Creates the batch, and its file of values in `directory`.
+/// Creates the batch for the project in `directory`.
 pub(crate) fn batch(scenario: &Scenario, directory: &Path) -> io::Result<Batch> {
-    if let Some(plan) = scenario.jobs.iter().find(|plan| plan.source == ValueSource::File) {
-        fs::write(directory.join(VALUES_FILE), values(plan).join(&b'\n'))?;
-    }
+    let mut jobs = jobs(scenario, 0);
+    jobs[0].stdin = match scenario.jobs[0].source {
+        ValueSource::FileChunks => {
+            let version = FileVersion::of(&fs::metadata(directory.join(SOURCE_FILE))?);
+            Stdin::FileChunk { path: SOURCE_FILE.into(), version }
+        }
+        ValueSource::PipeChunks => Stdin::PipeChunk,
+        ValueSource::Array | ValueSource::Arguments | ValueSource::File => Stdin::Nothing,
+    };
     Ok(Batch {
         name: "simulated".to_owned(),
         folder: directory.to_owned(),
         root: directory.to_owned(),
         cluster: cluster(scenario),
-        rules: Rules { kill_after: STOP_TIMEOUT, ..Rules::default() },
-        jobs: jobs(scenario, 0),
+        rules: Rules {
+            kill_after: STOP_TIMEOUT,
+            halt: scenario.halt,
+            start_delay: scenario.start_delay,
+            ..Rules::default()
+        },
+        jobs,
         printing: Printing { keeps_order: scenario.keeps_order, ..Printing::default() },
         ..Batch::default()
     })
@@ -62,7 +74,8 @@ fn cluster(scenario: &Scenario) -> Cluster {
     let scheduler = Scheduler {
         tick: Duration::from_millis(500),
         heartbeat: Duration::from_secs(1),
-        unhealthy_after: UNHEALTHY_AFTER,
+        unhealthy_after: scenario.unhealthy_after,
+        speculates: scenario.speculates,
         lease: scenario.lease,
         // Every fault is repaired, so neither limit may end a task or the batch.
         wait_for_hosts: Some(Duration::from_secs(600)),
@@ -88,24 +101,26 @@ pub(crate) fn jobs(scenario: &Scenario, version: u32) -> Vec<Job> {
         run: Run::Command(command.clone()),
         values: match plan.source {
             ValueSource::Array => Values::Array(Array { axes: vec![Set::List(values(plan))], ..Array::default() }),
-            ValueSource::Arguments => list(SourceKind::Values(values(plan))),
-            ValueSource::File => list(SourceKind::File(VALUES_FILE.into())),
+            ValueSource::Arguments => list(SourceKind::Values(values(plan)), None),
+            ValueSource::File => list(SourceKind::File(SOURCE_FILE.into()), None),
+            ValueSource::FileChunks => list(SourceKind::File(SOURCE_FILE.into()), Some(splitting())),
+            ValueSource::PipeChunks => list(SourceKind::Pipe { name: "stdin".to_owned() }, Some(splitting())),
         },
+        inputs: inputs(plan),
+        outputs: Vec::from_iter(plan.files.declares_output.then(|| numbered(&output_prefix(index)))),
+        sync: plan.files.syncs.then(ProjectSync::default),
+        retry_wait: plan.retry_wait,
         retries: Some(plan.retries),
-        rerun: (plan.kind == JobKind::Idempotent).then_some(Rerun::Anytime),
+        rerun: (plan.kind == JobKind::Idempotent && !plan.files.declares_output).then_some(Rerun::Anytime),
         after: plan
             .after
             .iter()
             .map(|job| Dependency { job: JobId(*job as u32), each: false, any_end: false })
             .collect(),
-        service: (plan.kind == JobKind::Service).then(service),
+        service: (plan.kind == JobKind::Service).then(|| service(plan)),
         ..Job::default()
     };
     scenario.jobs.iter().enumerate().map(job).collect()
-}
-
-fn values(plan: &JobPlan) -> Vec<Vec<u8>> {
-    (0..(plan.tasks.len() - plan.added) as u32).map(|index| value_of(index).into_bytes()).collect()
 }
 
 /// Returns the values of the tasks that the user adds.
@@ -113,7 +128,24 @@ pub(crate) fn added_values(JobPlan { tasks, added, .. }: &JobPlan) -> Vec<Vec<Ve
     (tasks.len() - added..tasks.len()).map(|index| vec![value_of(index as u32).into_bytes()]).collect()
 }
 
-fn list(kind: SourceKind) -> Values {
+fn inputs(JobPlan { files, .. }: &JobPlan) -> Vec<InputSpec> {
+    let own = files.has_input.then(|| InputSpec::Path(numbered(INPUT_PREFIX)));
+    own.into_iter().chain(files.reads_job.map(|job| InputSpec::OfJob(JobId(job as u32)))).collect()
+}
+
+/// Returns `PREFIX{#}`.
+fn numbered(prefix: &str) -> Pattern {
+    let mut pattern = Pattern::from(prefix.as_bytes());
+    pattern.push_hole(Hole::Number);
+    pattern
+}
+
+fn splitting() -> Splitting {
+    let records = Records::Delimited { end: b"\n".to_vec(), start: Vec::new() };
+    Splitting { records, header: HeaderRule::Lines(0), min_bytes: 0, multiple: LINES_PER_CHUNK }
+}
+
+fn list(kind: SourceKind, splitting: Option<Splitting>) -> Values {
     let sources = vec![Source { kind, is_linked: false }];
     let reading = Reading {
         end: End::Line,
@@ -124,26 +156,18 @@ fn list(kind: SourceKind) -> Values {
         links_all: false,
         filter: Filter::default(),
     };
-    Values::Lists(Lists {
-        sources,
-        reading,
-        shuffle: None,
-        earlier: None,
-        splitting: None,
-        packing: None,
-        names: Vec::new(),
-    })
+    Values::Lists(Lists { sources, reading, shuffle: None, earlier: None, splitting, packing: None, names: Vec::new() })
 }
 
-fn service() -> Service {
+fn service(plan: &JobPlan) -> Service {
     Service {
         ports: Vec::new(),
-        enough: 1,
+        enough: plan.shutdown.map_or(1, |_| plan.tasks.len() as u32),
         ready: Check::Started,
         ready_within: Duration::from_secs(60),
         alive: None,
         stop_signal: libc::SIGTERM,
-        stop_within: STOP_TIMEOUT,
+        stop_within: STOP_TIMEOUT + plan.shutdown.unwrap_or_default(),
         is_stateful: false,
     }
 }

@@ -13,6 +13,7 @@ use crate::network::{Network, Socket};
 use crate::oracle::Oracle;
 use crate::platform::DaemonSockets;
 use crate::process::{Boot, Process};
+use crate::project::Project;
 use crate::random::Random;
 use crate::scenario::{Command, MachineId, Scenario};
 use crate::sync::lock;
@@ -23,6 +24,7 @@ pub(crate) const BACKLOG: usize = 64;
 pub(crate) struct World {
     pub(crate) scenario: Arc<Scenario>,
     pub(crate) oracle: Arc<Oracle>,
+    pub(crate) project: Arc<Project>,
     pub(crate) network: Network,
     machines: Vec<Mutex<Machine>>,
     random: Mutex<Random>,
@@ -58,10 +60,12 @@ impl World {
             let boot = Boot { machine: id, id: format!("{:016x}", random.draw()), at: Instant::now(), disk };
             Ok(Mutex::new(Machine { boot, outages: 0, processes: Vec::new() }))
         };
+        let project = Arc::new(Project::create(&scenario, directory.join(MachineId::LOCAL.name()).join("project"))?);
         Ok(Arc::new(Self {
             machines: scenario.machines().map(machine).collect::<io::Result<_>>()?,
             network: Network::new(random.fork(), scenario.max_latency_ms),
-            oracle: Arc::new(Oracle::new(Arc::clone(&scenario))),
+            oracle: Arc::new(Oracle::new(Arc::clone(&scenario), Arc::clone(&project))),
+            project,
             random: Mutex::new(random),
             scenario,
         }))
@@ -132,7 +136,9 @@ impl World {
             let (listener, connections) = mpsc::channel(BACKLOG);
             let role = Role::Agent { name: name.to_owned(), listener: listener.clone() };
             let (scenario, oracle, random) = (Arc::clone(&self.scenario), Arc::clone(&self.oracle), self.random());
-            let agent = async move { Agent::new(machine, scenario, oracle, random).run(connections).await };
+            // The cache is meant to outlast the batch, so it is not on the disk that is checked for leftovers.
+            let cache = self.disk(machine).root().with_extension("cache").join("blobs");
+            let agent = async move { Agent::new(machine, scenario, oracle, random, cache).run(connections).await };
             self.new_process(machine, "agent", role).start(agent);
             listener
         });

@@ -6,12 +6,13 @@ use std::time::Duration;
 use titan_agent::core::Computed;
 use titan_proto::capture::{self, Channel, MAX_RECORD_BYTES};
 use titan_proto::command::ProcessEnd;
+use titan_proto::files::{Content, Entry, EntryKind, encode_entry};
 use titan_proto::id::AttemptId;
 use titan_proto::message::{Fault, Outcome, ResultSummary};
 use tokio::time::Instant;
 
-use crate::oracle::{Exit, output_of};
-use crate::scenario::TaskPlan;
+use crate::oracle::{Behavior, Exit};
+use crate::scenario::{Barrier, TaskPlan};
 
 /// What a command does next.
 pub(super) enum Action {
@@ -31,6 +32,9 @@ struct Running {
     started: Instant,
     /// Remaining actions, the last one first.
     plan: Vec<(Instant, Planned)>,
+    barrier: Option<Barrier>,
+    /// The output file, already framed.
+    file: Option<Vec<u8>>,
     sent_bytes: u64,
     crc: crc32fast::Hasher,
 }
@@ -39,41 +43,53 @@ struct Running {
 pub(super) struct Commands(BTreeMap<AttemptId, Running>);
 
 impl Commands {
-    pub(super) fn start_task(&mut self, attempt: AttemptId, task: TaskPlan, exit: Exit) {
-        let (now, output) = (Instant::now(), output_of(attempt, task.output_bytes));
+    pub(super) fn start_task(&mut self, attempt: AttemptId, task: TaskPlan, behavior: &Behavior) {
+        let (now, Behavior { exit, output, .. }) = (Instant::now(), behavior);
         let writes = output.chunks(output.len().div_ceil(task.writes as usize).max(1)).zip(1..);
-        let writes =
-            writes.map(|(bytes, number)| (now + task.duration * number / task.writes, Planned::Write(frame(bytes))));
-        self.start(attempt, writes.chain([(now + task.duration, Planned::Exit(exit))]).collect());
+        let writes = writes.map(|(bytes, number)| {
+            (now + task.duration * number / task.writes, Planned::Write(frame(Channel::Stdout, bytes)))
+        });
+        self.start(attempt, task, behavior, writes.chain([(now + task.duration, Planned::Exit(*exit))]).collect());
     }
 
-    pub(super) fn start_replica(&mut self, attempt: AttemptId, task: TaskPlan) {
-        self.start(attempt, vec![(Instant::now() + task.duration, Planned::BecomeReady)]);
+    pub(super) fn start_replica(&mut self, attempt: AttemptId, task: TaskPlan, behavior: &Behavior) {
+        self.start(attempt, task, behavior, vec![(Instant::now() + task.duration, Planned::BecomeReady)]);
     }
 
-    fn start(&mut self, attempt: AttemptId, mut plan: Vec<(Instant, Planned)>) {
+    fn start(&mut self, attempt: AttemptId, task: TaskPlan, behavior: &Behavior, mut plan: Vec<(Instant, Planned)>) {
         plan.reverse();
-        self.0.insert(attempt, Running { started: Instant::now(), plan, sent_bytes: 0, crc: crc32fast::Hasher::new() });
+        let (barrier, file) = (task.barrier, behavior.file.as_ref().map(|(path, content)| frame_file(path, content)));
+        self.0.insert(
+            attempt,
+            Running { started: Instant::now(), barrier, plan, file, sent_bytes: 0, crc: crc32fast::Hasher::new() },
+        );
+    }
+
+    /// Starts the timelines of the commands whose barriers have opened.
+    pub(super) fn pass_barriers(&mut self, is_open: impl Fn(Barrier) -> bool) {
+        for Running { started, barrier, plan, .. } in self.0.values_mut() {
+            if barrier.take_if(|barrier| is_open(*barrier)).is_some() {
+                plan.iter_mut().for_each(|(at, _)| *at += started.elapsed());
+            }
+        }
     }
 
     /// Signals a command, which exits after `delay` unless it exits earlier by itself.
     pub(super) fn signal(&mut self, attempt: AttemptId, exit: Exit, delay: Duration) {
         let Some(running) = self.0.get_mut(&attempt) else { return };
-        let deadline = Instant::now() + delay;
-        running.plan.retain(|(at, _)| *at <= deadline);
+        let (deadline, was_blocked) = (Instant::now() + delay, running.barrier.take().is_some());
+        running.plan.retain(|(at, _)| *at <= deadline && !was_blocked);
         running.plan.insert(0, (deadline, Planned::Exit(exit)));
     }
 
     pub(super) fn next_deadline(&self) -> Option<Instant> {
-        self.0.values().filter_map(|running| Some(running.plan.last()?.0)).min()
+        self.0.values().filter_map(Running::next_deadline).min()
     }
 
     pub(super) fn next_due(&mut self) -> Option<(AttemptId, Action)> {
         let now = Instant::now();
-        let (attempt, planned) = self
-            .0
-            .iter_mut()
-            .find_map(|(attempt, running)| Some((*attempt, running.plan.pop_if(|(at, _)| *at <= now)?.1)))?;
+        let (attempt, planned) =
+            self.0.iter_mut().find_map(|(attempt, running)| Some((*attempt, running.pop_due(now)?)))?;
         let action = match planned {
             Planned::Write(bytes) => {
                 let running = self.0.get_mut(&attempt)?;
@@ -89,6 +105,16 @@ impl Commands {
 }
 
 impl Running {
+    fn next_deadline(&self) -> Option<Instant> {
+        self.plan.last().filter(|_| self.barrier.is_none()).map(|(at, _)| *at)
+    }
+
+    fn pop_due(&mut self, now: Instant) -> Option<Planned> {
+        self.next_deadline().filter(|at| *at <= now)?;
+        let succeeds = matches!(self.plan.last(), Some((_, Planned::Exit(Exit::Success))));
+        self.file.take_if(|_| succeeds).map(Planned::Write).or_else(|| Some(self.plan.pop()?.1))
+    }
+
     fn finish(self, exit: Exit) -> Computed {
         let wall_us = (self.started.elapsed().as_micros() as u64).max(1);
         let summary = ResultSummary { bytes: self.sent_bytes, crc: self.crc.finalize(), compute_us: wall_us };
@@ -105,10 +131,16 @@ impl Running {
     }
 }
 
-fn frame(output: &[u8]) -> Vec<u8> {
+fn frame_file(path: &str, content: &[u8]) -> Vec<u8> {
+    let kind = EntryKind::File { bytes: content.len() as u64, content: Content::Follows };
+    let entry = encode_entry(&Entry { place: path.into(), mode: 0o644, mtime_ns: 0, kind }).expect("the path is short");
+    [frame(Channel::Entry, &entry), frame(Channel::Content, content)].concat()
+}
+
+fn frame(channel: Channel, output: &[u8]) -> Vec<u8> {
     let mut framed = Vec::new();
     for record in output.chunks(MAX_RECORD_BYTES) {
-        framed.extend(capture::header(Channel::Stdout, record.len() as u32));
+        framed.extend(capture::header(channel, record.len() as u32));
         framed.extend_from_slice(record);
     }
     framed

@@ -1,17 +1,20 @@
-//! A simulated agent: the real decision core and session, with virtual commands.
+//! A simulated agent: the real decision core, session and fetcher, with virtual commands.
 //!
 //! The connection handling mirrors `titan-agent/src/serve/server`, which needs threads and processes.
 
 mod commands;
+mod inputs;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::net::Ipv4Addr;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use titan_agent::admission::{Admission, Conversation, admit};
 use titan_agent::core::{self, Effect, Event};
+use titan_agent::files::{Fetcher, Order, Staged, Told};
 use titan_proto::frame::{Decoder, Received};
 use titan_proto::handshake::{GOODBYE, Hello, Opening, Role, Surroundings};
 use titan_proto::id::{AttemptId, Epoch, SessionId, TaskId};
@@ -27,9 +30,10 @@ use tracing::debug;
 
 use crate::network::Socket;
 use crate::oracle::{AgentEnd, AgentId, Exit, Oracle, Start};
+use crate::outcome::Rule;
 use crate::random::Random;
 use crate::scenario::{JobKind, MachineId, Scenario};
-use crate::workload::{UNHEALTHY_AFTER, parse_command};
+use crate::workload::parse_command;
 use commands::{Action, Commands};
 
 const TICK_INTERVAL: Duration = Duration::from_millis(500);
@@ -70,6 +74,13 @@ pub(crate) struct Agent {
     session_opened: Instant,
     connection: Option<Connection>,
     commands: Commands,
+    /// The task of each running command.
+    tasks: BTreeMap<AttemptId, TaskId>,
+    cache: PathBuf,
+    fetcher: Fetcher,
+    /// What the fetcher's thread would have posted.
+    fetched: VecDeque<Told>,
+    staged: BTreeMap<AttemptId, Staged>,
     /// Bytes of output that each attempt has produced.
     produced: BTreeMap<AttemptId, u64>,
     /// Attempts of an earlier manager that are not adopted yet, with their unacknowledged output.
@@ -80,7 +91,13 @@ pub(crate) struct Agent {
 }
 
 impl Agent {
-    pub(crate) fn new(machine: MachineId, scenario: Arc<Scenario>, oracle: Arc<Oracle>, random: Random) -> Self {
+    pub(crate) fn new(
+        machine: MachineId,
+        scenario: Arc<Scenario>,
+        oracle: Arc<Oracle>,
+        random: Random,
+        cache: PathBuf,
+    ) -> Self {
         Self {
             id: oracle.agent_started(machine),
             scenario,
@@ -93,6 +110,11 @@ impl Agent {
             session_opened: Instant::now(),
             connection: None,
             commands: Commands::default(),
+            tasks: BTreeMap::new(),
+            cache,
+            fetcher: Fetcher::default(),
+            fetched: VecDeque::new(),
+            staged: BTreeMap::new(),
             produced: BTreeMap::new(),
             unadopted: BTreeMap::new(),
             is_cut_off: false,
@@ -122,6 +144,7 @@ impl Agent {
                 next_tick = Instant::now() + TICK_INTERVAL;
                 self.tick();
             }
+            self.handle_fetched();
         }
     }
 
@@ -131,11 +154,12 @@ impl Agent {
 
     /// True if a manager that last heard from this agent at `heard` may consider it unhealthy.
     fn is_overdue(&self, heard: Timestamp) -> bool {
-        self.now().since(heard) + TICK_INTERVAL >= UNHEALTHY_AFTER
+        self.now().since(heard) + TICK_INTERVAL >= self.scenario.unhealthy_after
     }
 
     fn tick(&mut self) {
         self.handle(Event::Tick);
+        self.commands.pass_barriers(|barrier| self.oracle.is_open(barrier));
         self.is_cut_off |= self.is_overdue(self.core.lease().0);
         let is_overdue =
             |open: &Connection| matches!(open.stage, Stage::Handshake(_)) && open.opened.elapsed() > HANDSHAKE_TIMEOUT;
@@ -246,6 +270,7 @@ impl Agent {
             let from = self.produced.get(&attempt).map_or(0, |bytes| bytes.saturating_sub(rest.len() as u64));
             held.push(Held { attempt, task, state, from });
         }
+        self.fetched.clear();
         debug!(?held, "taken over");
         self.session.send(encode(&ToManager::Holds { held }));
     }
@@ -259,8 +284,12 @@ impl Agent {
                 Some(Received::Goodbye) => self.handle(Event::Goodbye),
                 Some(Received::Frame(frame)) => {
                     let incoming = self.session.on_frame(self.now(), frame).expect("frames arrive in order");
-                    if let Incoming::Control(bytes) = incoming {
-                        self.on_message(codec::decode(&bytes).expect("the manager sends valid messages"));
+                    match incoming {
+                        Incoming::Control(bytes) => {
+                            self.on_message(codec::decode(&bytes).expect("the manager sends valid messages"));
+                        }
+                        Incoming::Bulk { stream, data } => self.fetch(Order::Bytes { stream, data }),
+                        Incoming::Heartbeat => {}
                     }
                 }
             }
@@ -292,7 +321,10 @@ impl Agent {
 
     fn apply(&mut self, effect: Effect) {
         match effect {
-            Effect::Configure(configure) => self.session.set_heartbeat(Duration::from_millis(configure.heartbeat_ms)),
+            Effect::Configure(configure) => {
+                self.session.set_heartbeat(Duration::from_millis(configure.heartbeat_ms));
+                self.fetcher = Fetcher::new(configure.host, vec![self.cache.clone()], configure.cache_bytes);
+            }
             Effect::Prepare { .. } | Effect::Serving { .. } | Effect::Slots(_) => {}
             Effect::Send(ToManager::Finished { attempt, .. }) | Effect::SendResult { attempt, .. }
                 if self.unadopted.contains_key(&attempt) => {}
@@ -302,20 +334,43 @@ impl Agent {
             }
             Effect::SayAgain { attempt, have, then, .. } => self.resend(attempt, have, then),
             Effect::Drop { attempt } => {
+                self.oracle.dropped(attempt);
                 self.unadopted.remove(&attempt);
                 self.produced.remove(&attempt);
             }
             Effect::Start { attempt, task, part, waits: false, .. } => self.start(attempt, task, &part),
-            Effect::Stop { attempt } => self.commands.signal(attempt, Exit::Stopped, self.random.millis(1, 300)),
-            Effect::Retire { attempt } => self.commands.signal(attempt, Exit::Success, self.random.millis(1, 300)),
+            Effect::Stop { attempt } => self.signal(attempt, Exit::Stopped),
+            Effect::Retire { attempt } => self.signal(attempt, Exit::Success),
             Effect::Exit(core::Exit::LeaseOver) => self.end = Some(AgentEnd::LeaseExpired),
             Effect::Exit(core::Exit::Protocol { reason }) => panic!("{reason}"),
             Effect::Exit(_) => self.end = Some(AgentEnd::Dismissed),
             Effect::Start { waits: true, .. } | Effect::Withdraw { .. } => {
                 unreachable!("simulated batches are too small to queue commands ahead of their slots")
             }
-            Effect::Files { .. } | Effect::Stage { .. } | Effect::Piece { .. } | Effect::Release { .. } => {
-                unreachable!("simulated tasks have no files")
+            Effect::Files { set, entries } => self.fetch(Order::Files { set, entries }),
+            Effect::Stage { attempt, sets } => self.fetch(Order::Stage { attempt, sets }),
+            Effect::Piece { stream, failure } => self.fetch(Order::Piece { stream, failure }),
+            Effect::Release { attempt } => {
+                self.staged.remove(&attempt);
+                self.fetch(Order::Release { attempt });
+            }
+        }
+    }
+
+    fn fetch(&mut self, order: Order) {
+        self.fetched.extend(self.fetcher.handle(order));
+    }
+
+    fn handle_fetched(&mut self) {
+        while let Some(event) = self.fetched.pop_front() {
+            match event {
+                Told::Want { stream, blob, offset, bytes } => {
+                    self.session.send(encode(&ToManager::Want { stream, blob, offset, bytes }));
+                }
+                Told::Staged { attempt, staged } => {
+                    let failure = staged.map(|staged| self.staged.insert(attempt, staged)).err();
+                    self.handle(Event::Staged { attempt, failure });
+                }
             }
         }
     }
@@ -334,13 +389,25 @@ impl Agent {
     fn start(&mut self, attempt: AttemptId, task: TaskId, part: &Part) {
         let (version, value) = parse_command(part);
         let start = Start { agent: self.id, attempt, task, version, value, session_opened: self.session_opened };
-        let exit = self.oracle.task_started(&start);
+        let behavior = self.oracle.task_started(&start);
+        match inputs::read(&self.staged.remove(&attempt).unwrap_or_default()) {
+            Ok((files, stdin)) => self.oracle.check_inputs(task, files, &stdin),
+            Err(error) => self.oracle.fail(Rule::Files, format!("task {task} cannot read its inputs: {error}")),
+        }
+        self.tasks.insert(attempt, task);
         match self.scenario.job(task).kind {
-            JobKind::Service => self.commands.start_replica(attempt, self.scenario.task(task)),
+            JobKind::Service => self.commands.start_replica(attempt, self.scenario.task(task), &behavior),
             JobKind::SideEffects | JobKind::Idempotent => {
-                self.commands.start_task(attempt, self.scenario.task(task), exit);
+                self.commands.start_task(attempt, self.scenario.task(task), &behavior);
             }
         }
+    }
+
+    fn signal(&mut self, attempt: AttemptId, exit: Exit) {
+        let shutdown = self.tasks.get(&attempt).and_then(|task| self.scenario.job(*task).shutdown);
+        let delay = shutdown.filter(|_| exit == Exit::Success).unwrap_or_else(|| self.random.millis(1, 300));
+        self.oracle.progressed();
+        self.commands.signal(attempt, exit, delay);
     }
 
     fn run_commands(&mut self) {
@@ -359,6 +426,9 @@ impl Agent {
                 }
                 Action::Exit(exit, end) => {
                     self.oracle.task_exited(attempt, exit);
+                    if let Some(task) = self.tasks.remove(&attempt).filter(|task| self.scenario.task(*task).warns) {
+                        self.session.send(encode(&ToManager::Warning { text: format!("task {task} skipped a file") }));
+                    }
                     self.handle(Event::Computed { attempt, end });
                 }
             }

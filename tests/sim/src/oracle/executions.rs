@@ -8,9 +8,10 @@ use tracing::info;
 
 use super::{History, Oracle};
 use crate::outcome::Rule;
-use crate::scenario::{JobKind, MachineId};
+use crate::project::{output_path, value_of};
+use crate::random::Random;
+use crate::scenario::{Barrier, JobKind, MachineId};
 use crate::sync::lock;
-use crate::workload::value_of;
 
 /// Time in which an acknowledged cancel must stop all tasks if nothing fails.
 const CANCEL_GRACE: Duration = Duration::from_millis(1_500);
@@ -50,6 +51,16 @@ pub(crate) struct Start {
     pub(crate) session_opened: Instant,
 }
 
+/// What one execution of a command does. The bytes differ between executions, so a mixture is detected.
+#[derive(Clone)]
+pub(crate) struct Behavior {
+    /// How it exits unless it is stopped.
+    pub(crate) exit: Exit,
+    pub(crate) output: Vec<u8>,
+    /// The path and the content of the file that it leaves if it succeeds.
+    pub(crate) file: Option<(String, Vec<u8>)>,
+}
+
 pub(super) struct AgentRecord {
     machine: MachineId,
     has_session: bool,
@@ -58,7 +69,12 @@ pub(super) struct AgentRecord {
 
 pub(super) struct Execution {
     pub(super) start: Start,
+    pub(super) behavior: Behavior,
+    pub(super) started: Instant,
+    pub(super) exited: Option<Instant>,
     pub(super) exit: Option<Exit>,
+    /// Whether a manager has told the agent to drop the attempt.
+    is_dropped: bool,
     /// When the agent was told that the outcome is recorded.
     pub(super) acknowledged: Option<Instant>,
 }
@@ -101,8 +117,8 @@ impl Oracle {
         }
     }
 
-    /// Checks and records a start. Returns how the command will exit unless it is stopped.
-    pub(crate) fn task_started(&self, start: &Start) -> Exit {
+    /// Checks and records a start.
+    pub(crate) fn task_started(&self, start: &Start) -> Behavior {
         let Start { attempt, task, version, .. } = *start;
         info!(%task, %attempt, version, "task started");
         let mut history = lock(&self.history);
@@ -110,8 +126,36 @@ impl Oracle {
             self.fail(rule, format!("task {task} started as attempt {attempt}, but {problem}"));
         }
         self.count(if history.executions_of(task).next().is_some() { "task: restarted" } else { "task: started" });
-        history.executions.insert(attempt, Execution { start: start.clone(), exit: None, acknowledged: None });
-        if history.failures(task) < self.scenario.task(task).failures { Exit::Failure } else { Exit::Success }
+        self.check_waits(&history, task);
+        self.progressed();
+        let behavior = self.next_behavior(&history, task);
+        let execution = Execution {
+            start: start.clone(),
+            behavior: behavior.clone(),
+            started: Instant::now(),
+            exited: None,
+            exit: None,
+            is_dropped: false,
+            acknowledged: None,
+        };
+        history.executions.insert(attempt, execution);
+        behavior
+    }
+
+    /// The behavior depends on the earlier executions and not on the attempt's ID, which differs between managers.
+    fn next_behavior(&self, history: &History, task: TaskId) -> Behavior {
+        let (plan, earlier) = (self.scenario.task(task), history.executions_of(task).count() as u64);
+        let mut random = Random::new((u64::from(task.job.0) << 48) | (u64::from(task.index) << 32) | earlier);
+        Behavior {
+            exit: if history.failures(task) < plan.failures { Exit::Failure } else { Exit::Success },
+            output: random.bytes(plan.output_bytes),
+            file: self
+                .scenario
+                .job(task)
+                .files
+                .has_output()
+                .then(|| (output_path(task), random.bytes(plan.file_bytes))),
+        }
     }
 
     fn check_start(&self, history: &History, start: &Start) -> Result<(), (Rule, String)> {
@@ -119,7 +163,7 @@ impl Oracle {
         if history.executions.contains_key(&start.attempt) {
             return Err((Rule::Rerun, "that attempt has run before".to_owned()));
         }
-        if start.value != value_of(start.task.index) {
+        if !job.source.is_split() && start.value != value_of(start.task.index) {
             return Err((Rule::Output, format!("it has the value '{}'", start.value)));
         }
         if let Some(cancelled) = history.cancel_acknowledged
@@ -180,7 +224,8 @@ impl Oracle {
         let execution = history.executions.get_mut(&attempt).expect("only started commands exit");
         let task = execution.start.task;
         info!(%task, %attempt, ?exit, "task exited");
-        execution.exit = Some(exit);
+        (execution.exit, execution.exited) = (Some(exit), Some(Instant::now()));
+        self.progressed();
         if is_overdue {
             self.fail(Rule::Cancel, format!("task {task} kept running after a cancel was acknowledged"));
         }
@@ -192,15 +237,34 @@ impl Oracle {
         }
     }
 
+    pub(crate) fn dropped(&self, attempt: AttemptId) {
+        if let Some(execution) = lock(&self.history).executions.get_mut(&attempt) {
+            execution.is_dropped = true;
+        }
+    }
+
+    pub(crate) fn is_open(&self, barrier: Barrier) -> bool {
+        let history = lock(&self.history);
+        match barrier {
+            Barrier::Started(tasks) => history.executions.len() >= tasks,
+            Barrier::Recorded(task) => history.executions_of(task).any(|execution| execution.is_dropped),
+            Barrier::Forever => false,
+        }
+    }
+
     /// Returns a replica that does not run exactly once, in the last acknowledged version.
     pub(crate) fn unsettled_replica(&self) -> Option<TaskId> {
         let history = lock(&self.history);
         let is_current =
             |version| version == history.acknowledged_version || history.pending_versions.contains(&version);
-        (0..self.scenario.jobs.len()).flat_map(|job| self.tasks_of(job)).find(|task| {
+        self.tasks().find(|task| {
             let running: Vec<_> = history.executions_of(*task).filter(|it| it.exit.is_none()).collect();
             !matches!(running[..], [only] if is_current(only.start.version))
         })
+    }
+
+    pub(super) fn tasks(&self) -> impl Iterator<Item = TaskId> {
+        (0..self.scenario.jobs.len()).flat_map(|job| self.tasks_of(job))
     }
 
     pub(super) fn tasks_of(&self, job: usize) -> impl Iterator<Item = TaskId> + use<> {

@@ -1,31 +1,38 @@
 //! Checks the guarantees from the outside. The oracle sees what agents run and what the user is told, never Titan's state.
 
 mod controls;
+mod differential;
 mod executions;
+mod files;
 mod results;
+mod waits;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use titan_manager::Verdict;
 use titan_proto::id::{AttemptId, Epoch, TaskId};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use tracing::error;
 
 use crate::outcome::{Outcome, Rule, Violation};
+use crate::project::Project;
 use crate::scenario::{MachineId, Scenario};
 use crate::sync::lock;
-pub(crate) use executions::{AgentEnd, AgentId, Exit, Start};
+pub(crate) use differential::Observation;
+pub(crate) use executions::{AgentEnd, AgentId, Behavior, Exit, Start};
 use executions::{AgentRecord, Execution};
 use results::Delivered;
-pub(crate) use results::output_of;
 
 /// Time after a disturbance by which every connection has been reestablished.
 pub(crate) const RECOVERY: Duration = Duration::from_secs(10);
 
 pub(crate) struct Oracle {
     scenario: Arc<Scenario>,
+    project: Arc<Project>,
+    progress: watch::Sender<u64>,
     history: Mutex<History>,
     outcome: Mutex<Outcome>,
     violated: Notify,
@@ -36,6 +43,12 @@ struct History {
     agents: Vec<AgentRecord>,
     executions: BTreeMap<AttemptId, Execution>,
     delivered: BTreeMap<TaskId, Delivered>,
+    /// What all processes together have printed of each task.
+    printed: BTreeMap<TaskId, Vec<u8>>,
+    print_order: Vec<TaskId>,
+    warnings: BTreeSet<String>,
+    /// The verdict and the exit code of the last run or download.
+    conclusion: Option<(Verdict, u8)>,
     /// The highest epoch that an agent has seen.
     epoch: Epoch,
     /// Where the last manager started.
@@ -62,8 +75,15 @@ struct Interruption {
 }
 
 impl Oracle {
-    pub(crate) fn new(scenario: Arc<Scenario>) -> Self {
-        Self { scenario, history: Mutex::default(), outcome: Mutex::default(), violated: Notify::new() }
+    pub(crate) fn new(scenario: Arc<Scenario>, project: Arc<Project>) -> Self {
+        Self {
+            scenario,
+            project,
+            progress: watch::Sender::new(0),
+            history: Mutex::default(),
+            outcome: Mutex::default(),
+            violated: Notify::new(),
+        }
     }
 
     /// Records a violation. The first one ends the simulation.

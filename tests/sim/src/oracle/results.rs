@@ -1,27 +1,20 @@
 //! Rules about what the user receives: every task ends, truthfully, with the whole output of one attempt.
 
-use titan_manager::{Lifecycle, TaskEnd};
+use titan_manager::{HaltWhy, Lifecycle, TaskEnd};
 use titan_proto::id::{AttemptId, TaskId};
+use tokio::time::Instant;
 use tracing::info;
 
 use super::{Exit, History, Oracle};
 use crate::outcome::Rule;
-use crate::random::Random;
 use crate::scenario::JobKind;
 use crate::sync::lock;
 
 /// The last report of a task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Delivered {
-    state: Lifecycle,
-    attempt: Option<AttemptId>,
-}
-
-/// Returns the output of an attempt. It differs between attempts, so a mixture is detected.
-pub(crate) fn output_of(attempt: AttemptId, bytes: usize) -> Vec<u8> {
-    let mut output = vec![0; bytes];
-    Random::new(attempt.stream()).fill(&mut output);
-    output
+    pub(super) state: Lifecycle,
+    pub(super) attempt: Option<AttemptId>,
 }
 
 impl Oracle {
@@ -31,6 +24,11 @@ impl Oracle {
         let mut history = lock(&self.history);
         if let Err((rule, problem)) = self.check_report(&history, task, report, output) {
             self.fail(rule, format!("task {task} was reported as {:?} ({:?}), but {problem}", end.state, end.reason));
+        }
+        self.check_output_file(&history, task, report);
+        if !output.is_empty() {
+            history.printed.entry(task).or_default().extend(output);
+            history.print_order.push(task);
         }
         // A manager that cannot commit a retry reports its tasks as cancelled, and the next one finds them failed.
         let stays_failed = end.state == Lifecycle::Cancelled
@@ -78,7 +76,7 @@ impl Oracle {
         let Some(execution) = execution.filter(|it| it.start.task == task && it.exit == Some(exit)) else {
             return Err((Rule::Result, format!("attempt {:?} did not end that way", report.attempt)));
         };
-        let expected = output_of(execution.start.attempt, self.scenario.task(task).output_bytes);
+        let expected = &execution.behavior.output;
         if output != expected {
             return Err((
                 Rule::Output,
@@ -95,10 +93,21 @@ impl Oracle {
             self.scenario.job(*task).kind == JobKind::Service
                 || history.executions_of(*task).any(|execution| execution.exit == Some(Exit::Success))
         };
-        let succeeded = (0..self.scenario.jobs.len()).flat_map(|job| self.tasks_of(job)).filter(has_succeeded).count();
+        let succeeded = self.tasks().filter(has_succeeded).count();
         if completed > succeeded as u64 {
             self.fail(Rule::Status, format!("status counts {completed} completed tasks, but {succeeded} succeeded"));
         }
+    }
+
+    /// True if the reported tasks meet the condition of the batch's halt policy.
+    fn may_have_halted(&self, history: &History) -> bool {
+        let count = |state| history.delivered.values().filter(|report| report.state == state).count() as u64;
+        self.scenario.halt.is_some_and(|halt| match halt.why {
+            HaltWhy::Failed(minimum) => count(Lifecycle::Failed) >= minimum,
+            HaltWhy::Completed(minimum) => count(Lifecycle::Completed) >= minimum,
+            HaltWhy::Ended(minimum) => count(Lifecycle::Completed) + count(Lifecycle::Failed) >= minimum,
+            HaltWhy::FailedPercent(_) => unreachable!("no scenario halts at a percentage"),
+        })
     }
 
     /// Checks that no task or result was lost, once the batch is over.
@@ -116,15 +125,19 @@ impl Oracle {
             let has_run = |task| state(task).is_some_and(|state| state != Lifecycle::Cancelled);
             let is_added = history.controls.has_added_values || self.tasks_of(index).skip(own).any(has_run);
             for task in self.tasks_of(index).take(if is_added { job.tasks.len() } else { own }) {
+                let has_lost_result = |before| {
+                    history.executions_of(task).any(|execution| {
+                        execution.exit == Some(Exit::Success)
+                            && execution.acknowledged.is_some_and(|at| at < before)
+                            && !history.is_excused(execution)
+                    })
+                };
                 let is_kept = match (state(task), cancel_requested) {
                     (Some(Lifecycle::Completed | Lifecycle::Failed), _) => true,
                     (Some(Lifecycle::Cancelled), _) if history.controls.may_be_cancelled(task) => true,
+                    (_, None) if self.may_have_halted(&history) => !has_lost_result(Instant::now()),
                     (state, None) => state.is_some() && is_blocked,
-                    (_, Some(cancelled)) => !history.executions_of(task).any(|execution| {
-                        execution.exit == Some(Exit::Success)
-                            && execution.acknowledged.is_some_and(|at| at < cancelled)
-                            && !history.is_excused(execution)
-                    }),
+                    (_, Some(cancelled)) => !has_lost_result(cancelled),
                 };
                 if !is_kept {
                     self.fail(Rule::LostTask, format!("the batch is over, but task {task} is {:?}", state(task)));

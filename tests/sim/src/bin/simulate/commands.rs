@@ -2,6 +2,7 @@
 
 use std::path::Path;
 use std::process::{self, ExitCode};
+use std::sync::mpsc;
 use std::time::Duration;
 use std::{env, fs, panic, thread};
 
@@ -52,7 +53,9 @@ fn simulate(seed: u64, trace: Trace) -> ! {
         finish(&Outcome::failed(Rule::Panic, panic.to_string()), &on_panic)
     }));
     thread::spawn(move || {
-        thread::sleep(WATCHDOG_TIMEOUT);
+        // `thread::sleep` returns at once in this program.
+        let (_sender, never) = mpsc::channel::<()>();
+        let _ = never.recv_timeout(WATCHDOG_TIMEOUT);
         finish(&Outcome::failed(Rule::Hang, format!("no result after {WATCHDOG_TIMEOUT:?} of real time")), &on_hang)
     });
     let outcome = titan_sim::simulate(Scenario::generate(seed), &directory, trace);

@@ -6,6 +6,8 @@ mod commands;
 mod entropy;
 #[cfg(target_os = "linux")]
 mod runner;
+#[cfg(target_os = "linux")]
+mod syscalls;
 
 use std::process::ExitCode;
 

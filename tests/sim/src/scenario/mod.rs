@@ -1,11 +1,33 @@
 //! Generates a scenario from a seed: the cluster, the workload, and a schedule of user actions and faults.
+//!
+//! - This file: the types, and batches of plain commands under faults.
+//! - `features`: adds files, chunks, waits, halt policies, a slow reader and a full local disk.
+//! - `differential`: batches on healthy hosts whose results do not depend on timing, and their manager changes.
+
+mod differential;
+mod features;
 
 use std::fmt;
 use std::time::Duration;
 
+use titan_manager::Halt;
 use titan_proto::id::{JobId, TaskId};
 
 use crate::random::Random;
+pub(crate) use differential::{Change, ChangeKind};
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Family {
+    Plain,
+    Features,
+    Differential,
+}
+
+/// Consecutive seeds cycle through these.
+const FAMILIES: [Family; 7] = {
+    use Family::{Differential, Features, Plain};
+    [Differential, Features, Plain, Features, Plain, Differential, Plain]
+};
 
 /// A machine. The hosts are numbered from 1.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -27,7 +49,7 @@ impl fmt::Debug for MachineId {
 }
 
 /// Everything that is decided before a simulation starts.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Scenario {
     pub(crate) seed: u64,
     /// Slots of each machine. The local machine has none unless it is a worker.
@@ -35,12 +57,20 @@ pub struct Scenario {
     /// A host that is not part of the batch until the user adds it.
     pub(crate) spare: Option<MachineId>,
     pub(crate) lease: Duration,
+    pub(crate) unhealthy_after: Duration,
     pub(crate) max_latency_ms: u64,
     pub(crate) delays: Delays,
     pub(crate) keeps_order: bool,
+    pub(crate) speculates: bool,
+    pub(crate) halt: Option<Halt>,
+    pub(crate) start_delay: Duration,
+    /// Whether stdout is a pipe that is often full.
+    pub(crate) has_slow_reader: bool,
     pub(crate) jobs: Vec<JobPlan>,
     /// Steps by their time since the start. The first one submits the batch.
     pub(crate) schedule: Vec<(Duration, Step)>,
+    /// If there are any, the batch also runs without them, and must give the same results.
+    pub(crate) changes: Vec<Change>,
 }
 
 /// Maximum delays, which model slow machines and disks.
@@ -51,11 +81,15 @@ pub(crate) struct Delays {
     pub(crate) thread_wake_ms: u64,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct JobPlan {
     pub(crate) kind: JobKind,
     pub(crate) source: ValueSource,
+    pub(crate) files: Files,
     pub(crate) retries: u32,
+    pub(crate) retry_wait: Option<Duration>,
+    /// Time that a replica takes to shut down, if that is slow. Such a service is ready only when all replicas are.
+    pub(crate) shutdown: Option<Duration>,
     /// The job that must finish first, or the service that must be ready.
     pub(crate) after: Option<usize>,
     pub(crate) tasks: Vec<TaskPlan>,
@@ -63,22 +97,51 @@ pub(crate) struct JobPlan {
     pub(crate) added: usize,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// The files of a job's tasks.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Files {
+    pub(crate) has_input: bool,
+    pub(crate) declares_output: bool,
+    pub(crate) syncs: bool,
+    /// The job whose outputs are inputs of this one.
+    pub(crate) reads_job: Option<usize>,
+}
+
+impl Files {
+    pub(crate) fn has_output(self) -> bool {
+        self.declares_output || self.syncs
+    }
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum JobKind {
+    #[default]
     SideEffects,
+    /// Its tasks may run twice at once, because the user says so or has declared their outputs.
     Idempotent,
     Service,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum ValueSource {
+    #[default]
     Array,
     Arguments,
     File,
+    /// `--pipepart`.
+    FileChunks,
+    /// `--pipe`.
+    PipeChunks,
+}
+
+impl ValueSource {
+    pub(crate) fn is_split(self) -> bool {
+        matches!(self, Self::FileChunks | Self::PipeChunks)
+    }
 }
 
 /// The behavior of a task's command.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct TaskPlan {
     /// Run time, or the time until a replica is ready.
     pub(crate) duration: Duration,
@@ -87,6 +150,21 @@ pub(crate) struct TaskPlan {
     pub(crate) writes: u32,
     /// Number of executions that fail before one succeeds.
     pub(crate) failures: u32,
+    /// Size of its output file, if its job has any.
+    pub(crate) file_bytes: usize,
+    /// Whether the agent warns about the task when it exits.
+    pub(crate) warns: bool,
+    pub(crate) barrier: Option<Barrier>,
+}
+
+/// What a command waits for before its run time starts.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Barrier {
+    /// This many tasks have started.
+    Started(usize),
+    /// A manager has recorded the outcome of this task.
+    Recorded(TaskId),
+    Forever,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -142,7 +220,12 @@ pub(crate) enum Fault {
     PowerLoss,
     /// Kills all processes of a machine without closing their connections. Its disk loses nothing.
     Crash,
+    /// Logs cannot grow.
     FullDisk,
+    /// No file on the local machine can be written.
+    FullLocalDisk,
+    /// No file in the project can be written. The batch directory is on another disk.
+    FullProjectDisk,
     ResetConnections,
     Isolate,
     DropIncoming,
@@ -163,10 +246,11 @@ impl Scenario {
     /// Generates the scenario of a seed.
     pub fn generate(seed: u64) -> Self {
         let random = &mut Random::new(seed).fork();
-        let hosts = random.pick(&[1, 2, 3, 3, 3, 3, 4]);
+        let family = FAMILIES[(seed % FAMILIES.len() as u64) as usize];
+        let hosts = if family != Family::Plain && random.chance(12) { 5 } else { random.pick(&[1, 2, 3, 3, 3, 3, 4]) };
         let local_slots = random.pick(&[0, 0, 0, 1]);
         let slots: Vec<u32> = [local_slots].into_iter().chain((0..hosts).map(|_| random.pick(&[1, 1, 2]))).collect();
-        let has_only_services = random.chance(12);
+        let has_only_services = family != Family::Differential && random.chance(12);
         let mut jobs = if has_only_services { services(random) } else { jobs(random, slots.iter().sum()) };
         if random.clone().fork().chance(20) {
             jobs.iter_mut().flat_map(|job| &mut job.tasks).for_each(|task| task.output_bytes = 0);
@@ -174,6 +258,12 @@ impl Scenario {
         let mut scenario = Self {
             seed,
             spare: None,
+            unhealthy_after: Duration::from_secs(3),
+            speculates: true,
+            halt: None,
+            start_delay: Duration::ZERO,
+            has_slow_reader: false,
+            changes: Vec::new(),
             lease: Duration::from_secs(random.pick(&[5, 12, 12])),
             max_latency_ms: random.pick(&[2, 2, 10, 40]),
             delays: Delays {
@@ -186,6 +276,17 @@ impl Scenario {
             slots,
             jobs,
         };
+        match family {
+            Family::Plain => {}
+            Family::Features => {
+                scenario.add_features(random);
+                scenario.add_local_faults(random);
+            }
+            Family::Differential => {
+                scenario.add_features(random);
+                return scenario.into_differential(random);
+            }
+        }
         if !has_only_services && random.chance(40) {
             scenario.add_controls(random, hosts);
         }
@@ -194,7 +295,7 @@ impl Scenario {
 
     fn add_controls(&mut self, random: &mut Random, hosts: usize) {
         let mut controls = Vec::new();
-        // Three hosts may all be needed as manager replicas.
+        // Three or five hosts may all be needed as manager replicas.
         if matches!(hosts, 2 | 4) && random.chance(60) {
             self.spare = Some(MachineId(hosts));
             controls.push((random.millis(200, 6_000), Control::AddHost(MachineId(hosts))));
@@ -212,7 +313,9 @@ impl Scenario {
             job.tasks.iter_mut().take(3).for_each(|task| task.failures = (job.retries + 1) * random.pick(&[1, 1, 2]));
             controls.extend([(); 3].map(|()| (random.millis(1_000, 9_000), Control::Retry)));
         }
-        if let Some(job) = self.jobs.first_mut().filter(|job| job.source != ValueSource::Array) {
+        if let Some(job) =
+            self.jobs.first_mut().filter(|job| matches!(job.source, ValueSource::Arguments | ValueSource::File))
+        {
             job.added = random.between(1, 3) as usize;
             let latest_ms = random.pick(&[600, 8_000, 12_000]);
             controls.push((random.millis(1, latest_ms), Control::AddValues));
@@ -244,7 +347,7 @@ impl Scenario {
     }
 
     pub(crate) fn has_output(&self) -> bool {
-        self.jobs.iter().flat_map(|job| &job.tasks).any(|task| task.output_bytes > 0)
+        self.jobs.iter().any(|job| job.files.has_output() || job.tasks.iter().any(|task| task.output_bytes > 0))
     }
 
     /// True if the batch runs until it is cancelled.
@@ -259,9 +362,9 @@ fn services(random: &mut Random) -> Vec<JobPlan> {
 
 fn service(random: &mut Random) -> JobPlan {
     let replicas = random.between(1, 3);
-    let replica = |_| TaskPlan { duration: random.millis(10, 800), output_bytes: 0, writes: 0, failures: 0 };
+    let replica = |_| TaskPlan { duration: random.millis(10, 800), ..TaskPlan::default() };
     let tasks = (0..replicas).map(replica).collect();
-    JobPlan { kind: JobKind::Service, source: ValueSource::Array, retries: 0, after: None, tasks, added: 0 }
+    JobPlan { kind: JobKind::Service, tasks, ..JobPlan::default() }
 }
 
 fn jobs(random: &mut Random, slots: u32) -> Vec<JobPlan> {
@@ -282,7 +385,7 @@ fn jobs(random: &mut Random, slots: u32) -> Vec<JobPlan> {
             retries: random.pick(&[0, 1, 2]),
             after: follows.then(|| jobs.len() - 1),
             tasks,
-            added: 0,
+            ..JobPlan::default()
         });
     }
     jobs
@@ -300,11 +403,20 @@ fn task(random: &mut Random, mean_ms: u64, failure_percent: u64) -> TaskPlan {
         output_bytes: output_bytes as usize,
         writes: random.pick(&[1, 1, 2, 3]),
         failures: if random.chance(failure_percent) { random.pick(&[1, 1, 2, 3]) } else { 0 },
+        ..TaskPlan::default()
+    }
+}
+
+fn managers(random: &mut Random, hosts: usize) -> usize {
+    match hosts {
+        5 => 5,
+        3.. if random.chance(85) => 3,
+        _ => 1,
     }
 }
 
 fn schedule(random: &mut Random, hosts: usize, has_only_services: bool) -> Vec<(Duration, Step)> {
-    let managers = if hosts >= 3 && random.chance(85) { 3 } else { 1 };
+    let managers = managers(random, hosts);
     let first = if random.chance(35) { Command::RunDetached { managers } } else { Command::Run };
     let mut commands = vec![Command::Attach, Command::Attach, Command::Status, Command::Resume];
     let mut schedule = vec![(Duration::ZERO, user_step(random, first))];
@@ -375,10 +487,16 @@ impl fmt::Display for Scenario {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { slots, lease, max_latency_ms, delays, .. } = self;
         writeln!(formatter, "  slots {slots:?}, lease {lease:?}, latency {max_latency_ms} ms, {delays:?}")?;
-        for (index, JobPlan { kind, source, retries, after, tasks, .. }) in self.jobs.iter().enumerate() {
+        let Self { keeps_order, has_slow_reader, halt, start_delay, .. } = self;
+        writeln!(formatter, "  ordered {keeps_order}, slow reader {has_slow_reader}, {halt:?}, delay {start_delay:?}")?;
+        for (index, JobPlan { kind, source, retries, after, tasks, files, retry_wait, .. }) in
+            self.jobs.iter().enumerate()
+        {
             let tasks = tasks.len();
             writeln!(formatter, "  job {index}: {tasks} x {kind:?}, {source:?}, {retries} retries, after {after:?}")?;
+            writeln!(formatter, "    retry wait {retry_wait:?}, {files:?}")?;
         }
+        self.changes.iter().try_for_each(|change| writeln!(formatter, "  {change:?}"))?;
         self.schedule.iter().try_for_each(|(at, step)| writeln!(formatter, "  {:6.3} {step:?}", at.as_secs_f64()))
     }
 }
