@@ -2,6 +2,8 @@
 
 use std::future;
 use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 
 use rustix::process;
@@ -13,18 +15,17 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use crate::bug;
 use crate::exit::{self, Failure};
 
+static HAS_DEFAULT_ACTIONS: OnceLock<Arc<AtomicBool>> = OnceLock::new();
+
 /// Listens for the signals that aren't ignored.
 pub(crate) struct Signals(Vec<(Signal, Ending)>);
 
 impl Signals {
     pub(crate) fn listen() -> Result<Self, Failure> {
-        let known = [
-            (SignalKind::hangup(), Ending::Hangup),
-            (SignalKind::interrupt(), Ending::Interrupt),
-            (SignalKind::terminate(), Ending::Terminate),
-        ];
-        let heard = known.into_iter().filter(|(kind, _)| !is_ignored(kind.as_raw_value()));
-        let signals = heard.map(|(kind, ending)| Ok((signal(kind)?, ending))).collect::<io::Result<_>>();
+        let signals = handled().map(|(kind, ending)| Ok((signal(kind)?, ending))).collect::<io::Result<_>>();
+        if let Some(has_defaults) = HAS_DEFAULT_ACTIONS.get() {
+            has_defaults.store(false, Ordering::SeqCst);
+        }
         signals.map(Self).map_err(|error| Failure::plain(exit::CANNOT_WRITE, error))
     }
 
@@ -58,6 +59,28 @@ impl Signals {
         }));
         endings
     }
+}
+
+fn handled() -> impl Iterator<Item = (SignalKind, Ending)> {
+    let known = [
+        (SignalKind::hangup(), Ending::Hangup),
+        (SignalKind::interrupt(), Ending::Interrupt),
+        (SignalKind::terminate(), Ending::Terminate),
+    ];
+    known.into_iter().filter(|(kind, _)| !is_ignored(kind.as_raw_value()))
+}
+
+/// Lets the signals kill the process again, until the next [`Signals::listen`]. Tokio never removes its handlers.
+pub(crate) fn restore_default_actions() {
+    let register = || {
+        let has_defaults = Arc::default();
+        for (kind, _) in handled() {
+            // This fails only for unknown signals.
+            let _ = signal_hook::flag::register_conditional_default(kind.as_raw_value(), Arc::clone(&has_defaults));
+        }
+        has_defaults
+    };
+    HAS_DEFAULT_ACTIONS.get_or_init(register).store(true, Ordering::SeqCst);
 }
 
 /// Returns the exit code for an ending. For a signal it is 128 plus the signal's number.

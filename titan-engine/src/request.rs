@@ -40,6 +40,8 @@ pub enum Request {
     Pause { adopted_hosts: Vec<String> },
     /// Changes the running batch, unless a request with this ID already has.
     Control { id: RequestId, action: Action },
+    /// Changes nothing. The response shows that the manager takes requests.
+    Ping,
 }
 
 /// A change to a running batch. Tasks and hosts have the names that the user typed, since only the manager knows them all.
@@ -126,6 +128,7 @@ impl Requester {
     }
 
     /// Returns `None` if the driver stopped before it responded. The request may or may not have been committed.
+    /// Dropping the future withdraws the request, unless the driver has already taken it.
     pub async fn call(&self, request: Request) -> Option<Response> {
         let (reply, response) = oneshot::channel();
         self.0.send(Call { request, reply }).await.ok()?;

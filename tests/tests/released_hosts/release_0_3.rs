@@ -2,7 +2,7 @@
 
 use rustix::process::Signal;
 use titan_tests::cli::Desk;
-use titan_tests::cli::batches::start;
+use titan_tests::cli::batches::{kill, start, stdout};
 use titan_tests::cli::hosts::{
     THREE_HOSTS, assert_each_ran_once, attach, daemon_pids, kill_leader, leader, task_script, wait_for_counts,
     wait_for_starts, wait_for_status, write_cluster,
@@ -58,4 +58,20 @@ fn detaching_a_batch_that_the_release_runs_interrupts_no_command() {
     wait_for_counts(&desk, 0, 3);
     desk.unblock();
     assert_each_ran_once(&desk, TASKS, &desk.run("attach").expect(0).text());
+}
+
+#[test]
+fn a_suspended_process_of_the_release_never_gets_the_request_of_a_killed_client() {
+    let desk = Desk::new();
+    let mut running = start(&desk, &format!("{} map -k -s '{}' ::: 1", released(VERSION), task_script(&desk, 0)));
+    wait_for_starts(&desk, 1);
+    running.signal(Signal::STOP);
+    let mut client = start(&desk, "$titan add map 9");
+    client.wait_for("no response from");
+    kill(client);
+    running.signal(Signal::CONT);
+    desk.run("add map 2").expect(0);
+    desk.unblock();
+    running.wait().expect(0);
+    assert_eq!(stdout(&desk), "1\n2\n");
 }

@@ -5,16 +5,15 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use titan_collections::SortedSet;
+use titan_config::Error;
 use titan_config::text::{counted, printable};
 use titan_config::units::human_size;
 use titan_config::values::combine::Values;
 use titan_config::values::header::Header;
-use titan_config::{Error, ErrorKind};
 use titan_control::client::{Client, Delivery};
 use titan_engine::batch::{Batch, Job, Lists, Source, SourceKind, Values as JobValues};
 use titan_engine::intake::Intake;
 use titan_engine::request::{Action, MAX_REQUEST_BYTES, added_bytes};
-use titan_engine::state::owner::Owner;
 use titan_engine::tasks::inputs::{self, Inputs};
 
 use super::control::{Target, Wording};
@@ -27,7 +26,6 @@ use crate::tell::warnings;
 const MAX_TASKS: usize = 1_000_000;
 const MAX_BYTES: usize = 256 << 20;
 const ATTEMPT: &str = "add values to";
-const IF_UNANSWERED: &str = "the values may have been added: check 'titan logs' before you repeat the command";
 
 /// Add values to a running map
 #[derive(Debug, Args)]
@@ -151,7 +149,7 @@ async fn input_files(
     if !job.has_files() {
         return Ok(SortedSet::new());
     }
-    let first = client.status().await?.live.total as u32;
+    let first = client.count_tasks().await? as u32;
     let Inputs { files, missing } = inputs::of_added(batch, job, values, first).map_err(Error::asked)?;
     missing.first().map_or(Ok(files), |path| {
         let error = Error::asked(format!("input '{}' does not exist", printable(&path.to_string_lossy())));
@@ -161,9 +159,6 @@ async fn input_files(
 
 /// Sends the values in as many requests as they need.
 async fn send(client: &Client, values: &[Values], mut files: SortedSet<PathBuf>) -> Result<Delivery, Error> {
-    if matches!(client.owner(), Owner::Nobody) {
-        return Ok(Delivery::NoManager);
-    }
     let mut sent = 0;
     loop {
         let mut bytes = 0;
@@ -179,8 +174,8 @@ async fn send(client: &Client, values: &[Values], mut files: SortedSet<PathBuf>)
                 continue;
             }
             Ok(Delivery::Committed) => return Ok(Delivery::Committed),
-            Ok(Delivery::NoManager) => Error::asked("it stopped before it responded").with_remedy(IF_UNANSWERED),
-            Err(error) if error.kind == ErrorKind::Hosts => error.with_remedy(IF_UNANSWERED),
+            Ok(Delivery::NoManager) if sent == 0 => return Ok(Delivery::NoManager),
+            Ok(Delivery::NoManager) => Error::asked("it has stopped"),
             Err(error) => error,
         };
         let progress = if sent > 0 { format!(" (after adding the first {sent} tasks)") } else { String::new() };

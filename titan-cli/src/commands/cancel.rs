@@ -13,8 +13,8 @@ use titan_proto::id::Epoch;
 
 use super::control::{Target, Wording};
 use super::hosts::on_each_host;
-use super::legacy_format;
 use super::status::over_line;
+use super::{legacy_format, request};
 use crate::background;
 use crate::batch::detached;
 use crate::exit::{self, Failure};
@@ -69,7 +69,11 @@ pub(super) fn run(CancelArgs { target: args, tasks }: &CancelArgs) -> Result<u8,
     if EndMark::read(&batch.path).is_some() && Detached::of(&batch.path).is_none() {
         release_allocations(&store, &batch);
     }
-    let end = titan_engine::runtime::block_on(cancel_running(&batch))?;
+    let cancel = async |client: Client| client.request(&Request::Cancel, &SortedSet::new()).await;
+    let end = match request::run(&batch, "cancel", cancel)? {
+        Delivery::Committed => titan_engine::runtime::block_on(wait_until_stopped(&batch))?,
+        Delivery::NoManager => None,
+    };
     let end = match end.or_else(|| EndMark::read(&batch.path)) {
         Some(end) => end,
         None => cancel_interrupted(&store, &batch)?,
@@ -93,17 +97,14 @@ pub(super) fn run(CancelArgs { target: args, tasks }: &CancelArgs) -> Result<u8,
     Ok(exit::SUCCESS)
 }
 
-/// Has the manager cancel the batch, and waits until the batch has finished. Returns `None` if it has no manager.
-async fn cancel_running(batch: &Stored) -> Result<Option<EndMark>, Error> {
+/// Waits until the manager has stopped a cancelled batch. Returns `None` if it was interrupted first.
+async fn wait_until_stopped(batch: &Stored) -> Result<Option<EndMark>, Error> {
     let client = Client::new(batch);
-    let cancel = async {
-        match client.request(&Request::Cancel, &SortedSet::new()).await? {
-            Delivery::NoManager => Ok(None),
-            Delivery::Committed => timeout(MAX_WAIT, client.wait_for_end()).await.unwrap_or_else(|_| {
-                let problem = "the request is recorded, but the batch has not stopped yet";
-                Err(Error::here(problem).with_remedy(format!("check its state: {}", batch.command("status"))))
-            }),
-        }
+    let stopped = async {
+        timeout(MAX_WAIT, client.wait_for_end()).await.unwrap_or_else(|_| {
+            let problem = "the request is recorded, but the batch has not stopped yet";
+            Err(Error::here(problem).with_remedy(format!("check its state: {}", batch.command("status"))))
+        })
     };
     let report_wait = async {
         sleep(PATIENCE).await;
@@ -112,7 +113,7 @@ async fn cancel_running(batch: &Stored) -> Result<Option<EndMark>, Error> {
         std::future::pending().await
     };
     tokio::select! {
-        end = cancel => end.map_err(|error| Error { problem: format!("cannot cancel batch {}: {}", batch.id, error.problem), ..error }),
+        end = stopped => end.map_err(|error| Error { problem: format!("cannot cancel batch {}: {}", batch.id, error.problem), ..error }),
         never = report_wait => never,
     }
 }

@@ -9,6 +9,7 @@ use titan_engine::request::Action;
 use titan_engine::state::ended::EndMark;
 use titan_engine::state::{Store, Stored};
 
+use super::request;
 use crate::exit::{self, Failure};
 use crate::json;
 use crate::options::StateArgs;
@@ -53,15 +54,9 @@ impl Target {
         &Wording { action, attempt, done }: &Wording<'_>,
         change: impl AsyncFnOnce(Client) -> Result<Delivery, Error>,
     ) -> Result<u8, Failure> {
-        titan_engine::runtime::block_on(async {
-            let delivered = change(Client::new(batch)).await.and_then(|delivery| match delivery {
-                Delivery::Committed => Ok(()),
-                Delivery::NoManager => Err(not_running(batch, action)),
-            });
-            delivered.map_err(|error| Error {
-                problem: format!("cannot {attempt} batch {}: {}", batch.id, error.problem),
-                ..error
-            })
+        request::run(batch, attempt, async |client| match change(client).await? {
+            Delivery::Committed => Ok(()),
+            Delivery::NoManager => Err(not_running(batch, action)),
         })?;
         if self.json {
             return json::print("control", json!({ "batch": batch.id.as_str(), "action": action }));

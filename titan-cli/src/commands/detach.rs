@@ -3,13 +3,13 @@
 use clap::Args;
 use titan_config::cluster::Cluster;
 use titan_config::text::printable;
-use titan_control::client::{Client, Placement, can_run_detached};
+use titan_control::client::{Placement, can_run_detached};
 use titan_engine::state::detached::Detached;
 use titan_engine::state::ended::EndMark;
 use titan_engine::state::{Store, Stored, lock};
 
-use super::legacy_format;
 use super::status::over_line;
+use super::{legacy_format, request};
 use crate::batch::detached;
 use crate::exit::{self, Failure};
 use crate::options::{Managers, StateArgs, parse_managers};
@@ -57,8 +57,9 @@ pub(super) fn run(args: &DetachArgs) -> Result<u8, Failure> {
         if let Some(Managers::Hosts(placement)) = &args.managers { placement.clone() } else { Placement::Default };
     let mut report = |line: &str| tell::to_stderr(&format!("titan: {line}"));
     detached::report_left_out(&specification.batch, &mut report);
+    request::run(&batch, "detach", async |client| client.check_local_manager().await)?;
     titan_engine::runtime::block_on(async {
-        let (client, mut signals) = (Client::new(&batch), Signals::listen()?);
+        let ((client, _), mut signals) = (request::client(&batch), Signals::listen()?);
         let handover = tokio::select! {
             prepared = client.prepare_detach(&store, &legacy_format::convert, &placement, &mut report) => prepared?,
             ending = signals.next() => {

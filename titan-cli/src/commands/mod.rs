@@ -34,6 +34,7 @@ mod pause;
 #[cfg(test)]
 mod reference;
 mod report;
+mod request;
 mod resume;
 mod retry;
 pub(crate) mod run;

@@ -10,6 +10,7 @@ use titan_proto::codec;
 
 use super::daemons::Member;
 use super::raft_group::RaftGroup;
+use super::wait::Wait;
 use super::{Client, Delivery, can_run_detached, unavailable};
 use crate::certificates::Authority;
 use crate::connection::Connector;
@@ -37,7 +38,8 @@ impl Client {
             return Err(Error::asked("a detached batch can add only hosts that are reached by ssh or by a command"));
         }
         let group = RaftGroup::new(&self.transport, detached)?;
-        let mut membership = group.membership().await.map_err(|problem| unavailable(detached, &problem))?;
+        let membership = async { group.membership().await.map_err(|problem| unavailable(detached, &problem)) };
+        let mut membership = Wait::new(self).run(membership).await?;
         if membership.id_of_host(&host.name).is_some() {
             let error = Error::asked(format!("{name} is already a host of the batch"));
             return Err(error.with_remedy("if it is drained or down, use 'titan host undrain'"));

@@ -1,6 +1,7 @@
 //! The client of a batch. Commands use it to reach the batch's one manager, wherever that runs.
 //!
-//! - This file: status and requests.
+//! - This file: status, and removal from the hosts.
+//! - [`requests`]: requests to the manager. [`wait`]: their timeouts.
 //! - [`handover`], [`daemons`], [`placement`]: `titan detach`.
 //! - [`add_host`]: `titan host add`.
 //! - [`download`], [`snapshot`]: copy the replicated log to the local machine, for good or for one command.
@@ -15,29 +16,26 @@ mod legacy;
 mod placement;
 mod raft_group;
 mod replicas;
+mod requests;
 mod snapshot;
+mod wait;
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use titan_collections::SortedSet;
 use titan_config::Error;
 use titan_config::cluster::Cluster;
 use titan_config::text::printable;
 use titan_engine::launch::prompt::Deadline;
 use titan_engine::launch::{Direct, Transport};
-use titan_engine::request::{Request, Response};
 use titan_engine::state::detached::{Detached, Protocol};
 use titan_engine::state::ended::EndMark;
 use titan_engine::state::live::{Live, LiveGroup};
-use titan_engine::state::lock::{self, Holder};
 use titan_engine::state::owner::Owner;
 use titan_engine::state::view::View;
-use titan_engine::state::{Stored, mailbox};
-use tokio::time::{sleep, timeout};
+use titan_engine::state::{Stored, lock};
+use tokio::time::sleep;
 
-use crate::transfer::Source;
 pub use daemons::{Report, Survey, survey};
 pub use handover::Handover;
 use legacy::LegacyGroup;
@@ -45,10 +43,10 @@ pub use placement::{Placement, can_run_detached};
 use raft_group::RaftGroup;
 pub use replicas::{ManagerLog, Origin};
 use replicas::{Replicas, Unavailable};
+pub use requests::Delivery;
 pub use snapshot::Snapshot;
+pub use wait::User;
 
-/// Time in which the manager must commit a request.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 /// Minimum time that the hosts get to report their status. After an upgrade, they first receive the new binary.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(15);
 const LOCAL_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -58,25 +56,22 @@ const REMOTE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 pub struct Client {
     batch: Stored,
     transport: Arc<dyn Transport>,
-}
-
-/// What became of a request that was not refused.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Delivery {
-    /// The request is in the log, and takes effect even if the manager crashes.
-    Committed,
-    /// The batch is interrupted or finished.
-    NoManager,
+    user: Option<User>,
 }
 
 impl Client {
     pub fn new(batch: &Stored) -> Self {
-        Self { batch: batch.clone(), transport: Arc::new(Direct) }
+        Self { batch: batch.clone(), transport: Arc::new(Direct), user: None }
     }
 
     #[must_use]
     pub fn with_transport(self, transport: Arc<dyn Transport>) -> Self {
         Self { transport, ..self }
+    }
+
+    #[must_use]
+    pub fn with_user(self, user: User) -> Self {
+        Self { user: Some(user), ..self }
     }
 
     pub fn owner(&self) -> Owner {
@@ -126,46 +121,6 @@ impl Client {
                 Ok(_) | Err(Unavailable::Unreachable(_)) => sleep(REMOTE_POLL_INTERVAL).await,
             }
         }
-    }
-
-    /// Sends a request to the manager, and follows the batch if it moves meanwhile. `files` are inputs that the request needs.
-    pub async fn request(&self, request: &Request, files: &SortedSet<PathBuf>) -> Result<Delivery, Error> {
-        loop {
-            let response = match self.owner() {
-                Owner::Nobody => return Ok(Delivery::NoManager),
-                Owner::Handover(_) => None,
-                Owner::Process(holder) => self.request_locally(request, &holder).await?,
-                Owner::Hosts(detached) => {
-                    match self.replicas(&detached)?.request(request, &Source::inputs(files)?).await {
-                        Ok(response) => Some(response),
-                        Err(_) if Detached::of(&self.batch.path).is_none() => None,
-                        Err(problem) => return Err(unavailable(&detached, &problem)),
-                    }
-                }
-            };
-            match response {
-                Some(response) => return Ok(response.map(|()| Delivery::Committed)?),
-                None => sleep(LOCAL_POLL_INTERVAL).await,
-            }
-        }
-    }
-
-    /// Returns `None` if the process no longer runs the batch.
-    async fn request_locally(&self, request: &Request, holder: &Holder) -> Result<Option<Response>, Error> {
-        let path = &self.batch.path;
-        let responded = async {
-            if legacy::request_locally(path, request).await? {
-                return Ok(Some(Ok(())));
-            }
-            tokio::select! {
-                response = mailbox::call(path, request) => response,
-                // The process that is left may be a download, which answers nothing.
-                () = async { while Detached::of(path).is_none() { sleep(LOCAL_POLL_INTERVAL).await } } => Ok(None),
-            }
-        };
-        Ok(timeout(REQUEST_TIMEOUT, responded)
-            .await
-            .map_err(|_| Error::here(format!("{holder} is not responding")))??)
     }
 
     /// Waits until no manager works on the batch. Returns its outcome, or `None` if it was interrupted.

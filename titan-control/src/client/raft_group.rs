@@ -22,7 +22,8 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::replicas::{Item, ManagerLog, Origin, Replicas, Unavailable};
-use crate::connection::{BY_BATCH_PREFIX, Connection, Connector, daemon_name};
+use super::wait::Wait;
+use crate::connection::{BY_BATCH_PREFIX, Connection, Connector, daemon_name, upload};
 use crate::membership::Membership;
 use crate::protocol::{Call, Followed, NO_BATCH, Outcome, ReplicaStatus, Reply};
 use crate::record::Record;
@@ -34,8 +35,8 @@ const GRACE_AFTER_LEADER: Duration = Duration::from_millis(250);
 const GRACE_AFTER_FOLLOWER: Duration = Duration::from_secs(2);
 /// Time for which a missing leader may be explained by an election, or by daemons that have only just restarted.
 const ELECTION_PATIENCE: Duration = Duration::from_secs(6);
-/// Time for which a request waits for a leader although there is a quorum.
-const REQUEST_PATIENCE: Duration = Duration::from_secs(60);
+/// Interval at which a request without a response checks for a new leader.
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Silence after which a download chooses another replica.
 const FOLLOW_TIMEOUT: Duration = Duration::from_secs(10);
@@ -180,27 +181,54 @@ impl RaftGroup {
         self.poll().await?.0.call(&Call::Members).await.map_err(Unavailable::Unreachable)
     }
 
-    async fn send_request(&self, request: &Request, mut files: &[Source]) -> Result<Response, Unavailable> {
-        let (call, started) = (Call::Request(serde_json::to_vec(request).map_err(unreachable)?), Instant::now());
-        let mut had_quorum_at = started;
+    async fn send_request(
+        &self,
+        request: &Request,
+        mut files: &[Source],
+        wait: &Wait<'_>,
+    ) -> Result<Response, Unavailable> {
+        let call = Call::Request(serde_json::to_vec(request).map_err(unreachable)?);
+        let mut had_quorum_at = Instant::now();
         loop {
-            let (mut connection, status, problems) = self.poll().await?;
-            if status.leader.is_some() {
-                if !files.is_empty() {
-                    connection.upload(std::mem::take(&mut files)).await.map_err(Unavailable::Unreachable)?;
-                }
-                if let Ok(Outcome::Responded(response)) = connection.call(&call).await {
-                    return Ok(response);
-                }
-            }
+            let (Connection { mut link }, status, problems) = self.poll().await?;
             let group = group_of(&status, &problems);
+            // Only a leader that has just responded has a progress report.
+            if status.leader.is_some() && status.live.is_some() {
+                let mut stream = wait.monitor(tokio::io::join(&mut *link.reader, &mut *link.writer));
+                if !files.is_empty() {
+                    upload(&mut stream, std::mem::take(&mut files)).await.map_err(unreachable)?;
+                }
+                wait.record_send();
+                let reply = async {
+                    wire::send(&mut stream, &call).await?;
+                    wire::receive::<Reply<Outcome>>(&mut stream, wire::STALL_TIMEOUT).await
+                };
+                tokio::select! {
+                    reply = reply => if let Ok(Ok(Outcome::Responded(response))) = reply {
+                        return Ok(response);
+                    },
+                    () = self.wait_for_new_leader(&status) => {}
+                }
+            } else {
+                wait.record_cause(explain(&group, status.replicas.len()));
+            }
             if group.has_quorum {
                 had_quorum_at = Instant::now();
             }
-            if had_quorum_at.elapsed() > ELECTION_PATIENCE || started.elapsed() > REQUEST_PATIENCE {
+            if had_quorum_at.elapsed() > ELECTION_PATIENCE {
                 return Err(Unavailable::Unreachable(explain(&group, status.replicas.len())));
             }
             sleep(RETRY_DELAY).await;
+        }
+    }
+
+    /// A leader that is frozen or cut off does not close its connections.
+    async fn wait_for_new_leader(&self, before: &ReplicaStatus) {
+        loop {
+            sleep(LEADER_CHECK_INTERVAL).await;
+            if self.poll().await.is_ok_and(|(_, now, _)| now.leader.is_some() && now.leader != before.leader) {
+                return;
+            }
         }
     }
 
@@ -274,8 +302,9 @@ impl Replicas for RaftGroup {
         &'a self,
         request: &'a Request,
         files: &'a [Source],
+        wait: &'a Wait<'_>,
     ) -> BoxFuture<'a, Result<Response, Unavailable>> {
-        Box::pin(self.send_request(request, files))
+        Box::pin(self.send_request(request, files, wait))
     }
 
     fn follow(&self, from: u64, items: mpsc::Sender<Item>) -> BoxFuture<'_, Result<(), Unavailable>> {

@@ -12,6 +12,7 @@ use titan_engine::system::BoxFuture;
 use titan_proto::id::BatchId;
 use tokio::sync::mpsc;
 
+use super::wait::Wait;
 use crate::record::Record;
 use crate::transfer::Source;
 
@@ -20,8 +21,12 @@ pub(super) trait Replicas: Send + Sync {
     fn status(&self) -> BoxFuture<'_, Result<Live, Unavailable>>;
 
     /// Uploads `files`, then waits until the leader has committed or refused the request.
-    fn request<'a>(&'a self, request: &'a Request, files: &'a [Source])
-    -> BoxFuture<'a, Result<Response, Unavailable>>;
+    fn request<'a>(
+        &'a self,
+        request: &'a Request,
+        files: &'a [Source],
+        wait: &'a Wait<'_>,
+    ) -> BoxFuture<'a, Result<Response, Unavailable>>;
 
     /// Restarts all daemons that are down, and streams the log from a position on. Returns `Ok` when it is time to choose
     /// another replica.

@@ -8,9 +8,11 @@ use std::time::Duration;
 
 use serde::Serialize;
 use titan_engine::faults::lock;
+use titan_engine::request::{Action, Request};
 use titan_engine::state::view::History;
 use titan_engine::state::{disk, journal, make_folders, specification};
 use titan_raft::Stream;
+use tokio::io::AsyncReadExt;
 use tokio::time::sleep;
 
 use super::{Daemon, checkpoints, follow, leader, recovery};
@@ -74,7 +76,10 @@ async fn answer_calls(daemon: &Arc<Daemon>, caller: Caller, mut stream: Stream) 
             Call::Start => reply(to, daemon.start()).await?,
             Call::Describe => reply(to, describe(daemon, caller).await).await?,
             Call::Summarize => reply(to, summarize(daemon).await).await?,
-            Call::Request(request) => reply(to, forward(daemon, caller, request).await).await?,
+            Call::Request(request) => {
+                let outcome = forward(daemon, caller, request, to).await;
+                reply(to, outcome).await?;
+            }
             Call::Follow { from } => return follow::stream(daemon, from, stream).await,
             Call::Origin => origin(daemon, to).await?,
             Call::Diagnostics => reply(to, Ok(diagnostics::read(daemon.directory.path()))).await?,
@@ -145,10 +150,27 @@ async fn summarize(daemon: &Daemon) -> io::Result<Vec<u8>> {
     daemon.unblock(summarize).await
 }
 
-async fn forward(daemon: &Daemon, caller: Caller, request: Vec<u8>) -> io::Result<Outcome> {
-    match other_leader(daemon, caller)? {
-        Some(leader) => Ok(daemon.call_peer(leader, &Call::Request(request)).await.unwrap_or(Outcome::NoLeader)),
-        None => leader::handle(daemon, serde_json::from_slice(&request)?).await,
+async fn forward(daemon: &Daemon, caller: Caller, request: Vec<u8>, from: &mut Stream) -> io::Result<Outcome> {
+    if let Some(leader) = other_leader(daemon, caller)? {
+        let outcome = unless_withdrawn(from, daemon.call_peer(leader, &Call::Request(request))).await?;
+        return Ok(outcome.unwrap_or(Outcome::NoLeader));
+    }
+    match serde_json::from_slice(&request)? {
+        // This changes the membership before it reaches the manager, so it must not be dropped halfway.
+        request @ Request::Control { action: Action::AddHost { .. }, .. } => {
+            unless_withdrawn(from, async {}).await?;
+            leader::handle(daemon, request).await
+        }
+        request => unless_withdrawn(from, leader::handle(daemon, request)).await?,
+    }
+}
+
+/// A caller sends nothing while it waits for a response, and withdraws its request by closing the connection.
+async fn unless_withdrawn<T>(caller: &mut Stream, handling: impl Future<Output = T>) -> io::Result<T> {
+    tokio::select! {
+        biased;
+        _ = caller.read_u8() => Err(io::Error::other("the request was withdrawn")),
+        outcome = handling => Ok(outcome),
     }
 }
 

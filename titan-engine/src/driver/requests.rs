@@ -16,6 +16,10 @@ pub(super) struct Uncommitted {
 
 impl Driver<'_> {
     pub(super) fn on_request(&mut self, Call { request, reply }: Call) {
+        if reply.is_closed() {
+            // The client has withdrawn the request.
+            return;
+        }
         let is_control = matches!(request, Request::Control { .. });
         let applied = match request {
             Request::Cancel => {
@@ -26,6 +30,7 @@ impl Driver<'_> {
             }
             Request::UpdateServices(changes) => self.update_services(changes),
             Request::Control { id, action } => self.control(id, action),
+            Request::Ping => return drop(reply.send(Ok(()))),
             Request::ReadAllValues => return self.read_all_values(reply),
             Request::Pause { adopted_hosts } => return self.drain(&adopted_hosts, reply),
         };

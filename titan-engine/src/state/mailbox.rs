@@ -2,11 +2,13 @@
 //!
 //! Unlike a socket, this also works between machines that share the directory, such as a cluster's login nodes. A client
 //! creates `ID.request`. The server creates `ID.response` and then removes the request. Both appear by a rename.
+//!
+//! The client locks its request while it waits. A request that is removed or unlocked is withdrawn, even if the client was killed.
 
 use std::convert::Infallible;
-use std::fs;
+use std::fs::{self, File};
 use std::hash::{BuildHasher, RandomState};
-use std::io;
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -15,13 +17,16 @@ use titan_collections::SortedSet;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use super::{lock, make_folders, replace_file};
+use super::{lock, make_file, make_folders, replace_file};
 use crate::request::{Refusal, Request, Requester, Response};
 use crate::system::boxed;
 
 const DIRECTORY: &str = "requests";
 const REQUEST: &str = "request";
 const RESPONSE: &str = "response";
+const UNSENT: &str = "new";
+/// Starts the ID of a request that its client locks. Clients of Titan 0.3.0 do not.
+const LOCKED_PREFIX: &str = "locked-";
 const SERVER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const CLIENT_POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// Maximum time that a finished batch waits for clients, which may have been killed.
@@ -65,10 +70,16 @@ pub(crate) async fn serve_during<T>(batch: &Path, driver: Requester, run: impl F
 /// Passes requests to the driver until the future is dropped.
 pub(crate) async fn serve(batch: &Path, driver: Requester) -> Infallible {
     let (mut calls, mut in_progress) = (JoinSet::new(), SortedSet::new());
+    let mut busy_until = Instant::now();
     loop {
+        // A ping is usually followed by a request.
+        let interval = if Instant::now() < busy_until { CLIENT_POLL_INTERVAL } else { SERVER_POLL_INTERVAL };
         tokio::select! {
-            Some(Ok(path)) = calls.join_next() => drop(in_progress.remove(&path)),
-            () = sleep(SERVER_POLL_INTERVAL) => {
+            Some(Ok(path)) = calls.join_next() => {
+                in_progress.remove(&path);
+                busy_until = Instant::now() + SERVER_POLL_INTERVAL;
+            }
+            () = sleep(interval) => {
                 for path in pending(batch) {
                     if in_progress.len() < MAX_IN_PROGRESS && in_progress.insert(path.clone()) {
                         calls.spawn(boxed(answer(path, driver.clone())));
@@ -86,7 +97,11 @@ fn pending(batch: &Path) -> SortedSet<PathBuf> {
 
 async fn answer(path: PathBuf, driver: Requester) -> PathBuf {
     let response = match fs::read(&path).map(|bytes| serde_json::from_slice(&bytes)) {
-        Ok(Ok(request)) => driver.call(request).await,
+        Ok(Ok(request)) => tokio::select! {
+            biased;
+            () = async { while !is_withdrawn(&path) { sleep(CLIENT_POLL_INTERVAL).await } } => None,
+            response = driver.call(request) => response,
+        },
         Ok(Err(_)) => Some(Err(Refusal::new("the batch is run by a version of Titan that lacks this request"))),
         Err(_) => None,
     };
@@ -94,18 +109,28 @@ async fn answer(path: PathBuf, driver: Requester) -> PathBuf {
     if let Some(response) = response {
         let _ = write(&path.with_extension(RESPONSE), &response);
     }
+    if is_withdrawn(&path) {
+        let _ = fs::remove_file(path.with_extension(RESPONSE));
+    }
     let _ = fs::remove_file(&path);
     path
 }
 
+fn is_withdrawn(request: &Path) -> bool {
+    let was_locked = request.file_name().is_some_and(|name| name.to_string_lossy().starts_with(LOCKED_PREFIX));
+    match File::open(request) {
+        Ok(file) => was_locked && file.try_lock_shared().is_ok(),
+        Err(error) => error.kind() == io::ErrorKind::NotFound,
+    }
+}
+
 /// Sends a request and waits for the response. Returns `None` if the process stopped running the batch first.
 pub async fn call(batch: &Path, request: &Request) -> io::Result<Option<Response>> {
-    let id = RandomState::new().hash_one(std::process::id());
-    let files = Exchange(batch.join(DIRECTORY).join(format!("{id:016x}")));
-    match write(&files.path(REQUEST), request) {
+    let files = Exchange::new(batch);
+    let _lock = match files.send(request) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        written => written?,
-    }
+        sent => sent?,
+    };
     loop {
         sleep(CLIENT_POLL_INTERVAL).await;
         // Checked first, so that a response written just before the server exits is not missed.
@@ -126,6 +151,21 @@ fn write(path: &Path, message: &impl Serialize) -> io::Result<()> {
 struct Exchange(PathBuf);
 
 impl Exchange {
+    fn new(batch: &Path) -> Self {
+        let id = RandomState::new().hash_one(std::process::id());
+        Self(batch.join(DIRECTORY).join(format!("{LOCKED_PREFIX}{id:016x}")))
+    }
+
+    /// Returns the locked file. Closing it withdraws the request.
+    fn send(&self, request: &Request) -> io::Result<File> {
+        let mut file = make_file(&self.path(UNSENT))?;
+        file.write_all(&serde_json::to_vec(request)?)?;
+        // On NFS, locking also flushes the content, as closing would.
+        file.try_lock()?;
+        fs::rename(self.path(UNSENT), self.path(REQUEST))?;
+        Ok(file)
+    }
+
     fn path(&self, extension: &str) -> PathBuf {
         self.0.with_extension(extension)
     }
@@ -133,8 +173,9 @@ impl Exchange {
 
 impl Drop for Exchange {
     fn drop(&mut self) {
-        let _ = fs::remove_file(self.path(REQUEST));
-        let _ = fs::remove_file(self.path(RESPONSE));
+        for extension in [UNSENT, REQUEST, RESPONSE] {
+            let _ = fs::remove_file(self.path(extension));
+        }
     }
 }
 
@@ -206,6 +247,41 @@ mod tests {
             create(batch.path()).unwrap();
         };
         assert_eq!(tokio::join!(biased; call(batch.path(), &Request::Cancel), restart).0.unwrap(), None);
+    }
+
+    #[tokio::test]
+    async fn the_request_of_a_killed_client_never_reaches_the_driver() {
+        let ((batch, _lock), (requester, mut calls)) = (running_batch(), Requester::channel());
+        let files = Exchange::new(batch.path());
+        files.send(&Request::Cancel).unwrap().unlock().unwrap();
+        answer(files.path(REQUEST), requester).await;
+        assert!(calls.recv().await.is_none());
+        assert_eq!(fs::read_dir(batch.path().join(DIRECTORY)).unwrap().count(), 0);
+    }
+
+    #[tokio::test]
+    async fn a_request_that_waits_for_the_driver_is_withdrawn_when_its_client_leaves() {
+        let ((batch, _lock), (requester, mut calls)) = (running_batch(), Requester::channel());
+        let withdrawn = async {
+            let mut queued = tokio::select! {
+                response = call(batch.path(), &Request::Cancel) => panic!("{response:?}"),
+                queued = calls.recv() => queued.unwrap(),
+            };
+            queued.reply.closed().await;
+        };
+        tokio::select! {
+            () = withdrawn => {}
+            never = serve(batch.path(), requester) => match never {},
+        }
+    }
+
+    #[tokio::test]
+    async fn a_client_that_does_not_lock_its_requests_gets_a_response() {
+        let ((batch, _lock), (requester, mut calls)) = (running_batch(), Requester::channel());
+        let path = batch.path().join(DIRECTORY).join("1.request");
+        write(&path, &Request::Cancel).unwrap();
+        let driver = async { calls.recv().await.unwrap().reply.send(Ok(())).unwrap() };
+        assert!(tokio::join!(answer(path, requester), driver).0.with_extension(RESPONSE).exists());
     }
 
     #[tokio::test]

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use titan_config::Error;
 use titan_config::text::printable;
-use titan_control::client::{Client, Delivery};
+use titan_control::client::Delivery;
 use titan_engine::batch::change::{Change, changes};
 use titan_engine::batch::{Batch, Kind};
 use titan_engine::request::Request;
@@ -14,7 +14,7 @@ use titan_engine::tasks::inputs;
 use super::BatchArgs;
 use super::earlier::{mark_of, of_name};
 use crate::background;
-use crate::commands::legacy_format;
+use crate::commands::{legacy_format, request};
 use crate::exit::{self, Failure};
 use crate::tell::{print, to_stderr};
 
@@ -68,12 +68,12 @@ fn find(batch: &Batch, batch_dir: Option<&Path>) -> Result<Option<Stored>, Failu
 
 /// Waits until the manager has committed the update.
 fn request_update(running: &Stored, changes: Vec<Change>, batch: &Batch) -> Result<(), Failure> {
-    let (client, request) = (Client::new(running), Request::UpdateServices(changes));
-    let error = match titan_engine::runtime::block_on(client.request(&request, &inputs::of_services(batch))) {
-        Ok(Delivery::Committed) => return Ok(()),
-        Ok(Delivery::NoManager) => Error::here("they have stopped").with_remedy("run the command again to start them"),
-        Err(error) => error,
-    };
-    let problem = format!("cannot update the services of batch {}: {}", running.id, printable(&error.problem));
-    Err(Error { problem, ..error }.into())
+    let (update, files) = (Request::UpdateServices(changes), inputs::of_services(batch));
+    request::run(running, "update the services of", async |client| match client.request(&update, &files).await {
+        Ok(Delivery::Committed) => Ok(()),
+        Ok(Delivery::NoManager) => {
+            Err(Error::here("they have stopped").with_remedy("run the command again to start them"))
+        }
+        Err(error) => Err(Error { problem: printable(&error.problem), ..error }),
+    })
 }

@@ -23,6 +23,7 @@ pub(in crate::client) async fn request_locally(batch: &Path, request: &Request) 
     let (name, content) = match request {
         Request::Cancel => (CANCEL_FILE, Vec::new()),
         Request::UpdateServices(changes) => (UPDATE_FILE, serde_json::to_vec(changes)?),
+        Request::Ping => return Ok(true),
         Request::ReadAllValues | Request::Pause { .. } | Request::Control { .. } => {
             return Err(io::Error::other("the batch is run by Titan 0.2.0; interrupt that process, and try again"));
         }

@@ -26,6 +26,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::replicas::{Item, ManagerLog, Origin, Replicas, Unavailable};
+use super::wait::Wait;
 use crate::connection::{Connection, Connector};
 use crate::legacy_names::{BY_BATCH_PREFIX, NAME_PREFIX, REMOVAL_PREFIX};
 use crate::protocol::{NO_BATCH, Reply};
@@ -123,20 +124,30 @@ impl LegacyGroup {
         })
     }
 
-    async fn send_request(&self, request: &Request, files: &[Source]) -> Result<Response, Unavailable> {
+    async fn send_request(
+        &self,
+        request: &Request,
+        files: &[Source],
+        wait: &Wait<'_>,
+    ) -> Result<Response, Unavailable> {
         let mut connection = self.contact().await?.connection;
         let reply = match request {
-            Request::Cancel => connection.call(&Call::Cancel).await,
+            Request::Cancel => {
+                wait.record_send();
+                connection.call(&Call::Cancel).await
+            }
             Request::UpdateServices(changes) => {
                 let (link, json) = (&mut connection.link, serde_json::to_vec(changes).map_err(unreachable)?);
+                wait.record_send();
                 wire::send(&mut *link.writer, &Call::UpdateServices(json)).await.map_err(unreachable)?;
-                transfer::send(&mut *link.writer, files).await.map_err(unreachable)?;
+                transfer::send(&mut wait.monitor(&mut *link.writer), files).await.map_err(unreachable)?;
                 wire::receive(&mut *link.reader, STALL_TIMEOUT).await.map_err(unreachable)?
             }
             Request::Control { .. } => {
                 let refusal = Refusal::new("it was detached by Titan 0.2.0, which cannot change a running batch");
                 return Ok(Err(refusal.with_hint("wait until the batch has finished, or cancel all of it")));
             }
+            Request::Ping => Ok(()),
             Request::ReadAllValues | Request::Pause { .. } => {
                 return Ok(Err(Refusal::new("the batch is already detached")));
             }
@@ -175,8 +186,9 @@ impl Replicas for LegacyGroup {
         &'a self,
         request: &'a Request,
         files: &'a [Source],
+        wait: &'a Wait<'_>,
     ) -> BoxFuture<'a, Result<Response, Unavailable>> {
-        Box::pin(self.send_request(request, files))
+        Box::pin(self.send_request(request, files, wait))
     }
 
     fn follow(&self, from: u64, items: mpsc::Sender<Item>) -> BoxFuture<'_, Result<(), Unavailable>> {

@@ -145,3 +145,12 @@ async fn only_a_replica_reaches_the_agent_and_only_once_the_daemon_is_staged() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn a_request_whose_caller_has_left_is_not_handled() {
+    let (near, far) = duplex(1);
+    let mut caller: Stream = Box::new(far);
+    assert!(super::unless_withdrawn(&mut caller, async {}).await.is_ok());
+    drop(near);
+    assert!(super::unless_withdrawn(&mut caller, async {}).await.is_err());
+}
