@@ -92,6 +92,8 @@ pub struct Agent {
     /// Attempts that have files and aren't over.
     with_files: SortedSet<AttemptId>,
     unacknowledged: SortedMap<AttemptId, Unacknowledged>,
+    /// The notices of attempts whose outcomes are not acknowledged. A manager that dies may not have logged them.
+    notices: SortedMap<AttemptId, Vec<ToManager>>,
     /// Size of the results in `unacknowledged`, in bytes.
     unacknowledged_bytes: u64,
     /// Moving average of the time that computations take; the last one counts most.
@@ -132,6 +134,12 @@ impl Agent {
             Event::Ready { attempt, endpoint } => {
                 self.ready.insert(attempt, endpoint.clone());
                 effects.push(Effect::Send(ToManager::Ready { attempt, endpoint }));
+            }
+            Event::Notice { attempt, message } => {
+                if self.has_begun(attempt) && !self.forgotten.contains(&attempt) {
+                    self.notices.entry(attempt).or_default().push(message.clone());
+                }
+                effects.push(Effect::Send(message));
             }
             Event::Computed { attempt, end } => self.on_computed(attempt, end, effects),
             Event::Room { tasks, reason } => self.on_room(tasks, reason, effects),
@@ -209,6 +217,8 @@ impl Agent {
     fn on_adopt(&mut self, attempt: AttemptId, have: u64, effects: &mut Vec<Effect>) {
         // An attempt that an earlier manager wanted forgotten still ends, but this manager is told of it.
         self.forgotten.remove(&attempt);
+        let notices = self.notices.get(&attempt).into_iter().flatten();
+        effects.extend(notices.filter(|notice| needs_adoption(notice)).cloned().map(Effect::Send));
         let ended = self.unacknowledged.get(&attempt);
         let (result, then) = ended.map(|ended| (ended.result.clone(), ended.outcome.clone())).unzip();
         effects.push(Effect::SayAgain { attempt, have, result: result.unwrap_or_default(), then });
@@ -240,6 +250,17 @@ impl Agent {
         self.lease = Duration::from_millis(configure.lease_ms);
         self.ends_with_channel = configure.ends_with_channel;
         effects.push(Effect::Configure(Configure { slots: self.slots, ..configure }));
+        self.repeat_notices(effects);
+    }
+
+    /// Sends a new manager the notices that the previous one may have missed.
+    fn repeat_notices(&mut self, effects: &mut Vec<Effect>) {
+        for (attempt, notices) in std::mem::take(&mut self.notices) {
+            effects.extend(notices.iter().filter(|notice| !needs_adoption(notice)).cloned().map(Effect::Send));
+            if self.has_begun(attempt) || self.unacknowledged.contains_key(&attempt) {
+                self.notices.insert(attempt, notices);
+            }
+        }
     }
 
     fn on_slots(&mut self, slots: u32, effects: &mut Vec<Effect>) {
@@ -395,6 +416,7 @@ impl Agent {
     }
 
     fn forget_outcome(&mut self, attempt: AttemptId) {
+        self.notices.remove(&attempt);
         if let Some(ended) = self.unacknowledged.remove(&attempt) {
             self.unacknowledged_bytes -= ended.result.len() as u64;
         }
@@ -429,6 +451,11 @@ impl Agent {
     pub fn unacknowledged(&self) -> usize {
         self.unacknowledged.len()
     }
+}
+
+/// Returns true if a manager ignores this notice until it has adopted the attempt.
+fn needs_adoption(notice: &ToManager) -> bool {
+    matches!(notice, ToManager::Kept(_))
 }
 
 fn answer_to_recall(attempt: AttemptId, had_waited: bool) -> Effect {

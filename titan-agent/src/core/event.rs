@@ -36,6 +36,8 @@ pub enum Event {
     },
     /// A replica of a service is ready.
     Ready { attempt: AttemptId, endpoint: Endpoint },
+    /// An attempt has a message for the user: a warning, or a report of kept files or killed processes.
+    Notice { attempt: AttemptId, message: ToManager },
     /// An attempt has ended.
     Computed { attempt: AttemptId, end: Computed },
     /// The number of attempts for which the machine has room was determined.

@@ -3,7 +3,7 @@
 use titan_proto::command::{CommandTask, ProcessEnd};
 use titan_proto::files::FileSet;
 use titan_proto::id::Epoch;
-use titan_proto::message::Work;
+use titan_proto::message::{KeptFiles, Work};
 
 use super::starts::{AHEAD, TOGETHER};
 use super::*;
@@ -280,4 +280,32 @@ fn a_task_of_an_unknown_job_is_a_protocol_error() {
     let effects =
         Host::new(1).told(ToAgent::Start { attempt: attempt(1), task: stranger, tried: 1, part: Part::OfJob });
     assert!(matches!(effects[..], [Effect::Exit(Exit::Protocol { .. })]));
+}
+
+#[test]
+fn a_notice_is_repeated_to_each_new_manager_until_its_attempt_is_acknowledged() {
+    let (mut host, message) = (Host::new(1), ToManager::Warning { text: "skipped output".to_owned() });
+    let sent = Effect::Send(message.clone());
+    let is_repeated = |host: &mut Host| {
+        host.on(Event::TakenOver);
+        host.told(ToAgent::Configure(configure(1, 10_000, 60_000))).contains(&sent)
+    };
+    host.start(1);
+    assert!(host.on(Event::Notice { attempt: attempt(1), message }).contains(&sent));
+    assert!(is_repeated(&mut host));
+    host.ends(1, 0);
+    assert!(is_repeated(&mut host));
+    host.told(ToAgent::Acknowledge { attempt: attempt(1) });
+    assert!(!is_repeated(&mut host));
+}
+
+#[test]
+fn kept_files_are_reported_again_when_their_attempt_is_adopted() {
+    let (mut host, attempt, task) = (Host::new(1), attempt(1), task(1));
+    let message = ToManager::Kept(KeptFiles { attempt, task, files: 1, bytes: 1, example: "log".to_owned() });
+    host.start(1);
+    host.on(Event::Notice { attempt, message: message.clone() });
+    host.ends(1, 0);
+    host.on(Event::TakenOver);
+    assert_eq!(host.told(ToAgent::Adopt { attempt, task, have: 0 })[0], Effect::Send(message));
 }

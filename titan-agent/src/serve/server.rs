@@ -310,7 +310,7 @@ impl Server {
                     None => self.session.send_chunk(attempt.stream(), bytes.into()),
                 }
             }
-            AttemptNews::Message(message) => self.session.send(encode(&message)),
+            AttemptNews::Message(message) => return self.decide(Event::Notice { attempt, message }),
             AttemptNews::CheckpointData(bytes) => {
                 self.budget.handed_over(bytes.len());
                 self.session.send_chunk(attempt.checkpoint_stream(), bytes.into());

@@ -47,10 +47,12 @@ pub struct LeftoverTotals {
 impl Leftovers {
     pub fn read(batch: &Path) -> Result<Self, Error> {
         let (mut leftovers, mut host_names) = (Self::default(), Vec::new());
+        // An agent repeats its recent reports to a new manager.
+        let mut reported = SortedSet::new();
         view::read(batch, |entry| match entry {
             Entry::Began { hosts, jobs, .. } => (host_names, leftovers.jobs) = (hosts, jobs),
             Entry::HostAdded(host) => drop(host.add_to(&mut host_names)),
-            Entry::Aside { aside: Aside::KeptFiles { host, files }, .. } => {
+            Entry::Aside { aside: Aside::KeptFiles { host, files }, .. } if reported.insert(files.attempt) => {
                 leftovers.reports.push((host_names.get(host.0 as usize).cloned().unwrap_or_default(), files));
             }
             Entry::Manager { record: Record::Ended { end, .. }, .. } if end.state == Lifecycle::Completed => {
