@@ -40,6 +40,8 @@ use crate::{controls, workload};
 
 pub(crate) struct User {
     world: Arc<World>,
+    /// Cached, because it is polled.
+    batch: Mutex<Option<Stored>>,
     foreground: Mutex<Option<Foreground>>,
     /// True if the user was told that some hosts still have the batch.
     is_clean_advised: AtomicBool,
@@ -53,7 +55,12 @@ struct Foreground {
 
 impl User {
     pub(crate) fn new(world: Arc<World>) -> Arc<Self> {
-        Arc::new(Self { world, foreground: Mutex::default(), is_clean_advised: AtomicBool::new(false) })
+        Arc::new(Self {
+            world,
+            batch: Mutex::default(),
+            foreground: Mutex::default(),
+            is_clean_advised: AtomicBool::new(false),
+        })
     }
 
     /// Starts a command, unless the local machine is off or the same request is still in progress.
@@ -130,7 +137,11 @@ impl User {
     }
 
     fn batch(&self) -> Option<Stored> {
-        self.store().list().pop()
+        let mut batch = lock(&self.batch);
+        if !batch.as_ref().is_some_and(|batch| batch.path.exists()) {
+            *batch = self.store().list().pop();
+        }
+        batch.clone()
     }
 
     fn client(&self, batch: &Stored) -> Client {

@@ -301,7 +301,11 @@ impl Agent {
 
     fn on_message(&mut self, message: ToAgent) {
         match &message {
-            ToAgent::Configure(_) | ToAgent::Job { .. } | ToAgent::Start { .. } => {}
+            ToAgent::Configure(_)
+            | ToAgent::Job { .. }
+            | ToAgent::Start { .. }
+            | ToAgent::Files { .. }
+            | ToAgent::Piece { failure: None, .. } => {}
             message => debug!("received {message:?}"),
         }
         if let ToAgent::Acknowledge { attempt } = message {
@@ -427,7 +431,8 @@ impl Agent {
                 Action::Exit(exit, end) => {
                     self.oracle.task_exited(attempt, exit);
                     if let Some(task) = self.tasks.remove(&attempt).filter(|task| self.scenario.task(*task).warns) {
-                        self.session.send(encode(&ToManager::Warning { text: format!("task {task} skipped a file") }));
+                        let message = ToManager::Warning { text: format!("task {task} skipped a file") };
+                        self.handle(Event::Notice { attempt, message });
                     }
                     self.handle(Event::Computed { attempt, end });
                 }
