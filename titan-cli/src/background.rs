@@ -11,6 +11,7 @@ use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, ExitStatus, Stdio};
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, getpid, kill_process};
@@ -20,6 +21,7 @@ use titan_engine::intake::Intake;
 use titan_engine::state::detached::Detached;
 use titan_engine::state::live::{Live, LiveWorker};
 use titan_engine::state::{Store, Stored};
+use titan_proto::capture::Channel;
 
 use crate::exit::{self, Failure};
 use crate::host_selection::{HostSelection, Surroundings};
@@ -36,6 +38,11 @@ const LOOK_SPAN: Duration = Duration::from_millis(50);
 /// Time after which the user is told that titan waits for the end of a pipe.
 const PATIENCE: Duration = Duration::from_secs(2);
 
+/// Maximum output that a download saves before its viewer has printed it.
+const MAX_UNVIEWED_BYTES: u64 = 16 << 20;
+
+/// How much of this process's stdout and stderr its viewer has printed, or `u64::MAX` if there is none to wait for.
+static VIEWED_BYTES: [AtomicU64; 2] = [const { AtomicU64::new(u64::MAX) }; 2];
 /// Choice of the hosts that a batch is handed over to.
 static HANDED_TO: OnceLock<Placement> = OnceLock::new();
 
@@ -90,10 +97,31 @@ pub(crate) fn fetch(batch: &Stored, batch_dir: Option<&Path>) -> io::Result<Chil
     command.stdin(Stdio::piped()).stdout(Stdio::null()).spawn()
 }
 
-/// Ends this process, as a signal would, when its stdin is closed.
-pub(crate) fn end_with_stdin() -> io::Result<()> {
-    let end = || {
-        let _ = io::copy(&mut io::stdin(), &mut io::sink());
+/// Tells a download how much of its stdout and stderr has been printed.
+pub(crate) fn report_viewed(download: &mut Child, bytes: [u64; 2]) {
+    // This fails only if the download has exited.
+    let _ = download.stdin.as_mut().map(|stdin| stdin.write_all(bytes.map(u64::to_le_bytes).as_flattened()));
+}
+
+/// Returns true if this process is a download that must wait for its viewer before it writes to this file.
+pub(crate) fn is_ahead_of_viewer(channel: Channel, file: &File) -> bool {
+    let limit =
+        VIEWED_BYTES[usize::from(channel == Channel::Stderr)].load(Ordering::Relaxed).checked_add(MAX_UNVIEWED_BYTES);
+    limit.is_some_and(|limit| file.metadata().is_ok_and(|data| data.len() > limit))
+}
+
+/// Reads the viewer's reports from stdin, and stops this process as a signal would when the viewer exits.
+pub(crate) fn follow_viewer() -> io::Result<()> {
+    let set = |bytes: [u64; 2]| {
+        VIEWED_BYTES.iter().zip(bytes).for_each(|(viewed, bytes)| viewed.store(bytes, Ordering::Relaxed))
+    };
+    set([0; 2]);
+    let end = move || {
+        let mut report = [[0; 8]; 2];
+        while io::stdin().read_exact(report.as_flattened_mut()).is_ok() {
+            set(report.map(u64::from_le_bytes));
+        }
+        set([u64::MAX; 2]);
         let _ = kill_process(getpid(), Signal::TERM);
     };
     std::thread::Builder::new().name("stdin".to_owned()).spawn(end).map(drop)

@@ -29,10 +29,6 @@ impl FileTail {
         Self { path: path.to_owned(), file: None, bytes }
     }
 
-    pub(crate) fn has_more(&self) -> bool {
-        std::fs::metadata(&self.path).is_ok_and(|data| data.len() > self.bytes)
-    }
-
     /// Copies everything that was appended since the last call.
     pub(crate) fn pass_on(&mut self, to: &mut dyn Write) -> Result<(), Failure> {
         if self.file.is_none() {

@@ -242,6 +242,12 @@ pub enum Event {
     /// Replaces the set of draining hosts; the empty set ends draining. These hosts get no new attempts, their queued attempts are
     /// recalled, and their replicas move to other hosts once no running task uses them. Replicas of stateful services stay.
     Drain { hosts: SortedSet<HostId> },
+    /// Replaces the set of tasks that wait because of unprinted output.
+    Backpressure(crate::Backpressure),
+    /// [`crate::Effect::Commit`] has failed through no fault of the task. The next manager repeats it.
+    Undelivered { task: TaskId },
+    /// This machine cannot store the result of an attempt. The next manager runs its task again.
+    Unstored { attempt: titan_proto::id::AttemptId },
     /// The user changes the batch. Its tasks and hosts must exist.
     Control { request: RequestId, control: Control },
     /// [`crate::Effect::Reopen`] is done.

@@ -46,7 +46,7 @@ pub use effect::{Effect, End, Kept, Record, Report, TaskEnd, Verdict};
 pub use event::{
     Allocation, Capacity, Condition, Dependency, Event, HostId, JobSpec, Request, Rerun, Serves, WorkerId,
 };
-pub use manager::{Counts, LeaseWait, Manager, ReplicaView, WorkerView};
+pub use manager::{Backpressure, Counts, LeaseWait, Manager, ReplicaView, WorkerView};
 pub use pace::MAX_DEPTH;
 pub use task::Lifecycle;
 pub use worker::Health;

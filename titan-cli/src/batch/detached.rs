@@ -1,5 +1,7 @@
 //! The start and the end of a detached batch, as the user sees them: the handover, and the end of a download.
 
+use std::io;
+
 use titan_config::text::printable;
 use titan_config::{Error, ErrorKind};
 use titan_control::client::{Client, Handover, Placement, can_run_detached};
@@ -112,8 +114,12 @@ pub(super) fn incomplete_download(
         return Some(Err(Error::of_hosts("the batch no longer exists on its hosts").with_remedy(hint).into()));
     }
     if let Some(error) = ended.write_error.as_ref().or(ended.files.as_ref().err()) {
-        let hint =
-            format!("the results are still on the hosts; fix the problem, then run: {}", to_batch(running, "attach"));
+        let fix = match error.kind() {
+            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => "free up local disk space",
+            io::ErrorKind::NotFound => "restore the directory if it was moved or deleted",
+            _ => "fix the problem",
+        };
+        let hint = format!("the results are still on the hosts; {fix}, then run: {}", to_batch(running, "attach"));
         return Some(Err(Failure::hinted(exit::CANNOT_WRITE, format!("cannot write: {error}"), hint)));
     }
     (ended.is_left || ended.ending.is_some()).then_some(Ok(exit::SUCCESS))

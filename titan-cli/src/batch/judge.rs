@@ -142,7 +142,7 @@ impl Judged {
             progress.tell(&format!("titan: warning: {problem}"));
             progress.clear();
         }
-        if running.batch.printing.json && self.code != exit::BROKEN_PIPE {
+        if running.batch.printing.json && self.code != exit::BROKEN_PIPE && !ended.is_output_torn {
             crate::tell::print(summary.json() + "\n")?;
         }
         self.failure.map_or(Ok(self.code), Err)

@@ -24,6 +24,7 @@ use titan_engine::batch::{Batch, Kind};
 use titan_engine::ending::{Ending, Endings};
 use titan_engine::reuse::Reuse;
 use titan_engine::run::{Options, Ready};
+use titan_engine::state::Stored;
 use titan_engine::state::detached::Detached;
 use titan_engine::state::dir::BatchDir;
 use titan_engine::tally::HostState;
@@ -32,9 +33,9 @@ use titan_manager::journal::Past;
 use titan_manager::journal::past::PastCounts;
 use titan_proto::id::{BatchId, JobId};
 
-use crate::exit::Failure;
+use crate::exit::{self, Failure};
 use crate::output::joblog::JobLog;
-use crate::output::printer::Printer;
+use crate::output::reporter::TaskReporter;
 use crate::output::results::ResultsFolder;
 use crate::progress::Progress;
 use crate::signals::Signals;
@@ -121,16 +122,16 @@ impl<'a> Running<'a> {
         // Output of hosts is printed here from where the batch was detached on.
         let has_printed = prints && self.detached.is_none() && ready.past().counts().completed > 0;
         background::leave_terminal(directory.path(), has_printed)?;
-        let printer = Printer::new(batch, directory.id(), logs, &progress)?;
+        let reporter = TaskReporter::new(batch, directory, logs, &progress)?;
         ready.past().failed().for_each(|end| progress.tally.add_missed(end));
         let (is_new, smaller_tasks) = (ready.is_new(), smaller_tasks_hint(&ready));
         let had_kept_files = ready.past().has_kept_files;
         let mut ended = match &self.detached {
             Some(detached) => {
                 let client = Client::new(&directory.stored());
-                client.download(detached, (ready, directory), &mut progress, Box::new(printer), &mut endings).await?
+                client.download(detached, (ready, directory), &mut progress, Box::new(reporter), &mut endings).await?
             }
-            None => ready.run(&mut progress, Box::new(printer), &mut endings).await?,
+            None => ready.run(&mut progress, Box::new(reporter), &mut endings).await?,
         };
         if ended.is_left && self.detached.is_none() {
             progress.clear();
@@ -198,6 +199,21 @@ impl<'a> Running<'a> {
         });
         Ok((results.transpose()?, joblog.transpose()?))
     }
+}
+
+/// Checks that the directories in which a batch was started still exist. `command` continues the batch.
+pub(crate) fn check_project(batch: &Batch, stored: &Stored, command: &str) -> Result<(), Failure> {
+    [&batch.folder, &batch.root].into_iter().try_for_each(|path| {
+        std::fs::read_dir(path).map(drop).map_err(|error| {
+            let problem = format!("cannot access the batch's working directory {}: {error}", path.display());
+            let hint = format!(
+                "restore the directory, or make that path a symlink to its new location, then run: {}; or cancel the batch: {}",
+                stored.command(command),
+                stored.command("cancel")
+            );
+            Failure::hinted(exit::USAGE, problem, hint)
+        })
+    })
 }
 
 /// Returns the line that says where the batch runs, if people want to see it.

@@ -1,8 +1,10 @@
 //! `titan attach`: shows a batch that runs without a terminal, as if it ran here.
 
 use std::io::{self, IsTerminal};
+use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::process::Child;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -10,6 +12,7 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use rustix::process::{Pid, test_kill_process};
 use titan_control::client::{self, Origin};
+use titan_engine::batch::{Batch, Job};
 use titan_engine::state::detached::Detached;
 use titan_engine::state::dir::Opened;
 use titan_engine::state::ended::BatchState;
@@ -21,11 +24,12 @@ use tokio::sync::oneshot;
 use super::legacy_format;
 use super::status::tell_that_it_runs;
 use crate::background;
-use crate::batch::Running;
+use crate::batch::{Running, check_project};
 use crate::exit::{self, Failure};
 use crate::host_selection::{HostOptions, HostSelection};
 use crate::options::StateArgs;
-use crate::output_files::{ELSEWHERE, FileTail, PRINTED, SAID};
+use crate::output::replay::Replay;
+use crate::output_files::ELSEWHERE;
 use crate::progress::Watched;
 use crate::signals::{self, Signals};
 use crate::tell;
@@ -63,6 +67,10 @@ const LOOK_SPAN: Duration = Duration::from_millis(100);
 /// Longest time between the end of a batch and that of its titan, and between two looks for that.
 const LAST_SPAN: Duration = Duration::from_secs(2);
 const LAST_LOOK_SPAN: Duration = Duration::from_millis(5);
+/// Time that an interrupted viewer gets to finish a write to a terminal or a disk.
+const STOP_TIMEOUT: Duration = Duration::from_secs(1);
+/// A download hears of the viewer's progress in steps of this size.
+const REPORT_BYTES: u64 = 1 << 20;
 
 pub(super) fn run(args: &AttachArgs) -> Result<u8, Failure> {
     let batch_dir = args.state.batch_dir.as_deref();
@@ -104,7 +112,13 @@ pub(super) fn run(args: &AttachArgs) -> Result<u8, Failure> {
         let name = batch.heading.as_ref().map_or("", |heading| heading.name.as_str());
         Arc::new(Mutex::new(Watched::new(name)))
     });
-    let watch = Watch { batch, batch_dir: batch_dir.map(Path::to_owned), is_quiet: args.quiet, progress };
+    let watch = Watch {
+        batch,
+        batch_dir: batch_dir.map(Path::to_owned),
+        is_quiet: args.quiet,
+        progress,
+        is_stopped: Arc::default(),
+    };
     titan_engine::runtime::block_on(show(watch))
 }
 
@@ -129,17 +143,33 @@ fn adopt(store: &Store, args: &AttachArgs) -> Result<Stored, Failure> {
 
 /// Downloads and delivers the results of a detached batch, as long as the process that started this one is attached.
 fn download(store: &Store, stored: &Stored, batch_dir: Option<&Path>) -> Result<u8, Failure> {
-    background::end_with_stdin().map_err(|error| tell::failure(&error))?;
+    background::follow_viewer().map_err(|error| tell::failure(&error))?;
     let Opened { directory, specification, past } = store.open_shared(stored, &legacy_format::convert)?;
     // Another process may have finished the download before this one got the lock.
     let Some(detached) = Detached::of(&stored.path) else { return Ok(exit::SUCCESS) };
-    Running {
+    if writes_files(&specification.batch) {
+        check_project(&specification.batch, stored, "attach")?;
+    }
+    let stderr = io::stderr().as_fd().try_clone_to_owned().map_err(|error| tell::failure(&error))?;
+    let outcome = Running {
         past,
         is_resumed: true,
         detached: Some(detached),
         ..Running::new(&specification.batch, &directory, batch_dir)
     }
-    .run()
+    .run();
+    if outcome.is_err() && Detached::of(&stored.path).is_some() {
+        // The error is not part of the batch's output: later viewers must not replay it, and the disk may have no room for it.
+        let _ = rustix::stdio::dup2_stderr(stderr);
+    }
+    outcome
+}
+
+/// Returns true if a download may write to the project directory.
+fn writes_files(Batch { jobs, printing, .. }: &Batch) -> bool {
+    let has_outputs = |job: &Job| !job.is_command() || !job.outputs.is_empty() || job.sync.is_some();
+    let logs = [&printing.results, &printing.joblog, &printing.report, &printing.metrics];
+    jobs.iter().any(has_outputs) || logs.iter().any(|path| path.is_some())
 }
 
 /// A batch that is looked at.
@@ -150,19 +180,24 @@ struct Watch {
     batch_dir: Option<PathBuf>,
     is_quiet: bool,
     progress: Option<Arc<Mutex<Watched>>>,
+    is_stopped: Arc<AtomicBool>,
 }
 
 /// Shows a batch until it ends, or a signal says that the user has seen enough.
 async fn show(watch: Watch) -> Result<u8, Failure> {
     let mut signals = Signals::listen()?;
-    let Watch { batch, progress, .. } = watch.clone();
-    let (sender, ended) = oneshot::channel();
-    // A thread of its own, which nobody waits for: a reader that doesn't read stops it.
+    let Watch { batch, progress, is_stopped, .. } = watch.clone();
+    let (sender, mut ended) = oneshot::channel();
+    // A thread of its own, because a terminal can block it.
     let follow = move || drop(sender.send(watch.follow()));
     thread::Builder::new().name("follow".to_owned()).spawn(follow).map_err(|error| tell::failure(&error))?;
     tokio::select! {
-        ended = ended => ended.unwrap_or(Ok(exit::BUG)),
+        ended = &mut ended => ended.unwrap_or(Ok(None)).map(|code| code.unwrap_or(exit::BUG)),
         ending = signals.next() => {
+            is_stopped.store(true, Ordering::Relaxed);
+            if let Ok(Ok(Ok(Some(code)))) = tokio::time::timeout(STOP_TIMEOUT, ended).await {
+                return Ok(code);
+            }
             if let Some(Ok(progress)) = progress.as_ref().map(|progress| progress.try_lock()) {
                 progress.leave(ending);
             }
@@ -173,16 +208,17 @@ async fn show(watch: Watch) -> Result<u8, Failure> {
 }
 
 impl Watch {
-    fn follow(&self) -> Result<u8, Failure> {
+    /// Returns the exit code, or `None` if it was stopped.
+    fn follow(&self) -> Result<Option<u8>, Failure> {
         let Self { batch, is_quiet, progress, .. } = self;
-        let (mut printed, mut said) =
-            (FileTail::from(&batch.path.join(PRINTED), 0), FileTail::from(&batch.path.join(SAID), 0));
+        let (mut replay, messages) = Replay::open(&batch.path, *is_quiet).map_err(|error| tell::failure(&error))?;
+        messages.iter().for_each(|message| tell::to_stderr(message));
         let with = |act: &dyn Fn(&mut Watched)| {
             if let Some(Ok(mut progress)) = progress.as_ref().map(|progress| progress.lock()) {
                 act(&mut progress);
             }
         };
-        let (mut holder, mut fetcher) = (None, None);
+        let (mut holder, mut fetcher, mut reported) = (None, None, [0; 2]);
         loop {
             // Looked at first: what was written before the end is read after it.
             let is_detached = Detached::of(&batch.path).is_some();
@@ -200,17 +236,29 @@ impl Watch {
             if !is_running {
                 holder.take().iter().for_each(wait_for_last_words);
             }
-            if printed.has_more() || (!is_quiet && said.has_more()) {
-                with(&|progress| progress.make_room());
-                printed.pass_on(&mut io::stdout())?;
-                if !is_quiet {
-                    said.pass_on(&mut io::stderr())?;
+            let mut continues = |replay: &Replay| {
+                let viewed = replay.consumed_bytes().map(|bytes| bytes - bytes % REPORT_BYTES);
+                if let Some(fetcher) = fetcher.as_mut().filter(|_| viewed != reported) {
+                    background::report_viewed(fetcher, viewed);
+                    reported = viewed;
                 }
+                !self.is_stopped.load(Ordering::Relaxed)
+            };
+            let before = replay.consumed_bytes()[0];
+            if replay.has_more() {
+                with(&|progress| progress.make_room());
+                replay.copy(&mut continues).map_err(|error| tell::failure(&error))?;
+            }
+            if !continues(&replay) {
+                return Ok(None);
             }
             if !is_running {
                 with(&|progress| progress.end());
                 if let Some(ended) = fetched.flatten().filter(|_| view.end.is_none() || !view.managers.is_empty()) {
-                    return Ok(background::code(ended));
+                    return Ok(Some(background::code(ended)));
+                }
+                if view.state != BatchState::Interrupted {
+                    replay.rewind();
                 }
                 let code = view.end.map_or(exit::TASKS_FAILED, |end| end.exit_code);
                 if view.state == BatchState::Interrupted && view.end.is_none() {
@@ -218,11 +266,14 @@ impl Watch {
                     tell::to_stderr(&format!("titan: batch {} was interrupted; resume with: {way}", batch.id));
                 }
                 let is_whole = view.state != BatchState::Interrupted && !batch.path.join(ELSEWHERE).exists();
-                return Ok(if is_whole { code } else { code.max(exit::TASKS_FAILED) });
+                return Ok(Some(if is_whole { code } else { code.max(exit::TASKS_FAILED) }));
             }
             holder = lock::holder(&batch.path);
             with(&|progress| progress.show(&view.live));
-            thread::sleep(LOOK_SPAN);
+            // A fast download would have to wait for this viewer.
+            if replay.consumed_bytes()[0] - before < REPORT_BYTES {
+                thread::sleep(LOOK_SPAN);
+            }
         }
     }
 }

@@ -23,8 +23,8 @@ use titan_manager::journal::Past;
 use titan_proto::id::JobId;
 
 use super::legacy_format;
-use crate::batch::Running;
 use crate::batch::inputs::{self, Version};
+use crate::batch::{Running, check_project};
 use crate::exit::{self, Failure};
 use crate::host_selection::{HostOptions, HostSelection};
 use crate::options::{DetachOption, NoiseOptions, StateArgs};
@@ -114,7 +114,7 @@ pub(super) fn run(args: &ResumeArgs) -> Result<u8, Failure> {
     if args.batch.is_none() && !args.noise.quiet {
         tell_folder(&batch, &directory, &specification.heading);
     }
-    check_folder(&batch, &directory)?;
+    check_project(&batch, &stored, "resume")?;
     let place = match other_place {
         Some(place) => Some(place),
         None => HostSelection::again(&batch, args.place.jobs, args.noise.quiet)?,
@@ -165,18 +165,6 @@ fn tell_folder(batch: &Batch, directory: &BatchDir, heading: &Heading) {
         let folder = printable(&batch.folder.to_string_lossy());
         crate::tell::to_stderr(&format!("titan: batch {id} will resume in its original directory, {folder}: {shown}"));
     }
-}
-
-/// Checks that the folder in which the batch was begun is still there.
-fn check_folder(batch: &Batch, directory: &BatchDir) -> Result<(), Failure> {
-    std::fs::read_dir(&batch.folder).map(drop).map_err(|error| {
-        let problem = format!("cannot access the batch's working directory {}: {error}", batch.folder.display());
-        Failure::hinted(
-            exit::USAGE,
-            problem,
-            format!("restore the directory, or cancel the batch: titan cancel {}", directory.id()),
-        )
-    })
 }
 
 /// Opens the file with the values that an interrupted pipe didn't deliver.

@@ -1,16 +1,14 @@
-//! The output of tasks: printed whole and never mixed, formatted as JSON, put into a folder, or logged.
+//! The destinations of the output of tasks. The engine decides what is printed when.
 //!
 //! # Layout
-//! - [`printer`]: takes each task that has ended; uses all others.
-//! - [`record`]: the JSON object of a task; [`tagged`]: `--tag`.
+//! - [`reporter`]: takes each task that has ended.
+//! - [`record`]: the JSON object of a task.
 //! - [`results`], [`joblog`]: `--results` and `--joblog`.
-//! - [`line_buffer`]: lines that are printed as they come.
-//! - [`streams`]: titan's own stdout and stderr.
+//! - [`streams`]: titan's own stdout and stderr; [`replay`]: what `titan attach` writes to them.
 
 pub(crate) mod joblog;
-mod line_buffer;
-pub(crate) mod printer;
 pub(crate) mod record;
+pub(crate) mod replay;
+pub(crate) mod reporter;
 pub(crate) mod results;
 mod streams;
-mod tagged;

@@ -145,6 +145,11 @@ impl Stage {
         let _ = self.acts.send(Box::new(|pausable| act(pausable)));
     }
 
+    /// Shows a line that stays.
+    pub(crate) fn say(&self, line: &'static str) {
+        self.act(|screen| screen.say(line));
+    }
+
     /// Shows a part of a small picture.
     pub(crate) fn show(&self, piece: Piece) {
         self.act(move |screen| screen.show(&piece));

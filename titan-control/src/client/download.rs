@@ -28,7 +28,7 @@ use super::Client;
 use super::replicas::{Item, Replicas, Unavailable};
 use crate::record::{Record, ended_attempt, result_of};
 
-/// Maximum number of items between the connection and the spool, and between the spool and the follower.
+/// Maximum number of items between the connection and the spool.
 pub(super) const MAX_QUEUED: usize = 32;
 /// The entries that one failure causes, the end of its task among them, are spread over at most this many records.
 const MAX_RECORDS_PER_EVENT: u32 = 8;
@@ -50,11 +50,17 @@ impl Client {
         // The log has all bytes of unfinished results, including those that this machine received before the handover.
         spool.remove_parts();
         let assembler = Assembler::new(&spool, ready.past());
-        let (sender, downloaded) = mpsc::channel(MAX_QUEUED);
+        // Each queued item may stand for large results in the spool.
+        let (sender, downloaded) = mpsc::channel(1);
         let has_checkpoints = ready.batch().has_checkpoints();
+        let fetch = async {
+            let Err(error) = self.fetch(&*replicas, assembler, &sender).await;
+            let _ = sender.send(Downloaded::Failed(error)).await;
+            std::future::pending().await
+        };
         let ended = tokio::select! {
             ended = ready.download(observer, reporter, downloaded, endings) => ended?,
-            Err(error) = self.fetch(&*replicas, assembler, &sender) => Ended { write_error: Some(error), ..Ended::default() },
+            never = fetch => never,
         };
         if has_checkpoints && ended.verdict.is_some() && ended.ending.is_none() {
             match self.replace_checkpoints(&*replicas).await {

@@ -28,6 +28,7 @@ use super::messages::{HostEvent, WorkerCommand};
 use super::offers::Offers;
 use super::result_writer::ResultWriter;
 use super::staging::FullStart;
+use super::throttle::Throttle;
 use crate::files::check::OutputCheck;
 use crate::state::spool::Spool;
 use crate::system::System;
@@ -102,6 +103,7 @@ pub(crate) struct Connection {
     /// Idle timeout. Both sides send heartbeats more often than this.
     pub idle_timeout: Duration,
     pub gate: AckGate,
+    pub throttle: Throttle,
     pub stop: watch::Receiver<bool>,
 }
 
@@ -154,13 +156,15 @@ impl Connection {
                 self.gate.opened(acknowledged).await;
                 writer.write(&out[written..]).await
             };
+            let read = async {
+                self.throttle.ready().await;
+                reader.read_buf(self.decoder.room(READ_BYTES)).await
+            };
             let step = tokio::select! {
                 wrote = write, if written < out.len() => {
                     checked(wrote).map_or_else(Step::WriteFailed, Step::Wrote)
                 }
-                read = reader.read_buf(self.decoder.room(READ_BYTES)), if held_bytes < MAX_HELD_BYTES => {
-                    Step::Read(checked(read)?)
-                }
+                read = read, if held_bytes < MAX_HELD_BYTES => Step::Read(checked(read)?),
                 commands = self.commands.recv(), if has_commands => Step::Commands(commands),
                 (stream, piece) = self.offers.next_piece(&*self.system, has_room) => Step::Piece { stream, piece },
                 _ = self.stop.wait_for(|stop| *stop), if !stopping => Step::Stop,
@@ -180,6 +184,7 @@ impl Connection {
                 }
                 Step::WriteFailed(end) => return self.drain(reader, &mut last_liveness).await.and(Err(end)),
                 Step::Read(length) => {
+                    self.throttle.on_read(length);
                     (idle_ticks, held_bytes) = (0, held_bytes + length);
                     self.traffic.received_bytes += length as u64;
                     self.receive(&mut last_liveness).await?;
@@ -376,10 +381,10 @@ impl Connection {
                 return Err(End::Broken("the agent closed the session".to_owned()));
             };
             let heard = self.state.on_frame(self.clock.now(), frame, &mut self.results).map_err(broken)?;
-            if let Some(error) = self.results.take_storage_error() {
+            if let Some((attempt, error)) = self.results.take_storage_error() {
                 // `CannotKeep` may end the batch, so the messages before it are passed on first.
                 self.emit_messages(messages).await;
-                self.emit(HostEvent::CannotKeep { error }).await;
+                self.emit(HostEvent::CannotKeep { attempt, error }).await;
             }
             match heard {
                 Heard::Message(ToManager::Want { stream, blob, offset, bytes }) => {

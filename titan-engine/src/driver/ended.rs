@@ -24,10 +24,12 @@ pub struct Ended {
     pub is_lost: bool,
     /// True if the batch keeps running on its hosts: it was detached, or the download was interrupted.
     pub is_left: bool,
-    /// Local write error that ended the batch.
+    /// Local write error that ended the batch, or left a result to the next process.
     pub write_error: Option<io::Error>,
     /// Local write error that failed a task.
     pub unwritten: Option<io::Error>,
+    /// True if printing stopped in the middle of some output, which the next process continues.
+    pub is_output_torn: bool,
     /// The sinks' reports, if they finished.
     pub written: Option<Vec<SinkReport>>,
     /// Reason why no more tasks could be created.
@@ -55,6 +57,7 @@ impl Default for Ended {
             is_lost: false,
             write_error: None,
             unwritten: None,
+            is_output_torn: false,
             written: None,
             feed_error: None,
             is_open: false,

@@ -6,6 +6,7 @@ use titan_agent::descriptors;
 use titan_config::text::cut;
 use titan_manager::journal::{Aside, Traffic};
 use titan_manager::{Event, HostId, WorkerId};
+use titan_proto::id::AttemptId;
 use titan_proto::message::{MAX_REASON_CHARS, ToManager};
 use titan_proto::time::Timestamp;
 
@@ -14,7 +15,7 @@ use super::notification::Notification;
 use super::recorder::Progress;
 use super::{Connected, Driver};
 use crate::launch::LaunchErrorKind;
-use crate::sinks::SinkEvent;
+use crate::sinks::{SinkEvent, is_disk_unwritable};
 use crate::tasks::feed::Fed;
 
 /// After this many consecutive results that cannot be stored, no more tasks start.
@@ -34,12 +35,31 @@ impl Driver<'_> {
     }
 
     pub(super) fn on_progress(&mut self, progress: Progress) {
-        let is_full = matches!(progress, Progress::Sink(SinkEvent::Committed { is_full: true, .. }));
+        let undelivered = match &progress {
+            Progress::Sink(SinkEvent::Committed { task, outcome: Err(error) }) => {
+                Some((*task, is_disk_unwritable(error) || error.kind() == io::ErrorKind::NotFound))
+            }
+            _ => None,
+        };
         self.recorder.on_progress(progress);
         self.apply_due(self.recorder.clock.now());
         self.acknowledge_committed();
-        if is_full {
-            self.count_unstored();
+        if let Some((task, affects_others)) = undelivered {
+            self.leave_for_resume(Event::Undelivered { task });
+            if affects_others {
+                self.count_unstored();
+            }
+        }
+    }
+
+    /// Lets the manager give up a task whose result this machine cannot write, unless that fails the task.
+    fn leave_for_resume(&mut self, event: Event) {
+        if self.recorder.sink.can_deliver_later {
+            // No later task could be printed.
+            if self.settings.keeps_order {
+                self.handle(Event::Halt);
+            }
+            self.handle(event);
         }
     }
 
@@ -124,7 +144,7 @@ impl Driver<'_> {
                     self.handle_at(now, Event::HostDown { host });
                 }
             }
-            HostEvent::CannotKeep { error } => self.on_unstored(error),
+            HostEvent::CannotKeep { attempt, error } => self.on_unstored(attempt, error),
         }
     }
 
@@ -144,11 +164,12 @@ impl Driver<'_> {
         }
     }
 
-    fn on_unstored(&mut self, error: io::Error) {
+    fn on_unstored(&mut self, attempt: AttemptId, error: io::Error) {
         if self.settings.has_single_output {
             return self.recorder.fail(error);
         }
-        self.recorder.ended.unwritten.get_or_insert(error);
+        self.recorder.note_undelivered(error);
+        self.leave_for_resume(Event::Unstored { attempt });
         self.count_unstored();
     }
 

@@ -2,11 +2,12 @@
 //!
 //! A follower owns nothing: it has no agents, takes no requests, and can be stopped at any time.
 
+use std::io;
 use std::sync::Arc;
 
 use titan_collections::SortedMap;
 use titan_manager::journal::{AddedHost, Aside, Entry};
-use titan_manager::{Effect, End, Event, Kept, Record, Report, TaskEnd};
+use titan_manager::{Backpressure, Effect, End, Event, Kept, Record, Report, TaskEnd};
 use titan_proto::id::TaskId;
 use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval};
@@ -15,6 +16,7 @@ use super::notification::Notification;
 use super::recorder::Recorder;
 use super::{Ended, REFRESH_INTERVAL};
 use crate::ending::Endings;
+use crate::sinks::is_disk_unwritable;
 use crate::tasks::JobTasks;
 
 /// Something that a download has received.
@@ -28,6 +30,8 @@ pub enum Downloaded {
     Notification(Notification),
     /// No host has the batch any more.
     Lost,
+    /// The spool cannot be written.
+    Failed(io::Error),
 }
 
 /// How much of the replicated log has been downloaded.
@@ -67,10 +71,14 @@ impl<'a> Follower<'a> {
         refreshes.set_missed_tick_behavior(MissedTickBehavior::Skip);
         while !self.is_over() {
             self.recorder.flush();
+            // Output that waits for an earlier task must not stop the download: that task comes later in the log.
+            let has_room =
+                self.recorder.manager.backpressure() != Backpressure::All || self.recorder.manager.has_finished();
             tokio::select! {
-                downloaded = download.recv(), if !self.has_leader_finished => match downloaded {
+                downloaded = download.recv(), if has_room && !self.has_leader_finished => match downloaded {
                     Some(Downloaded::Entries { entries, cursor }) => self.replay(entries, cursor).await,
                     Some(Downloaded::Notification(notification)) => self.forward(&notification),
+                    Some(Downloaded::Failed(error)) => self.recorder.fail(error),
                     Some(Downloaded::Lost) | None => self.recorder.ended.is_lost = true,
                 },
                 progress = self.recorder.progress() => {
@@ -82,15 +90,29 @@ impl<'a> Follower<'a> {
             }
         }
         drop(download);
+        if let Some(error) = self.recorder.undelivered.take().or(self.recorder.ended.write_error.take()) {
+            return Ended { write_error: Some(error), ..self.recorder.leave().await };
+        }
         self.recorder.abandon().into_iter().for_each(|effect| self.apply(effect));
         self.recorder.flush();
         self.recorder.finish_sinks(endings).await;
+        self.recorder.stop_sinks().await;
         self.recorder.ended
     }
 
     fn is_over(&self) -> bool {
         let ended = &self.recorder.ended;
-        (ended.verdict.is_some() && self.has_leader_finished) || ended.write_error.is_some() || ended.is_lost
+        (ended.verdict.is_some() && self.has_leader_finished)
+            || ended.write_error.is_some()
+            || ended.is_lost
+            || self.is_stuck()
+    }
+
+    /// Returns true if some files cannot be delivered, and there are no others that can.
+    fn is_stuck(&self) -> bool {
+        let Recorder { undelivered, gate, open_commits, .. } = &self.recorder;
+        let has_tried_all = self.has_leader_finished && gate.is_empty() && *open_commits == 0;
+        undelivered.as_ref().is_some_and(|error| has_tried_all || is_disk_unwritable(error))
     }
 
     async fn replay(&mut self, entries: Vec<Entry>, Cursor { from, until }: Cursor) {

@@ -22,6 +22,7 @@ use super::handshake::{AcceptedBuilds, Agent, CLOSE_TIMEOUT, new_session_id, shu
 use super::messages::HostEvent;
 use super::notification::Notification;
 use super::session::{INITIAL_DELAY, SessionEnd};
+use super::throttle::Throttle;
 use crate::launch::allocation::Recovered;
 use crate::launch::gate::jittered;
 use crate::launch::prompt::Deadline;
@@ -39,6 +40,7 @@ pub(crate) struct Common {
     pub journal: Journal,
     pub checkpoints: Checkpoints,
     pub gate: AckGate,
+    pub throttle: Throttle,
     pub clock: Clock,
     pub events: mpsc::Sender<HostEvent>,
     pub stop: watch::Receiver<bool>,

@@ -45,7 +45,7 @@ pub(crate) enum HostEvent {
     /// titan has given up on a host.
     Down { host: HostId, error: LaunchError },
     /// An attempt's result cannot be stored locally.
-    CannotKeep { error: io::Error },
+    CannotKeep { attempt: AttemptId, error: io::Error },
 }
 
 /// Details of an agent that has joined, for display.

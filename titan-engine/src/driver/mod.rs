@@ -6,7 +6,7 @@
 //! - [`events`]: turns inputs into manager events. [`effects`]: carries out the effects that involve agents.
 //! - [`requests`], [`control`], [`additions`], [`updates`], [`handover`]: clients' requests.
 //! - [`host`], [`session`], [`handshake`], [`backoff`], [`connection`], [`ack_gate`], [`offers`], [`result_writer`],
-//!   [`disconnect`]: the task that serves one host. [`messages`]: what it exchanges with the loop.
+//!   [`throttle`], [`disconnect`]: the task that serves one host. [`messages`]: what it exchanges with the loop.
 //! - [`allocations`]: Slurm nodes and Kubernetes pods. [`staging`]: a task's input files.
 //! - [`notification`], [`notify`], [`timeline`], [`ended`]: what observers, reports and the caller learn.
 
@@ -34,6 +34,7 @@ mod requests;
 mod result_writer;
 mod session;
 pub(crate) mod staging;
+pub(crate) mod throttle;
 mod timeline;
 pub(crate) mod updates;
 
@@ -98,6 +99,8 @@ pub(crate) struct Settings {
     /// True if all tasks contribute to one output, so that a result that cannot be stored ends the batch.
     pub has_single_output: bool,
     pub has_checkpoints: bool,
+    /// True if output is printed in task order.
+    pub keeps_order: bool,
     pub reuse: Reuse,
 }
 
@@ -302,6 +305,7 @@ impl<'a> Driver<'a> {
     async fn finish(mut self, tasks: JoinSet<()>, mut is_aborted: bool, endings: &mut Endings) -> Ended {
         self.acknowledge_committed();
         self.uncommitted.clear();
+        self.recorder.sink.lift_limits();
         self.recorder.abandon().into_iter().for_each(|effect| self.apply(effect));
         self.send_out();
         // No host is needed any more, although the sinks may still have much to do.
@@ -316,6 +320,7 @@ impl<'a> Driver<'a> {
                 never = disconnect::discard_events(&mut self.inputs.hosts) => match never {},
             };
         }
+        self.recorder.stop_sinks().await;
         self.wait_for_disconnect(tasks, deadline, is_aborted, endings).await;
         self.recorder.ended
     }
@@ -368,6 +373,7 @@ impl<'a> Driver<'a> {
     }
 
     fn request_stop(&mut self) {
+        self.recorder.sink.lift_limits();
         self.stop_requested_at.get_or_insert_with(Instant::now);
         self.handle(Event::Cancel);
     }

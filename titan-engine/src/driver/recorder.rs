@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use titan_manager::journal::{AddedHost, Entry, Gate};
 use titan_manager::{Effect, End, Event, HostId, Lifecycle, Manager, Record};
+use titan_proto::id::TaskId;
 use titan_proto::message::ResultSummary;
 use titan_proto::time::Timestamp;
 use tokio::sync::watch;
@@ -19,7 +20,7 @@ use super::clock::Clock;
 use super::notification::Notification;
 use super::{Ended, Observer, REFRESH_INTERVAL};
 use crate::ending::{Ending, Endings};
-use crate::sinks::{Announcement, SinkEvent, SinkThread, Written};
+use crate::sinks::{Announcement, Finish, SinkEvent, SinkThread, is_disk_unwritable};
 use crate::state::dir::BatchDir;
 use crate::state::journal::{Committed, Journal, Recovery, copy_of};
 use crate::state::now_ms;
@@ -37,6 +38,10 @@ pub(crate) struct Recorder<'a> {
     pub(super) ended: Ended,
     /// Names of all hosts that the batch has ever had, by ID.
     pub(super) host_names: Vec<String>,
+    /// The first error that left a result to the next process.
+    pub(super) undelivered: Option<io::Error>,
+    /// Number of tasks whose files the sinks are committing.
+    pub(super) open_commits: usize,
     spool: Spool,
     pub(super) gate: Gate,
     /// Log position of the manager's last record.
@@ -75,6 +80,8 @@ impl<'a> Recorder<'a> {
             observer,
             ended: Ended::default(),
             host_names: host_names.to_vec(),
+            undelivered: None,
+            open_commits: 0,
             spool: directory.spool(),
             gate,
             appended,
@@ -117,11 +124,17 @@ impl<'a> Recorder<'a> {
                     return Some(effect);
                 }
             }
-            let event = self.events.pop_front()?;
+            let event = self.events.pop_front().or_else(|| self.changed_backpressure())?;
             let mut effects = Vec::from(std::mem::take(&mut self.effects));
             self.manager.handle(now, event, &mut effects);
             self.effects = effects.into();
         }
+    }
+
+    fn changed_backpressure(&self) -> Option<Event> {
+        let backpressure = self.sink.backpressure(&|| self.manager.total_slots());
+        let has_changed = backpressure != self.manager.backpressure() && !self.manager.has_finished();
+        has_changed.then_some(Event::Backpressure(backpressure))
     }
 
     /// Carries out an effect that involves no agent. `at_ms` is when it happened, if that was on another machine.
@@ -131,8 +144,11 @@ impl<'a> Recorder<'a> {
             Effect::Keep { attempt, task, .. } => {
                 self.spool.keep(attempt, task).unwrap_or_else(|error| self.fail(error));
             }
-            Effect::Discard { attempt } => self.sink.discard(attempt, &self.spool),
-            Effect::Commit { task } => self.sink.announce(Announcement::Commit(task)),
+            Effect::Discard { attempt } => self.sink.discard(attempt),
+            Effect::Commit { task } => {
+                self.open_commits += 1;
+                self.sink.announce(Announcement::Commit(task));
+            }
             Effect::Reopen { task } => self.sink.announce(Announcement::Reopen(task)),
             Effect::Record(record) => {
                 let result = self.result_file(&record);
@@ -186,15 +202,36 @@ impl<'a> Recorder<'a> {
                     Err(error) => self.fail(copy_of(&error)),
                 }
             }
-            Progress::Sink(SinkEvent::Committed { task, problem, is_full }) => {
-                if let (true, Some(problem)) = (is_full, &problem) {
-                    self.journal.storage_failed(&io::Error::other(problem.clone()));
-                }
-                self.push(Event::Committed { task, problem });
-            }
+            Progress::Sink(SinkEvent::Committed { task, outcome }) => self.on_committed(task, outcome),
+            Progress::Sink(SinkEvent::BacklogChanged) => {}
             Progress::Sink(SinkEvent::Reopened(task)) => self.push(Event::Reopened { task }),
             Progress::Sink(SinkEvent::Ended(end)) => end.map_or_else(|error| self.fail(error), drop),
         }
+    }
+
+    fn on_committed(&mut self, task: TaskId, outcome: io::Result<Option<String>>) {
+        self.open_commits -= 1;
+        let error = match outcome {
+            Ok(collision) => return self.push(Event::Committed { task, problem: collision }),
+            Err(error) => error,
+        };
+        if is_disk_unwritable(&error) {
+            self.journal.storage_failed(&error);
+        }
+        if !self.sink.can_deliver_later {
+            self.push(Event::Committed { task, problem: Some(format!("cannot write output {error}")) });
+        } else if self.undelivered.is_none() {
+            // The other tasks may run for a long time yet.
+            let reason = format!("cannot write output {error}; keeping the result");
+            self.observer.note(&Notification::Blocked { reason });
+        }
+        self.note_undelivered(error);
+    }
+
+    /// Remembers why the result of one task cannot be written.
+    pub(super) fn note_undelivered(&mut self, error: io::Error) {
+        let first = if self.sink.can_deliver_later { &mut self.undelivered } else { &mut self.ended.unwritten };
+        first.get_or_insert(error);
     }
 
     /// Ends the batch because this machine cannot write.
@@ -228,17 +265,18 @@ impl<'a> Recorder<'a> {
         if self.ended.write_error.is_some() {
             return false;
         }
-        let complete = self.ended.verdict.is_some_and(|verdict| verdict.end == End::Done);
-        self.sink.announce(Announcement::Finish { complete });
+        let end = self.ended.verdict.map(|verdict| verdict.end);
+        let is_interrupted = self.ended.ending.is_some() || !matches!(end, Some(End::Done | End::Halted(_)));
+        let is_resumable = self.undelivered.is_some() || (is_interrupted && !self.ended.is_cancelled);
+        self.sink.announce(Announcement::Finish(Finish { is_complete: end == Some(End::Done), is_resumable }));
         self.sink.send_out();
         let mut refreshes = interval(REFRESH_INTERVAL);
         loop {
             tokio::select! {
                 event = self.sink.next() => match event {
-                    SinkEvent::Committed { .. } | SinkEvent::Reopened(_) => {}
-                    SinkEvent::Ended(Ok(Written { reports, unwritten })) => {
+                    SinkEvent::Committed { .. } | SinkEvent::Reopened(_) | SinkEvent::BacklogChanged => {}
+                    SinkEvent::Ended(Ok(reports)) => {
                         self.ended.written = Some(reports);
-                        self.ended.unwritten = self.ended.unwritten.take().or(unwritten);
                         return false;
                     }
                     SinkEvent::Ended(Err(error)) => {
@@ -250,6 +288,12 @@ impl<'a> Recorder<'a> {
                 ending = endings.next() => return self.ended.ending.replace(ending).is_some() && ending != Ending::Hangup,
             }
         }
+    }
+
+    /// Leaves to the next process whatever the sinks have not delivered by now.
+    pub(super) async fn stop_sinks(&mut self) {
+        self.ended.is_output_torn = !self.sink.stop_printing().await;
+        self.ended.write_error = self.ended.write_error.take().or(self.undelivered.take());
     }
 
     /// Stops without finishing, because the batch keeps running on its hosts.

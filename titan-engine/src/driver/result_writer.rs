@@ -25,7 +25,7 @@ pub(crate) struct ResultWriter {
     checkpoints: Checkpoints,
     incoming_checkpoints: SortedMap<AttemptId, Incoming>,
     /// Local storage error that has not been reported yet.
-    storage_error: Option<io::Error>,
+    storage_error: Option<(AttemptId, io::Error)>,
 }
 
 /// Returns the maximum number of results that an agent may have in flight: one for each running or queued attempt, and
@@ -77,18 +77,18 @@ impl ResultWriter {
     }
 
     /// Converts a spool error for the sender, and remembers it if the cause is local.
-    fn convert_error(&mut self, error: SpoolError) -> StoreError {
+    fn convert_error(&mut self, attempt: AttemptId, error: SpoolError) -> StoreError {
         match error {
             SpoolError::Sender { reason } => StoreError::Sender(reason),
             SpoolError::Here { path, cause } => {
-                self.journal.storage_failed(self.storage_error.insert(named(&path, &cause)));
+                self.journal.storage_failed(&self.storage_error.insert((attempt, named(&path, &cause))).1);
                 StoreError::Local(format!("cannot store the task's output locally: {cause}"))
             }
         }
     }
 
     /// Returns the storage error since the last call, if there was one.
-    pub(crate) fn take_storage_error(&mut self) -> Option<io::Error> {
+    pub(crate) fn take_storage_error(&mut self) -> Option<(AttemptId, io::Error)> {
         self.storage_error.take()
     }
 }
@@ -99,7 +99,7 @@ impl Results for ResultWriter {
             check.push(data);
         }
         let offset = self.spool.received(attempt);
-        self.spool.append(attempt, data).map_err(|error| self.convert_error(error))?;
+        self.spool.append(attempt, data).map_err(|error| self.convert_error(attempt, error))?;
         self.logged = self.journal.append_output(attempt, offset, data);
         Ok(())
     }
@@ -107,7 +107,7 @@ impl Results for ResultWriter {
     /// Finishes an attempt's result. The attempt fails if the result is incomplete or does not match the declaration.
     fn finish(&mut self, attempt: AttemptId, outcome: Outcome, summary: ResultSummary) -> Outcome {
         let check = self.checks.remove(&attempt).map(OutputCheck::finish);
-        let is_whole = match self.spool.finish(attempt, summary).map_err(|error| self.convert_error(error)) {
+        let is_whole = match self.spool.finish(attempt, summary).map_err(|error| self.convert_error(attempt, error)) {
             Ok(is_whole) => is_whole,
             Err(StoreError::Sender(reason) | StoreError::Local(reason)) => return Outcome::failed(reason),
         };

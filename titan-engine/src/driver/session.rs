@@ -90,6 +90,7 @@ impl HostTask {
                 Some(allocator) if !allocator.is_durable() => Duration::MAX,
                 _ => (common.heartbeat * 2).max(MIN_IDLE_TIMEOUT),
             },
+            throttle: common.throttle.clone(),
             gate: common.gate.clone(),
             stop: common.stop.clone(),
         };

@@ -22,7 +22,9 @@ use crate::driver::connection::fits_in_message;
 use crate::driver::handshake::AcceptedBuilds;
 use crate::driver::host::{Common, HostTask};
 use crate::driver::messages::HostEvent;
+use crate::driver::throttle::Throttle;
 use crate::launch::Launching;
+use crate::sinks::LiveBacklog;
 use crate::state::checkpoints::Checkpoints;
 use crate::state::journal::Recovery;
 use crate::tasks::spec::{ReadyJob, ReadyTasks, workdir};
@@ -69,6 +71,7 @@ impl<'a> Ready<'a> {
     pub(super) fn host_tasks(
         &self,
         clock: Clock,
+        live_backlog: Option<LiveBacklog>,
         config: &titan_manager::Config,
         checkpoints: Checkpoints,
         events: mpsc::Sender<HostEvent>,
@@ -81,6 +84,7 @@ impl<'a> Ready<'a> {
         let has_kernels = self.batch.jobs.iter().any(|job| matches!(job.run, Run::Kernel(_) | Run::Kernels { .. }));
         let common = Arc::new(Common {
             launching: launching(cluster, "")?,
+            throttle: Throttle::new(live_backlog, self.scheduler.heartbeat, self.scheduler.lease),
             gate: AckGate { committed: journal.committed(), is_paused: pause.subscribe() },
             journal,
             checkpoints,

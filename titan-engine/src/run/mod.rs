@@ -239,7 +239,7 @@ impl<'a> Ready<'a> {
     {
         Box::pin(async move {
             let committed = Committed::of_past(&self.past);
-            let sink = SinkThread::start(self.deferred_sinks(&committed)?, Box::new(NoReporter), self.directory)?;
+            let sink = SinkThread::start(self.deferred_sinks(&committed)?, Box::new(NoReporter), None, self.directory)?;
             self.drive(observer, sink, committed, requests, &mut Endings::channel().1).await
         })
     }
@@ -354,6 +354,7 @@ impl<'a> Ready<'a> {
     ) -> Result<Ended, Error> {
         self.restore_tasks();
         self.begin().await?;
+        let live_backlog = sink.live_backlog();
         let fed = self.start_feeds()?;
         let (specs, sources): (Vec<_>, Vec<_>) =
             self.jobs.iter().map(|job| (job.spec.clone(), job.tasks.for_driver())).unzip();
@@ -367,12 +368,13 @@ impl<'a> Ready<'a> {
         let manager = Manager::resumed(config.clone(), std::mem::take(&mut self.past));
         let recorder = Recorder::new(manager, &self.hosts, self.directory, sink, observer);
         let (host_events, events) = mpsc::channel(MAX_HOST_EVENTS);
-        let hosts = self.host_tasks(recorder.clock(), &config, checkpoints, host_events, added)?;
+        let hosts = self.host_tasks(recorder.clock(), live_backlog, &config, checkpoints, host_events, added)?;
         let settings = Settings {
             tick: self.scheduler.tick,
             stop_timeout: self.stop_timeout(),
             has_single_output: self.batch.jobs.iter().any(|job| matches!(job.run, Run::Kernel(_))),
             has_checkpoints: self.batch.has_checkpoints(),
+            keeps_order: self.batch.printing.keeps_order,
             reuse: self.options.reuse,
         };
         drop(self.jobs);

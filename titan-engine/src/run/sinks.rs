@@ -14,6 +14,7 @@ use crate::sinks::deferred::Deferred;
 use crate::sinks::kernel::KernelSink;
 use crate::sinks::outputs::Outputs;
 use crate::sinks::parts::PartsSink;
+use crate::sinks::print::{Console, Printer};
 use crate::sinks::retryable::Retryable;
 use crate::sinks::runs::RunsSink;
 use crate::sinks::{JobSink, Reporter, SinkThread};
@@ -24,18 +25,33 @@ impl Ready<'_> {
     pub(super) fn delivering_sinks(
         &self,
         committed: &Committed,
-        reporter: Box<dyn Reporter>,
+        mut reporter: Box<dyn Reporter>,
     ) -> io::Result<(SinkThread, Option<Outputs>)> {
         let began_ms = self.directory.stored().heading.map(|heading| heading.began_ms);
         let (outputs, outlet) = (self.outputs(&*reporter)?, Outlet { began_ms, ..self.outlet(committed) });
         let sinks = self.job_ids().map(|job| self.sink(job, &outlet, outputs.as_ref())).collect::<io::Result<_>>()?;
-        Ok((SinkThread::start(sinks, reporter, self.directory)?, outputs))
+        let printer =
+            reporter.console().map(|(console, limits)| self.printer(console).map(|printer| (printer, limits)));
+        Ok((SinkThread::start(sinks, reporter, printer.transpose()?, self.directory)?, outputs))
+    }
+
+    fn printer(&self, console: Box<dyn Console>) -> io::Result<Printer> {
+        let (past, printing) = (&self.past, &self.batch.printing);
+        let is_result = |task, attempt| {
+            past.has_ended(task) && past.holders().find(|holder| holder.0 == task).map(|holder| holder.1) == attempt
+        };
+        let is_unreported = |(task, attempt)| !past.is_told(task) && (printing.is_live || is_result(task, attempt));
+        Printer::open(console, printing.clone(), (self.directory.path(), self.directory.spool()), &is_unreported)
     }
 
     /// Returns sinks that write only the files which later jobs need.
     pub(super) fn deferred_sinks(&self, committed: &Committed) -> io::Result<Vec<Box<dyn JobSink>>> {
         let (outlet, spool) = (self.outlet(committed), self.directory.spool());
         let feeding = self.batch.jobs_feeding_others();
+        if !feeding.is_empty() {
+            // The leader's copy of the project exists only if inputs were uploaded.
+            std::fs::create_dir_all(&self.batch.root)?;
+        }
         let mut outputs = Vec::new();
         for job in self.job_ids() {
             outputs.push(feeding.contains(&job).then(|| self.sink(job, &outlet, None)).transpose()?);

@@ -1,5 +1,5 @@
-//! The sink of a command's job. It commits the tasks' output files and reports each end, either immediately or in task
-//! order. Results that have to wait stay in the spool.
+//! The sink of a command's job. It commits the tasks' output files and decides when each end is due to be reported:
+//! immediately or in task order. Results that have to wait stay in the spool.
 
 use std::collections::VecDeque;
 use std::ffi::OsStr;
@@ -19,7 +19,6 @@ use super::conflicts::Conflicts;
 use super::record::TaskRecord;
 use super::retryable::Retryable;
 use super::{JobSink, Reporter};
-use crate::ending::signal_came;
 use crate::files::{Committed, Output};
 use crate::intake::Intake;
 use crate::reuse::Reuse;
@@ -65,10 +64,10 @@ pub(crate) struct CommandSink {
     in_place: SortedMap<u32, Vec<PathBuf>>,
     keeps_order: bool,
     /// Ended tasks that are reported after others. Their values and commands are asked for only then.
-    held: SortedMap<u32, Held>,
+    held: SortedMap<u32, Unreported>,
     /// Index of the next task in order.
     next: u32,
-    /// Tasks whose end an earlier titan process has reported.
+    /// Tasks whose end an earlier titan process has reported, at least in part.
     told_before: SortedSet<u32>,
     journal: Journal,
     /// Reported tasks. Their results are removed when the report is recorded on the disk.
@@ -77,17 +76,20 @@ pub(crate) struct CommandSink {
     retryable: Retryable,
     reuse: Reuse,
     intake: Option<Intake>,
-    /// True if the tasks process chunks, so that their output in order is one stream.
-    is_stream: bool,
-    /// True once an interruption has left out a chunk. The output of later ones waits for the resumed batch.
-    has_gap: bool,
 }
 
 /// A task that has ended and isn't reported yet.
-struct Held {
-    end: TaskEnd,
+pub(super) struct Unreported {
+    pub(super) end: TaskEnd,
     /// Time of the end by this machine's clock, since 1970.
     at: Duration,
+}
+
+impl Unreported {
+    /// Returns true if the task was cancelled with the whole batch, so that a resume would run it.
+    fn is_gap(&self) -> bool {
+        self.end.state == Lifecycle::Cancelled && self.end.reason.is_none()
+    }
 }
 
 /// A task whose end is reported.
@@ -138,43 +140,64 @@ impl CommandSink {
             kept,
             reuse: outlet.reuse.clone(),
             intake: outlet.directory.intake().cloned(),
-            is_stream: false,
-            has_gap: false,
         })
     }
 
-    /// Returns the next task in order, if it has ended.
-    fn next_in_order(&mut self) -> Option<Held> {
+    /// Takes the next task whose turn it is.
+    pub(super) fn next_due(&mut self) -> Option<Unreported> {
         while self.told_before.remove(&self.next) {
             self.next += 1;
         }
-        let held = self.held.remove(&self.next);
-        self.next += u32::from(held.is_some());
-        held
+        let (&index, first) = self.held.iter().next()?;
+        // A retried task may have had its turn.
+        if self.keeps_order && index >= self.next {
+            if index > self.next || first.is_gap() {
+                return None;
+            }
+            self.next += 1;
+        }
+        self.held.remove(&index)
     }
 
-    /// Reports the end of a task, and makes room for another one.
-    fn report(&mut self, Held { end, at }: Held, reporter: &mut dyn Reporter) -> io::Result<()> {
+    /// Takes a task whose report an earlier process has started.
+    pub(super) fn take_out_of_turn(&mut self, index: u32) -> Option<Unreported> {
+        self.told_before.insert(index);
+        self.held.remove(&index)
+    }
+
+    /// Takes the tasks whose turn has never come. With `keeps_gaps`, those that have output are left to the resumed batch.
+    pub(super) fn take_held(&mut self, keeps_gaps: bool) -> impl Iterator<Item = Unreported> + use<> {
+        std::mem::take(&mut self.held)
+            .into_values()
+            .filter(move |it| !keeps_gaps || it.end.state == Lifecycle::Cancelled)
+    }
+
+    /// Returns the record of a task, and makes room for another one.
+    pub(super) fn start_report(&mut self, Unreported { end, at }: Unreported) -> TaskRecord {
         let index = end.task.index;
-        self.has_gap |= self.is_stream && end.state == Lifecycle::Cancelled && end.reason.is_none() && signal_came();
-        if self.has_gap && end.state == Lifecycle::Completed {
-            return Ok(());
-        }
         let host = end.host.map(|host| self.hosts[host.0 as usize].clone());
         let committed = self.in_place.remove(&index).unwrap_or_default();
         // Tasks without a reason have completed, or were cancelled with the whole batch.
         if end.reason.is_some() {
             self.retryable.keep(index, self.tasks.values(index));
         }
-        let record = &TaskRecord { end, host, asked: self.tasks.conclude(index), committed, ended: at };
-        reporter.ended(record, &self.spool)?;
-        if record.end.state != Lifecycle::Cancelled {
-            let noted = self.journal.write([Entry::Told { task: record.end.task }], None);
-            let (&TaskEnd { task, attempt, .. }, has_files) = (&record.end, !record.committed.is_empty());
-            self.removable.push_back(Removable { noted, task, attempt, has_files });
+        TaskRecord { end, host, asked: self.tasks.conclude(index), committed, ended: at }
+    }
+
+    /// Logs that a task was reported. Returns false for a cancelled task, which a resumed batch reports again.
+    pub(super) fn finish_report(&mut self, record: &TaskRecord) -> io::Result<bool> {
+        let TaskEnd { task, attempt, state, .. } = record.end;
+        if state == Lifecycle::Cancelled {
+            return Ok(false);
         }
+        let noted = self.journal.append([Entry::Told { task }], None);
+        if !self.journal.flush() {
+            // Anything that was printed from now on would be printed again.
+            self.journal.sync()?;
+        }
+        self.removable.push_back(Removable { noted, task, attempt, has_files: !record.committed.is_empty() });
         self.remove_results();
-        Ok(())
+        Ok(true)
     }
 
     /// Removes results, as soon as the journal on the disk says that their tasks are reported.
@@ -232,25 +255,20 @@ impl JobSink for CommandSink {
         Ok(collision)
     }
 
-    fn ended(&mut self, end: TaskEnd, at_ms: u64, reporter: &mut dyn Reporter) -> io::Result<()> {
+    fn ended(&mut self, end: TaskEnd, at_ms: u64, _reporter: &mut dyn Reporter) -> io::Result<()> {
         let index = end.task.index;
         let chunk = self.tasks.finish_chunk(index);
-        self.is_stream = self.keeps_order && chunk.is_some();
         if let (Some(chunk), Some(intake)) = (chunk, &self.intake)
             && end.state != Lifecycle::Cancelled
         {
             intake.release(&chunk, end.state == Lifecycle::Failed);
         }
-        let held = Held { end, at: Duration::from_millis(at_ms) };
-        // A retried task may have had its turn.
-        if !self.keeps_order || index < self.next {
-            return self.report(held, reporter);
-        }
-        self.held.insert(index, held);
-        while let Some(held) = self.next_in_order() {
-            self.report(held, reporter)?;
-        }
+        self.held.insert(index, Unreported { end, at: Duration::from_millis(at_ms) });
         Ok(())
+    }
+
+    fn as_command(&mut self) -> Option<&mut CommandSink> {
+        Some(self)
     }
 
     fn reopen(&mut self, task: TaskId) {
@@ -270,11 +288,7 @@ impl JobSink for CommandSink {
         self.tasks.values(index)
     }
 
-    fn finish(&mut self, complete: bool, reporter: &mut dyn Reporter) -> io::Result<Option<SinkReport>> {
-        self.has_gap |= self.is_stream && (!complete || signal_came());
-        for held in std::mem::take(&mut self.held).into_values() {
-            self.report(held, reporter)?;
-        }
+    fn finish(&mut self, _complete: bool, _reporter: &mut dyn Reporter) -> io::Result<Option<SinkReport>> {
         if !self.removable.is_empty() {
             self.journal.sync()?;
             self.remove_results();
@@ -348,6 +362,9 @@ mod tests {
         let mut sink = CommandSink::new(&outlet, 0, tasks.clone()).unwrap();
         for (index, told) in [(1, &[][..]), (2, &[]), (0, &[0, 1, 2]), (3, &[0, 1, 2, 3])] {
             sink.ended(ended(index), 0, &mut Silent).unwrap();
+            while let Some(due) = sink.next_due() {
+                sink.start_report(due);
+            }
             assert_eq!(*tasks.0.lock().unwrap(), told, "when {index} has ended");
         }
     }

@@ -218,6 +218,7 @@ impl Committer {
         let output = outputs.iter().find(|output| output.pattern.covers(&entry.place));
         let output =
             output.ok_or_else(|| io::Error::other("received a file that is not among the declared outputs"))?;
+        super::check_project(&self.root)?;
         let target = output.target(&entry.place);
         self.begin_at(&target, output.named(), entry).map_err(|error| named(&target, &error))
     }

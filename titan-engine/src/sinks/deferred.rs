@@ -43,6 +43,10 @@ impl JobSink for Deferred {
 pub(crate) struct NoReporter;
 
 impl Reporter for NoReporter {
+    fn can_deliver_later(&self) -> bool {
+        false
+    }
+
     fn ended(&mut self, _task: &TaskRecord, _spool: &Spool) -> io::Result<()> {
         Ok(())
     }

@@ -2,7 +2,8 @@
 //! its job's sink. The sink reads the result from the spool.
 //!
 //! # Layout
-//! - this file: the thread, and the traits of sinks and reporters.
+//! - this file: the thread's handle, and the traits of sinks and reporters; `delivery`: the thread's work.
+//! - [`mod@print`]: prints output exactly once; [`backlog`]: limits unprinted output.
 //! - `command`: the sink of a command's tasks; `commit`: moves their output files into place;
 //!   `conflicts`: decides what happens if a file is already there.
 //! - `kernel`: the combined output of a kernel's tasks; `runs`: the outputs of an array of kernel runs.
@@ -11,13 +12,16 @@
 //! - [`outputs`]: files that are renamed when complete; [`video`]: those that ffmpeg encodes.
 //! - [`record`]: an ended task and its output.
 
+pub mod backlog;
 pub(crate) mod command;
 pub(crate) mod commit;
 mod conflicts;
 pub(crate) mod deferred;
+mod delivery;
 pub(crate) mod kernel;
 pub mod outputs;
 pub(crate) mod parts;
+pub mod print;
 pub mod record;
 pub(crate) mod retryable;
 pub(crate) mod runs;
@@ -25,20 +29,33 @@ pub mod video;
 
 use std::future;
 use std::io::{self, Write};
-use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use kernels::{Piece, SinkReport};
-use titan_manager::TaskEnd;
+use titan_manager::{Backpressure, TaskEnd};
 use titan_proto::id::{AttemptId, TaskId};
 use tokio::sync::mpsc;
+use tokio::time::timeout;
 
+use crate::faults::lock;
 use crate::state::dir::BatchDir;
 use crate::state::spool::Spool;
+use backlog::{Backlog, BacklogLimits};
+use command::CommandSink;
+use delivery::Delivery;
+use print::{Console, Printer};
 use record::TaskRecord;
+
+/// Time that a stopped thread gets to finish a write that cannot be interrupted, such as one to a terminal or a disk.
+const STOP_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time that a reader gets to take the remaining output of a batch that keeps running elsewhere.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Hears of the tasks of a batch that have ended, on a thread of its own: it may take its time.
 pub trait Reporter: Send {
-    /// Takes a task that has ended. What it has written can be read from the spool until this returns. An error ends the batch.
+    /// Takes a task that has ended, once it is printed. Its output can be read from the spool until this returns. An error ends the batch.
     fn ended(&mut self, task: &TaskRecord, spool: &Spool) -> io::Result<()>;
 
     /// Returns where a kernel's output goes that isn't to be a file.
@@ -54,35 +71,38 @@ pub trait Reporter: Send {
     /// Shows a part of that picture.
     fn show(&mut self, _piece: Piece) {}
 
-    /// True if the reporter follows what attempts write while they run. Otherwise none of the methods below is called.
-    fn follows(&self) -> bool {
-        false
+    /// Returns where the output of commands is printed, if anywhere. Called once.
+    fn console(&mut self) -> Option<(Box<dyn Console>, BacklogLimits)> {
+        None
     }
 
-    /// Notes that an attempt at a task with these values begins.
-    fn begun(&mut self, _attempt: AttemptId, _task: TaskId, _values: &[Vec<u8>]) {}
-
-    /// Notes that an attempt doesn't count. What it wrote is deleted after this.
-    fn discarded(&mut self, _attempt: AttemptId, _spool: &Spool) -> io::Result<()> {
-        Ok(())
+    /// Takes a command's task before it is printed, and again in the next process if that is interrupted. Returns a line to
+    /// print instead of its stdout.
+    fn prepare(&mut self, _task: &TaskRecord, _spool: &Spool) -> io::Result<Option<Vec<u8>>> {
+        Ok(None)
     }
 
-    /// Looks at what running attempts have written since the last look.
-    fn look(&mut self, _spool: &Spool) -> io::Result<()> {
-        Ok(())
+    /// Returns true if a result that cannot be written is left to a later process. Otherwise its task fails.
+    fn can_deliver_later(&self) -> bool {
+        true
     }
 }
 
 /// Place where the results of one job go.
 pub(crate) trait JobSink: Send {
-    /// Puts the files that a task has left in their places. Only for jobs that commit; `ended` follows. An error fails that task, and the
-    /// others go on. So does a collision with another task, whose description is returned.
+    /// Puts the files that a task has left in their places. Only for jobs that commit; `ended` follows. Returns the
+    /// description of a collision with another task, which fails this one.
     fn commit(&mut self, _task: TaskId) -> io::Result<Option<String>> {
         Ok(None)
     }
 
     /// Takes a task that has ended at that time, in ms since 1970. An error ends the batch.
     fn ended(&mut self, end: TaskEnd, at_ms: u64, reporter: &mut dyn Reporter) -> io::Result<()>;
+
+    /// Returns the sink of a command, whose tasks are reported when it is their turn to be printed.
+    fn as_command(&mut self) -> Option<&mut CommandSink> {
+        None
+    }
 
     /// Returns the values of a task that is under way.
     fn values(&self, _index: u32) -> Vec<Vec<u8>> {
@@ -114,34 +134,48 @@ pub(crate) enum Announcement {
     /// The batch has these hosts now.
     Hosts(Arc<[String]>),
     /// No more tasks follow, so that the outputs are ended.
-    Finish {
-        complete: bool,
-    },
+    Finish(Finish),
+}
+
+#[derive(Clone, Copy)]
+pub(crate) struct Finish {
+    /// False if the batch was stopped early.
+    pub(crate) is_complete: bool,
+    /// True if a resume would run the tasks that were cancelled with the batch.
+    pub(crate) is_resumable: bool,
 }
 
 /// Message from the thread.
 #[derive(Debug)]
 pub(crate) enum SinkEvent {
-    /// Files of a task were put in their places, or couldn't be.
-    Committed {
-        task: TaskId,
-        /// Reason why the files aren't in their places.
-        problem: Option<String>,
-        /// True if the disk takes nothing, so that the files of other tasks will fare no better.
-        is_full: bool,
-    },
+    /// The outcome of [`JobSink::commit`].
+    Committed { task: TaskId, outcome: io::Result<Option<String>> },
     /// The previous result of a task that runs again is gone.
     Reopened(TaskId),
+    /// [`SinkThread::backpressure`] may have changed.
+    BacklogChanged,
     /// The thread has ended. If nothing can be written any more, this comes early, with the error.
-    Ended(io::Result<Written>),
+    Ended(io::Result<Vec<SinkReport>>),
 }
 
-/// Summary of what the sinks have written.
-#[derive(Debug, Default)]
-pub(crate) struct Written {
-    pub(crate) reports: Vec<SinkReport>,
-    /// The first file that couldn't be put in its place; its task has FAILED.
-    pub(crate) unwritten: Option<io::Error>,
+/// State of the thread that its handle can use even while the thread is blocked.
+struct Shared {
+    /// `None` if nothing is printed.
+    backlog: Option<Mutex<Backlog>>,
+    is_stopped: AtomicBool,
+    /// True once the thread has exited, unless it was in the middle of some output.
+    is_output_whole: AtomicBool,
+}
+
+/// The unprinted output of running attempts.
+#[derive(Clone)]
+pub(crate) struct LiveBacklog(Arc<Shared>);
+
+impl LiveBacklog {
+    /// Returns true if no more should be received for now.
+    pub(crate) fn is_full(&self) -> bool {
+        self.0.backlog.as_ref().is_some_and(|backlog| lock(backlog).has_too_many_lines())
+    }
 }
 
 /// Handle of the running thread.
@@ -150,8 +184,12 @@ pub(crate) struct SinkThread {
     /// Announcements that are sent next, together: waking the thread costs more than an announcement.
     outbox: Vec<Announcement>,
     events: mpsc::UnboundedReceiver<SinkEvent>,
-    /// True if the reporter follows what attempts write while they run.
+    /// True if the output of attempts is printed while they run.
     follows: bool,
+    spool: Spool,
+    shared: Arc<Shared>,
+    /// See [`Reporter::can_deliver_later`].
+    pub(crate) can_deliver_later: bool,
 }
 
 impl SinkThread {
@@ -159,20 +197,43 @@ impl SinkThread {
     pub(crate) fn start(
         sinks: Vec<Box<dyn JobSink>>,
         reporter: Box<dyn Reporter>,
+        printer: Option<(Printer, BacklogLimits)>,
         directory: &BatchDir,
     ) -> io::Result<Self> {
         // Both queues are bounded by the number of open tasks.
-        let (announcements, mut announced) = mpsc::unbounded_channel();
-        let (told, events) = mpsc::unbounded_channel();
-        let follows = reporter.follows();
-        let spool = directory.spool();
-        let work = async move {
-            let end = write(sinks, reporter, &spool, &mut announced, &told).await;
-            // Sending fails only if the batch was given up.
-            let _ = told.send(SinkEvent::Ended(end));
-        };
-        directory.system().spawn_thread("sink", Box::pin(work))?;
-        Ok(Self { announcements, outbox: Vec::new(), events, follows })
+        let (announcements, announced) = mpsc::unbounded_channel();
+        let (sender, events) = mpsc::unbounded_channel();
+        let (printer, limits) = printer.unzip();
+        let (follows, can_deliver_later) =
+            (printer.as_ref().is_some_and(Printer::is_live), reporter.can_deliver_later());
+        let backlog = limits.map(|limits| Mutex::new(Backlog::new(limits)));
+        let shared = Arc::new(Shared { backlog, is_stopped: false.into(), is_output_whole: false.into() });
+        let delivery = Delivery::new(sinks, (reporter, printer), directory.spool(), Arc::clone(&shared), sender);
+        directory.system().spawn_thread("sink", Box::pin(delivery.run(announced)))?;
+        Ok(Self {
+            announcements,
+            outbox: Vec::new(),
+            events,
+            follows,
+            spool: directory.spool(),
+            shared,
+            can_deliver_later,
+        })
+    }
+
+    /// Returns the tasks that must wait for unprinted output. `slots` counts the slots of all workers.
+    pub(crate) fn backpressure(&self, slots: &dyn Fn() -> usize) -> Backpressure {
+        self.shared.backlog.as_ref().map_or(Backpressure::Off, |backlog| lock(backlog).backpressure(slots))
+    }
+
+    /// Returns `None` unless the output of running attempts is printed.
+    pub(crate) fn live_backlog(&self) -> Option<LiveBacklog> {
+        self.follows.then(|| LiveBacklog(Arc::clone(&self.shared)))
+    }
+
+    /// Ends all backpressure, so that the outcomes of stopped tasks arrive in time.
+    pub(crate) fn lift_limits(&self) {
+        self.shared.backlog.iter().for_each(|backlog| lock(backlog).lift_limits());
     }
 
     /// Announces that an attempt at a task begins.
@@ -182,15 +243,15 @@ impl SinkThread {
         }
     }
 
-    /// Deletes what an attempt wrote. If the reporter follows running attempts, it sees the rest first.
-    pub(crate) fn discard(&mut self, attempt: AttemptId, spool: &Spool) {
+    /// Deletes what an attempt wrote. If running attempts are printed, the rest of it is printed first.
+    pub(crate) fn discard(&mut self, attempt: AttemptId) {
         match self.follows {
             true => self.announce(Announcement::Discarded(attempt)),
-            false => spool.discard(attempt),
+            false => self.spool.discard(attempt),
         }
     }
 
-    /// Lets a reporter that follows running attempts show their new output.
+    /// Prints the new lines of running attempts, if they are followed.
     pub(crate) fn poll(&mut self) {
         if self.follows {
             self.announce(Announcement::Poll);
@@ -199,6 +260,13 @@ impl SinkThread {
 
     /// Queues an announcement until [`SinkThread::send_out`] is called.
     pub(crate) fn announce(&mut self, announcement: Announcement) {
+        if let Some(backlog) = &self.shared.backlog
+            && let Announcement::Commit(task) | Announcement::Ended(TaskEnd { task, has_result: true, .. }, _) =
+                announcement
+        {
+            let bytes = self.spool.result_bytes(task);
+            lock(backlog).add(task, bytes);
+        }
         self.outbox.push(announcement);
     }
 
@@ -210,12 +278,28 @@ impl SinkThread {
         }
     }
 
-    /// Ends the thread when it has handled all announcements. Outputs that aren't complete are given up.
-    pub(crate) async fn close(self) {
-        let Self { announcements, outbox, mut events, .. } = self;
-        let _ = announcements.send(outbox);
-        drop(announcements);
-        while let Some(SinkEvent::Committed { .. } | SinkEvent::Reopened(_)) = events.recv().await {}
+    /// Ends the thread without finishing the outputs. What a slow reader does not take is left to the next process.
+    pub(crate) async fn close(&mut self) {
+        self.send_out();
+        if timeout(CLOSE_TIMEOUT, self.join()).await.is_err() {
+            self.shared.is_stopped.store(true, Ordering::Relaxed);
+            self.join().await;
+        }
+    }
+
+    /// Stops printing, so that the cursors are exact. Returns false if that was in the middle of some output.
+    pub(crate) async fn stop_printing(&mut self) -> bool {
+        if self.shared.backlog.is_none() {
+            return true;
+        }
+        self.shared.is_stopped.store(true, Ordering::Relaxed);
+        timeout(STOP_TIMEOUT, self.join()).await.is_ok() && self.shared.is_output_whole.load(Ordering::Relaxed)
+    }
+
+    /// Closes the channel to the thread, and waits until the thread has exited.
+    async fn join(&mut self) {
+        self.announcements = mpsc::unbounded_channel().0;
+        while self.events.recv().await.is_some() {}
     }
 
     /// Waits for the thread's next message. If the thread has panicked there is none, and the bug ends titan.
@@ -227,52 +311,15 @@ impl SinkThread {
     }
 }
 
-fn takes_nothing(problem: io::ErrorKind) -> bool {
-    matches!(problem, io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded | io::ErrorKind::ReadOnlyFilesystem)
+/// Returns true if other files will fare no better than the one that had this error.
+pub(crate) fn is_disk_unwritable(error: &io::Error) -> bool {
+    matches!(
+        error.kind(),
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded | io::ErrorKind::ReadOnlyFilesystem
+    )
 }
 
-async fn write(
-    mut sinks: Vec<Box<dyn JobSink>>,
-    mut reporter: Box<dyn Reporter>,
-    spool: &Spool,
-    announced: &mut mpsc::UnboundedReceiver<Vec<Announcement>>,
-    told: &mpsc::UnboundedSender<SinkEvent>,
-) -> io::Result<Written> {
-    let mut unwritten: Option<io::Error> = None;
-    loop {
-        let announcements = announced.recv().await.ok_or_else(|| io::Error::other("the batch was aborted"))?;
-        crate::faults::checkpoint();
-        for announcement in announcements {
-            match announcement {
-                Announcement::Begun(attempt, task) => {
-                    reporter.begun(attempt, task, &sinks[task.job.0 as usize].values(task.index));
-                }
-                Announcement::Discarded(attempt) => {
-                    reporter.discarded(attempt, spool)?;
-                    spool.discard(attempt);
-                }
-                Announcement::Poll => reporter.look(spool)?,
-                Announcement::Commit(task) => {
-                    let (problem, error) = match sinks[task.job.0 as usize].commit(task) {
-                        Ok(collision) => (collision, None),
-                        Err(error) => (Some(format!("cannot write output {error}")), Some(error)),
-                    };
-                    let is_full = error.as_ref().is_some_and(|error| takes_nothing(error.kind()));
-                    unwritten = unwritten.or(error);
-                    let _ = told.send(SinkEvent::Committed { task, problem, is_full });
-                }
-                Announcement::Ended(end, at_ms) => sinks[end.task.job.0 as usize].ended(end, at_ms, &mut *reporter)?,
-                Announcement::Reopen(task) => {
-                    sinks[task.job.0 as usize].reopen(task);
-                    let _ = told.send(SinkEvent::Reopened(task));
-                }
-                Announcement::Hosts(hosts) => sinks.iter_mut().for_each(|sink| sink.set_hosts(&hosts)),
-                Announcement::Finish { complete } => {
-                    let reports = sinks.iter_mut().map(|sink| sink.finish(complete, &mut *reporter));
-                    let reports = reports.collect::<io::Result<Vec<_>>>()?;
-                    return Ok(Written { reports: reports.into_iter().flatten().collect(), unwritten });
-                }
-            }
-        }
-    }
+/// Fails if the project directory is gone, which creating the directories of an output would hide.
+fn check_project(root: &std::path::Path) -> io::Result<()> {
+    std::fs::metadata(root.join(".")).map(drop).map_err(|error| titan_config::paths::named(root, &error))
 }

@@ -159,6 +159,9 @@ impl kernels::Outputs for Outputs {
             (Target::File(path), None) => self.create_file(path),
             (Target::Film(path), None) => self.create_film(path),
             (Target::Folder(folder), Some(name)) => {
+                if folder.is_relative() {
+                    super::check_project(&self.folder)?;
+                }
                 fs::create_dir_all(self.folder.join(folder)).map_err(|error| named(folder, &error))?;
                 self.create_file(&folder.join(name))
             }

@@ -94,6 +94,7 @@ impl RunsSink {
 
     fn open(&self, run: u32) -> io::Result<Open> {
         let plan = self.runs.plan(run).map_err(|error| io::Error::other(error.problem))?;
+        super::check_project(&self.root)?;
         let output = self.runs.output();
         let path = at(&self.root, self.runs.target(run));
         let target = match output.kind {

@@ -6,6 +6,7 @@
 //! - [`specification`]: what was submitted; [`journal`]: what has happened since.
 //! - [`spool`]: results that await their sink; [`arrivals`]: incoming results; `packs`: files of small results;
 //!   `steady`: files with incremental writeback.
+//! - [`cursors`]: how far output has been printed.
 //! - [`kept`]: retained task output; [`logs`]: service logs.
 //! - [`checkpoints`]: the latest checkpoint of each task; [`leftovers`]: files that hosts keep.
 //! - [`owner`]: who runs a batch; [`mailbox`]: requests to a local owner; [`detached`]: the hosts that own a batch.
@@ -16,6 +17,7 @@
 
 pub mod arrivals;
 pub mod checkpoints;
+pub mod cursors;
 pub mod detached;
 pub mod dir;
 pub mod disk;

@@ -223,6 +223,10 @@ impl Packs {
         self.attempts.get(&attempt).map(|location| location.bytes.into())
     }
 
+    pub(super) fn bytes_of_task(&self, task: TaskId) -> Option<u64> {
+        self.tasks.get(&task).map(|location| location.bytes.into())
+    }
+
     /// Returns the file that has a task's result.
     pub(super) fn path_of(&self, task: TaskId) -> Option<PathBuf> {
         self.tasks.get(&task).map(|location| self.path(location.pack))

@@ -6,7 +6,7 @@
 
 use std::cell::RefCell;
 use std::fs::{self, File};
-use std::io::{self, Cursor, Read, Seek, SeekFrom};
+use std::io::{self, Cursor, Read};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicU64;
@@ -50,13 +50,19 @@ pub enum StoredResult {
 }
 
 impl StoredResult {
-    /// Continues at that offset, in bytes.
-    pub fn skip_to(&mut self, bytes: u64) -> io::Result<()> {
+    /// Returns the current length.
+    pub(crate) fn stored_bytes(&self) -> io::Result<u64> {
         match self {
-            Self::Small(result) => result.set_position(bytes),
-            Self::Long(file) => drop(file.seek(SeekFrom::Start(bytes))?),
+            Self::Small(result) => Ok(result.get_ref().len() as u64),
+            Self::Long(file) => Ok(file.metadata()?.len()),
         }
-        Ok(())
+    }
+
+    pub(crate) fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+        match self {
+            Self::Small(result) => result.get_ref().get(offset as usize..).unwrap_or_default().read_exact(buffer),
+            Self::Long(file) => file.read_exact_at(buffer, offset),
+        }
     }
 }
 
@@ -244,6 +250,12 @@ impl Spool {
     pub fn part_bytes(&self, attempt: AttemptId) -> u64 {
         let small = self.packs().bytes_of_attempt(attempt);
         small.unwrap_or_else(|| fs::metadata(self.part(attempt)).map_or(0, |data| data.len()))
+    }
+
+    /// Returns the length of a task's result.
+    pub(crate) fn result_bytes(&self, task: TaskId) -> u64 {
+        let small = self.packs().bytes_of_task(task);
+        small.unwrap_or_else(|| fs::metadata(self.result(task)).map_or(0, |data| data.len()))
     }
 
     /// Returns a reader for the results of a job's tasks, for the sink.

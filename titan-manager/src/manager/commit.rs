@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use titan_proto::id::TaskId;
+use titan_proto::id::{AttemptId, TaskId};
 
 use super::Manager;
 use crate::effect::{Effect, Kept, Record, Report};
@@ -27,6 +27,23 @@ impl Manager {
         let report = Report::AttemptFailed { task, host, reason: reason.clone(), attempt, of: attempt, wait, process };
         self.effects.push(Effect::Report(report));
         self.fail_task(task, reason, Some(kept.into()));
+    }
+
+    /// Gives a task up for this run only. Nothing is recorded, so the log still has its result as waiting to be committed.
+    pub(super) fn on_undelivered(&mut self, task: TaskId) {
+        if self.commits.remove(&task).is_some() {
+            self.cancel_task(task, None);
+            self.effects
+                .retain(|effect| !matches!(effect, Effect::Record(Record::Ended { end, .. }) if end.task == task));
+        }
+    }
+
+    /// Interrupts a task, so that the loss of its result does not count as its failure.
+    pub(super) fn on_unstored(&mut self, attempt: AttemptId) {
+        if let Some(held) = self.attempts.get(&attempt).filter(|it| it.phase.is_live() && !self.is_service(it.task.job))
+        {
+            self.on_cancel_task(held.task);
+        }
     }
 
     pub(super) fn on_abandon(&mut self) {

@@ -44,7 +44,8 @@ impl Manager {
 
     /// Returns the number of tasks that could begin and for which there is no room, and of workers that are missing to begin at all.
     pub fn wanting(&self) -> (u64, u64) {
-        if self.is_stopping() || self.controls.is_paused || self.queue.is_empty() {
+        if self.is_stopping() || self.controls.is_paused || self.queue.heads().all(|task| self.backpressure.holds(task))
+        {
             return (0, 0);
         }
         let needed = if self.begun { 0 } else { u64::from(self.config.min_workers) };

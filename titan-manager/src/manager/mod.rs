@@ -2,6 +2,7 @@
 //! what events mean for placement, outcomes and health. Nothing else changes the state.
 
 mod absence;
+mod backpressure;
 mod check;
 mod commit;
 mod control;
@@ -47,6 +48,7 @@ use quarantine::HostFaults;
 use services::Services;
 use stop::Stop;
 
+pub use backpressure::Backpressure;
 pub use hold::LeaseWait;
 pub use view::{Counts, ReplicaView, WorkerView};
 
@@ -109,6 +111,7 @@ pub struct Manager {
     reservation: Option<Reservation>,
     services: Services,
     drain: Drain,
+    backpressure: Backpressure,
     controls: Controls,
     /// PENDING tasks that had ended, and whose sink may still be using their previous result.
     reopening: SortedSet<TaskId>,
@@ -198,6 +201,9 @@ impl Manager {
             Event::Heard { worker } => self.on_heard(worker),
             Event::SessionLost { worker, is_dead } => self.on_session_lost(worker, is_dead),
             Event::Committed { task, problem } => self.on_committed(task, problem),
+            Event::Undelivered { task } => self.on_undelivered(task),
+            Event::Unstored { attempt } => self.on_unstored(attempt),
+            Event::Backpressure(backpressure) => self.on_backpressure(backpressure),
             Event::Noted(record) => self.on_noted(record),
             Event::Followed(end) => self.followed = Some(end),
             Event::CancelTask { task } => self.on_cancel_task(task),

@@ -74,6 +74,9 @@ impl Manager {
         let mut reservation: Option<Reservation> = None;
         let mut without_room: SortedSet<JobId> = SortedSet::new();
         for task in self.queue.heads() {
+            if self.backpressure.holds(task) {
+                continue;
+            }
             if without_room.contains(&task.job) || self.is_service(task.job) || !self.is_served(task.job) {
                 continue;
             }

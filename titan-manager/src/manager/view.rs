@@ -143,6 +143,7 @@ impl Manager {
     /// lease are reported by [`Manager::lease_wait`] instead.
     pub fn waits(&self) -> Vec<String> {
         let mut waits: Vec<String> = self.obstacle().into_iter().collect();
+        waits.extend(self.backpressure.reason().filter(|_| !self.queue.is_empty()).map(str::to_owned));
         waits.extend(self.waits_for_jobs());
         self.add_waits_for_room(&mut waits);
         waits.extend(self.stopped_updates().take(MOST_NAMED));

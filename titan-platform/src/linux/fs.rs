@@ -94,6 +94,20 @@ pub fn copy_to_pipe(file: &mut File, mut pipe: &File, mut bytes: usize) -> io::R
     Ok(())
 }
 
+/// Sends a part of a range of a file to a pipe without copying it. Returns `None` if the system cannot do that.
+pub fn send_to_pipe(file: &File, mut offset: u64, pipe: &File, bytes: usize) -> Option<io::Result<usize>> {
+    match rustix::io::retry_on_intr(|| sendfile(pipe, file, Some(&mut offset), bytes)) {
+        Err(Errno::INVAL | Errno::NOSYS) => None,
+        sent => Some(sent.map_err(io::Error::from)),
+    }
+}
+
+/// Opens the write end of a pipe again as nonblocking, without affecting the processes that share the original.
+pub fn reopen_nonblocking(pipe: &File) -> Option<File> {
+    let flags = OFlags::WRONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    rustix::fs::open(format!("/proc/self/fd/{}", pipe.as_raw_fd()), flags, Mode::empty()).ok().map(File::from)
+}
+
 /// Enlarges a pipe's buffer, if the system allows it.
 pub fn enlarge_pipe(pipe: BorrowedFd<'_>, bytes: usize) {
     let _ = rustix::pipe::fcntl_setpipe_size(pipe, bytes);

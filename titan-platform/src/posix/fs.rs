@@ -78,5 +78,15 @@ pub fn copy_to_pipe(file: &mut File, mut pipe: &File, bytes: usize) -> io::Resul
     io::copy(&mut file.take(bytes as u64), &mut pipe).map(drop)
 }
 
+/// Returns `None`: a file cannot be sent to a pipe without copying it.
+pub fn send_to_pipe(_file: &File, _offset: u64, _pipe: &File, _bytes: usize) -> Option<io::Result<usize>> {
+    None
+}
+
+/// Returns `None`: a pipe cannot be opened again.
+pub fn reopen_nonblocking(_pipe: &File) -> Option<File> {
+    None
+}
+
 /// Does nothing: the size of a pipe's buffer cannot be set.
 pub fn enlarge_pipe(_pipe: BorrowedFd<'_>, _bytes: usize) {}

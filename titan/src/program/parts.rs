@@ -105,6 +105,10 @@ impl Drop for Parts {
 struct ToProgram(SyncSender<News>);
 
 impl Reporter for ToProgram {
+    fn can_deliver_later(&self) -> bool {
+        false
+    }
+
     fn ended(&mut self, record: &TaskRecord, spool: &Spool) -> io::Result<()> {
         let mut bytes = Vec::new();
         let result = match record.end.state {

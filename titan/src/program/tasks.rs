@@ -168,6 +168,10 @@ impl Drop for Tasks {
 struct ToProgram(SyncSender<News>);
 
 impl Reporter for ToProgram {
+    fn can_deliver_later(&self) -> bool {
+        false
+    }
+
     fn ended(&mut self, record: &TaskRecord, spool: &Spool) -> io::Result<()> {
         let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
         record.each_piece(spool, |channel, bytes| {

@@ -38,6 +38,7 @@ fn connection(
         })]),
         traffic: Traffic::default(),
         idle_timeout: HEARTBEAT,
+        throttle: Throttle::default(),
         gate: AckGate { committed: Journal::none().committed(), is_paused: watch::channel(false).1 },
         stop,
     }

@@ -2,18 +2,18 @@
 
 /// Puts a tag before each line of a stream that comes in pieces.
 #[derive(Debug, Clone)]
-pub(crate) struct Tagged {
+pub(super) struct Tagged {
     tag: Vec<u8>,
     is_within_line: bool,
 }
 
 impl Tagged {
     /// Makes the tag of a task with these values.
-    pub(crate) fn new(values: &[Vec<u8>]) -> Self {
+    pub(super) fn new(values: &[Vec<u8>]) -> Self {
         Self { tag: [&values.join(&b' ')[..], b"\t"].concat(), is_within_line: false }
     }
 
-    pub(crate) fn apply(&mut self, piece: &[u8]) -> Vec<u8> {
+    pub(super) fn apply(&mut self, piece: &[u8]) -> Vec<u8> {
         let mut tagged = Vec::with_capacity(piece.len() + self.tag.len());
         for line in piece.split_inclusive(|byte| *byte == b'\n') {
             if !self.is_within_line {

@@ -1,0 +1,125 @@
+//! Connects the engine to stdout and stderr, and writes `--json`, `--files`, `--results` and `--joblog`.
+
+use std::fs::{self, OpenOptions};
+use std::io::{self, Write};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+
+use kernels::Piece;
+use titan_config::paths::named;
+use titan_engine::batch::{Batch, Kind, Printing};
+use titan_engine::sinks::Reporter;
+use titan_engine::sinks::backlog::BacklogLimits;
+use titan_engine::sinks::print::Console;
+use titan_engine::sinks::record::TaskRecord;
+use titan_engine::state::dir::BatchDir;
+use titan_engine::state::spool::Spool;
+use titan_manager::Lifecycle;
+use titan_proto::capture::Channel;
+
+use super::joblog::JobLog;
+use super::record::json_line;
+use super::results::ResultsFolder;
+use super::streams::Streams;
+use crate::progress::examples::Examples;
+use crate::progress::{Progress, Room, Stage};
+
+/// Maximum output that waits for the reader.
+const MAX_DUE_BYTES: u64 = 8 << 20;
+/// Maximum output that waits for an earlier task. It is generous, because reaching it leaves slots idle.
+const MAX_HELD_BYTES: u64 = 1 << 30;
+/// Such output takes at most one part in this many of the free disk space.
+const HELD_SPACE_DIVISOR: u64 = 16;
+
+/// Reports the tasks of a batch.
+pub(crate) struct TaskReporter {
+    printing: Printing,
+    /// Id of the batch.
+    batch: String,
+    results: Option<ResultsFolder>,
+    joblog: Option<JobLog>,
+    console: Option<(Streams, BacklogLimits)>,
+    examples: Examples,
+    /// Place for a small picture of what a kernel makes.
+    canvas: Option<(Stage, Room)>,
+}
+
+impl TaskReporter {
+    /// Makes a reporter that writes beside the progress, and notes examples of failures for its summary.
+    pub(crate) fn new(
+        batch: &Batch,
+        directory: &BatchDir,
+        (results, joblog): (Option<ResultsFolder>, Option<JobLog>),
+        progress: &Progress,
+    ) -> Result<Self, titan_config::Error> {
+        let (printing, examples) = (batch.printing.clone(), progress.examples.clone());
+        let prints = batch.kind != Kind::Kernel && (printing.json_tasks || !printing.is_mute);
+        let streams = prints.then(|| Streams::new(progress.stage.clone())).transpose()?;
+        let console = streams.map(|streams| (streams, backlog_limits(directory.path())));
+        let canvas = progress.room.map(|room| (progress.stage.clone(), room));
+        Ok(Self { printing, batch: directory.id().to_string(), results, joblog, console, examples, canvas })
+    }
+}
+
+fn backlog_limits(batch: &Path) -> BacklogLimits {
+    let free_bytes = rustix::fs::statvfs(batch).map_or(u64::MAX, |disk| disk.f_bavail.saturating_mul(disk.f_frsize));
+    BacklogLimits { due_bytes: MAX_DUE_BYTES, held_bytes: (free_bytes / HELD_SPACE_DIVISOR).min(MAX_HELD_BYTES) }
+}
+
+impl Reporter for TaskReporter {
+    fn console(&mut self) -> Option<(Box<dyn Console>, BacklogLimits)> {
+        self.console.take().map(|(streams, limits)| (Box::new(streams) as _, limits))
+    }
+
+    fn prepare(&mut self, record: &TaskRecord, spool: &Spool) -> io::Result<Option<Vec<u8>>> {
+        let has_run = record.end.state != Lifecycle::Cancelled;
+        self.examples.look_at(record, spool)?;
+        if let Some(results) = self.results.as_mut().filter(|_| has_run) {
+            results.put(&self.batch, record, spool)?;
+        }
+        if self.printing.json_tasks {
+            return Ok(Some((json_line(record, &self.batch, spool)? + "\n").into_bytes()));
+        }
+        let Some(directory) = self.printing.stdout_directory.as_ref().filter(|_| has_run) else { return Ok(None) };
+        let path = directory.join(format!("titan-{}-{}.out", self.batch, record.sequence()));
+        save_stdout(record, spool, &path).map_err(|error| named(&path, &error))?;
+        Ok(Some([path.as_os_str().as_bytes(), b"\n"].concat()))
+    }
+
+    fn ended(&mut self, record: &TaskRecord, spool: &Spool) -> io::Result<()> {
+        let joblog = self.joblog.as_mut().filter(|_| record.end.state != Lifecycle::Cancelled);
+        joblog.map_or(Ok(()), |joblog| joblog.put(record, written_bytes(record, spool)?))
+    }
+
+    fn stdout(&self) -> io::Result<Box<dyn Write + Send>> {
+        Ok(Box::new(io::stdout()))
+    }
+
+    fn room_for_picture(&self) -> Option<(u32, u32)> {
+        self.canvas.as_ref().map(|(_, room)| room.pixels())
+    }
+
+    fn show(&mut self, piece: Piece) {
+        if let Some((stage, _)) = &self.canvas {
+            stage.show(piece);
+        }
+    }
+}
+
+/// Writes a task's stdout to a new private file. An existing file is from an earlier attempt of the same task.
+fn save_stdout(record: &TaskRecord, spool: &Spool, path: &Path) -> io::Result<()> {
+    let _ = fs::remove_file(path);
+    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
+    record.each_piece(spool, |channel, bytes| if channel == Channel::Stdout { file.write_all(bytes) } else { Ok(()) })
+}
+
+/// Counts the bytes that a task wrote to stdout and stderr.
+fn written_bytes(record: &TaskRecord, spool: &Spool) -> io::Result<u64> {
+    let mut total = 0;
+    record.each_piece(spool, |_, bytes| {
+        total += bytes.len() as u64;
+        Ok(())
+    })?;
+    Ok(total)
+}
