@@ -88,12 +88,15 @@ pub struct Condition {
     pub negated: bool,
 }
 
-/// Rule for giving a task to another worker while its old attempt may still run.
+/// When a task may get another attempt while an earlier one may still be running. Rescheduling, speculation and recovery all
+/// follow this policy. Stored batches contain the names of the variants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Rerun {
-    /// Allowed at once: the task may run twice at the same time.
+    /// When its host is unresponsive, or the attempt is slow.
     Anytime,
-    /// Allowed when the old attempt is known to be dead, or its lease is over.
+    /// When its host is unresponsive.
+    Unresponsive,
+    /// Never: the earlier attempt must be known to have stopped, or its lease must have expired.
     Lost,
 }
 
@@ -130,8 +133,6 @@ pub struct JobSpec {
     pub request: Request,
     /// Rule for running a task again while its old attempt may still run.
     pub rerun: Rerun,
-    /// True if a slow task that may run twice gets a second attempt although its worker is healthy.
-    pub speculates: bool,
     /// Priority of its tasks. Those with a higher one go first.
     pub priority: i32,
     /// Number of tasks that belong together as a group; at least 1. A job that waits for this one task by task waits for whole groups.
@@ -168,7 +169,6 @@ impl JobSpec {
             slot_memory_bytes: 0,
             request: Request::default(),
             rerun: Rerun::Anytime,
-            speculates: true,
             priority: 0,
             group: 1,
             after: Vec::new(),

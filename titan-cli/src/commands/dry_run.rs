@@ -109,6 +109,7 @@ pub(super) fn when_again(rerun: Rerun) -> &'static str {
         Rerun::Anytime => {
             "if a task is slow or its host stops responding, Titan may also run the task on a second host"
         }
+        Rerun::Unresponsive => "if a task's host stops responding, Titan may also run the task on a second host",
         Rerun::Lost => {
             "after a host failure, Titan reruns a task only when the earlier attempt is known to have stopped"
         }

@@ -15,6 +15,7 @@ pub(crate) mod feed;
 pub mod inputs;
 pub mod kernels;
 pub mod parts;
+mod rerun;
 pub mod spec;
 pub(crate) mod table;
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use kernels::{Plan, Request};
 use titan_collections::SortedSet;
-use titan_manager::{Condition, JobSpec, Rerun, Serves};
+use titan_manager::{Condition, JobSpec, Serves};
 use titan_proto::command::{self, CommandJob, ProjectId, SETUP_DIRECTORY, Secret, VENV_DIRECTORY};
 use titan_proto::files::OutputPattern;
 use titan_proto::id::JobId;
@@ -17,7 +17,7 @@ use super::command::{CommandTasks, TaskValues};
 use super::kernels::{KernelRuns, find, planless};
 use super::parts::Parts;
 use super::table::Table;
-use super::{JobTasks, Numbered, identity_of};
+use super::{JobTasks, Numbered, identity_of, rerun};
 use crate::batch::job::{KernelRun, Target};
 use crate::batch::service::fixed_ports;
 use crate::batch::{Batch, InputSpec, Job, Lists, Run, Stdin, Values, Workdir};
@@ -110,7 +110,7 @@ fn spec(job: &Job, scheduler: &Scheduler, work: Work, tasks: u32, retries: u32) 
         retries: job.retries.or(scheduler.retries).unwrap_or(retries),
         retry_wait: job.retry_wait.or(scheduler.retry_wait),
         request: job.request.clone(),
-        rerun: job.rerun.unwrap_or(Rerun::Anytime),
+        rerun: rerun::policy(job),
         priority: job.priority,
         after: job.after.clone(),
         commits: job.returns_files(),
@@ -121,10 +121,6 @@ fn spec(job: &Job, scheduler: &Scheduler, work: Work, tasks: u32, retries: u32) 
 fn command_job(batch: &Batch, job: &Job, scheduler: &Scheduler, directory: &Path) -> ReadyJob {
     let workdir = workdir(batch, job);
     let in_scratch = workdir == command::Workdir::Scratch;
-    let is_hermetic = in_scratch && job.returns_files();
-    // A second attempt would take a GPU from others, compete for the checkpoint, or repeat undeclared side effects.
-    let may_speculate =
-        job.request.gpu_thousandths == 0 && job.checkpoint.is_none() && (job.sync.is_none() || !job.outputs.is_empty());
     let (values, tasks) = match &job.values {
         Values::Array(array) => (TaskValues::Array(array.clone()), Some(array.count() as u32)),
         Values::OnHost(host) => (TaskValues::OnHost(host.clone()), Some(1)),
@@ -161,12 +157,8 @@ fn command_job(batch: &Batch, job: &Job, scheduler: &Scheduler, directory: &Path
         service: job.service.as_ref().map(|service| Box::new(service.for_agents(!batch.cluster.is_local()))),
         needs: needs(batch, job),
     };
-    let mut spec = JobSpec {
-        closed: tasks.is_some(),
-        rerun: job.rerun.unwrap_or(if is_hermetic || job.is_idempotent { Rerun::Anytime } else { Rerun::Lost }),
-        speculates: may_speculate && (is_hermetic || !job.is_idempotent),
-        ..spec(job, scheduler, Work::Command(command), tasks.unwrap_or(0), 0)
-    };
+    let mut spec =
+        JobSpec { closed: tasks.is_some(), ..spec(job, scheduler, Work::Command(command), tasks.unwrap_or(0), 0) };
     if let Some(service) = &job.service {
         spec.service =
             Some(Serves { enough: service.enough, is_stateful: service.is_stateful, names: named(batch, job) });
@@ -176,8 +168,6 @@ fn command_job(batch: &Batch, job: &Job, scheduler: &Scheduler, directory: &Path
         spec.request.resources.extend(fixed);
         // They come first, since others wait for them.
         spec.priority = i32::MAX;
-        // A single replica may not run twice. Several take the place of a lost one at once, unless each has something of its own.
-        spec.rerun = if spec.tasks == 1 || service.is_stateful { Rerun::Lost } else { Rerun::Anytime };
     }
     if let Values::OnHost(host) = &job.values {
         let condition = Condition { label: "name".to_owned(), value: Some(host.clone()), negated: false };
@@ -293,24 +283,4 @@ pub(super) fn timeout_ms(job: &Job) -> u64 {
 
 fn millis(span: Duration) -> u64 {
     u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn rerun_of(stored_job: &str) -> Rerun {
-        let job: Job = serde_json::from_str(stored_job).unwrap();
-        ReadyJob::new(&Batch::default(), &job, Path::new("")).unwrap().spec.rerun
-    }
-
-    #[test]
-    fn an_idempotent_command_is_rerun_without_waiting_for_the_lease() {
-        assert_eq!(rerun_of(r#"{ "name": "a", "is_idempotent": true }"#), Rerun::Anytime);
-    }
-
-    #[test]
-    fn a_command_stored_without_the_idempotent_field_waits_for_the_lease() {
-        assert_eq!(rerun_of(r#"{ "name": "a" }"#), Rerun::Lost);
-    }
 }

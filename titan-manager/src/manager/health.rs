@@ -129,7 +129,7 @@ impl Manager {
     }
 
     pub(super) fn may_run_twice(&self, task: TaskId) -> bool {
-        self.job(task.job).spec.rerun == Rerun::Anytime
+        self.job(task.job).spec.rerun != Rerun::Lost
     }
 
     /// Handles the end of a worker's session. Comes again for a worker that is lost already, when it is known to be dead at last.

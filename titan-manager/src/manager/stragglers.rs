@@ -8,6 +8,7 @@ use titan_proto::id::{AttemptId, JobId, TaskId};
 
 use super::Manager;
 use crate::effect::{Effect, Report};
+use crate::event::Rerun;
 use crate::worker::{Health, Phase};
 
 impl Manager {
@@ -45,7 +46,7 @@ impl Manager {
             let is_alone = self.task(task).state.live().count() == 1;
             let is_well = self.workers[&attempt.worker].health == Health::Healthy;
             let is_possible =
-                self.job(task.job).spec.speculates && self.may_be_helped(task) && self.is_served(task.job);
+                self.job(task.job).spec.rerun == Rerun::Anytime && self.may_be_helped(task) && self.is_served(task.job);
             (is_slow && is_alone && is_well && is_possible).then_some((task, span))
         };
         self.attempts.iter().filter_map(straggler).collect()

@@ -30,7 +30,7 @@ pub(super) fn dry_run(batch: &Batch, values: Rows, done: &Done) -> Result<u8, Fa
         }
     }
     let rerun = ReadyJob::new(batch, job, Path::new(""))?.spec.rerun;
-    let since = if rerun == Rerun::Anytime && !job.is_idempotent {
+    let since = if rerun != Rerun::Lost && !job.is_idempotent {
         " (Titan assumes that the task has no side effects besides its outputs)"
     } else {
         ""
