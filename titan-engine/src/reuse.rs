@@ -155,6 +155,7 @@ impl Made {
             | Entry::Told { .. }
             | Entry::Ended { .. }
             | Entry::Jobs(_)
+            | Entry::Renamed(_)
             | Entry::Changed { .. }
             | Entry::CancelRequested
             | Entry::HostAdded(_)

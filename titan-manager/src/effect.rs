@@ -11,6 +11,7 @@ use titan_proto::service::Endpoint;
 
 use crate::control::{Control, RequestId, Values};
 use crate::event::{HostId, WorkerId};
+use crate::saved::Saved;
 use crate::task::Lifecycle;
 
 /// An action that the manager wants its driver to carry out.
@@ -76,7 +77,7 @@ pub enum Record {
     Grown { job: JobId, tasks: u32 },
     /// A job has all its tasks.
     Closed { job: JobId },
-    /// An attempt at a task that may not run twice at once is given to a host. The record needn't be durable before the attempt is sent.
+    /// An attempt is given to a host. The record needn't be durable before the attempt is sent.
     Given { task: TaskId, attempt: AttemptId, host: HostId },
     /// An attempt that was given to a host can't run any more, and nothing came of it.
     Over { attempt: AttemptId },
@@ -92,6 +93,8 @@ pub enum Record {
     Control { request: RequestId, control: Control },
     /// The values that this request added are the tasks from `first` on.
     Appended { request: RequestId, first: TaskId, values: Vec<Values> },
+    /// Scheduling state has changed.
+    Saved(Saved),
 }
 
 impl Record {
@@ -106,6 +109,7 @@ impl Record {
             | Self::Given { .. }
             | Self::HostFault { .. }
             | Self::Control { .. }
+            | Self::Saved(_)
             | Self::Appended { .. } => None,
         }
     }
@@ -129,7 +133,14 @@ pub enum Report {
     /// An attempt runs.
     Started { task: TaskId, attempt: AttemptId, host: HostId },
     /// An attempt that an earlier manager had started runs on for this one.
-    Adopted { task: TaskId, attempt: AttemptId, host: HostId },
+    Adopted {
+        task: TaskId,
+        attempt: AttemptId,
+        host: HostId,
+        /// How long it has been running; zero if the report comes from another process.
+        #[serde(skip)]
+        elapsed: Duration,
+    },
     /// A task is COMPLETED by this attempt, which ran for the time `compute`.
     Completed { task: TaskId, attempt: AttemptId, host: HostId, compute: Duration, process: Option<ProcessEnd> },
     /// An attempt failed.

@@ -232,6 +232,8 @@ pub enum Event {
     Cancel,
     /// Results can't be kept any more: no more tasks start, and running ones go on.
     Halt,
+    /// The tasks that were told to stop have had their time. They are CANCELLED without waiting for their hosts.
+    StopTimedOut,
     /// The batch ends without waiting for anything: every task that isn't over is CANCELLED.
     Abandon,
     /// A service is to run otherwise from now on. Its replicas are replaced one after another. What it asks of hosts, and for which jobs it

@@ -4,6 +4,7 @@
 //! # Layout
 //! - [`event`]: what the manager is told; [`effect`]: what it wants done, in order.
 //! - [`journal`]: the durable record of a batch, and the state that is rebuilt from it when the batch is resumed.
+//! - [`saved`]: the scheduling state that is logged for the next manager.
 //! - [`session_state`]: titan's side of one session, which checks what a worker sends against what it was given.
 //! - [`config`]: the manager's settings, with their defaults.
 //! - [`control`]: the user's changes to a running batch.
@@ -19,7 +20,7 @@
 //!   - `control`: applies the user's changes; `reopen`: retries FAILED tasks while the batch runs.
 //!   - `stragglers`: second attempts at the tail.
 //!   - `view`: questions that the manager answers; `check`: checks of every cross-reference, for tests.
-//!   - `commit`: files that a task has left; `resume`: tasks and attempts of an earlier manager.
+//!   - `commit`: files that a task has left; `recovery`: restores the logged state; `adoption`: attempts of earlier managers.
 //! - `task`, `tasks`, `worker`, `roster`, `queue`, `room`, `pace`: parts of the state.
 
 #![forbid(unsafe_code)]
@@ -35,6 +36,7 @@ pub mod policy;
 mod queue;
 mod room;
 mod roster;
+pub mod saved;
 pub mod session_state;
 mod task;
 mod tasks;
@@ -48,5 +50,6 @@ pub use event::{
 };
 pub use manager::{Backpressure, Counts, LeaseWait, Manager, ReplicaView, WorkerView};
 pub use pace::MAX_DEPTH;
+pub use saved::Saved;
 pub use task::Lifecycle;
 pub use worker::Health;

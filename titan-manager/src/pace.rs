@@ -20,7 +20,7 @@ pub const MAX_DEPTH: u32 = 512;
 const FOLLOWS: u32 = 8;
 
 /// Times that the last completed tasks of a job took.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Pace {
     spans: VecDeque<Duration>,
     /// Mean of the spans, in which the last ones count most.
@@ -39,6 +39,11 @@ impl Pace {
         };
     }
 
+    /// Returns the remembered durations, oldest first.
+    pub(crate) fn durations(&self) -> impl Iterator<Item = Duration> {
+        self.spans.iter().copied()
+    }
+
     /// Returns how many attempts a worker may hold for each slot beyond those that run: one, or more if the tasks are short.
     pub(crate) fn depth(&self) -> u32 {
         if self.spans.len() < FEWEST {
@@ -46,6 +51,11 @@ impl Pace {
         }
         let several = QUEUE_SPAN.as_micros() / self.mean.as_micros().max(1);
         u32::try_from(several).unwrap_or(MAX_DEPTH).clamp(1, MAX_DEPTH)
+    }
+
+    /// Returns true if the tasks are so short that a worker queues several for each slot.
+    pub(crate) fn is_short(&self) -> bool {
+        self.depth() > 1
     }
 
     /// Returns the time after which a task is a straggler; None: too few tasks have completed to tell.

@@ -113,7 +113,7 @@ impl Job {
 }
 
 /// An attempt that has ended, with its host.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Tried {
     pub(crate) task: TaskId,
     pub(crate) attempt: AttemptId,
@@ -128,7 +128,7 @@ impl From<Kept> for Tried {
 }
 
 /// Troubles that a task has had. Only tasks that aren't over and have had some have an entry.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Trouble {
     /// Host on which it failed or was lost last. It goes to another host if there is one.
     pub(crate) avoid: Option<HostId>,

@@ -63,6 +63,8 @@ mod json;
 #[cfg(target_os = "linux")]
 mod kept_files;
 #[cfg(target_os = "linux")]
+mod manager_changes;
+#[cfg(target_os = "linux")]
 mod map_asks;
 #[cfg(target_os = "linux")]
 mod memory;

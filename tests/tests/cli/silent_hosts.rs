@@ -78,6 +78,38 @@ fn status_and_attach_explain_why_tasks_wait_for_a_lease() {
     desk.wait_until_tidy();
 }
 
+#[test]
+fn a_synced_command_without_outputs_waits_for_the_lease() {
+    let (_permit, desk) = (Permit::acquire(3), Desk::new());
+    write_cluster(&desk, &THREE_HOSTS, 1);
+    let running = start(&desk, &format!("$titan map --sync {OPTIONS} -s '{}' ::: 1", script(&desk, "{}")));
+    let (agent, host) = freeze_agent(&desk);
+    wait_until(PATIENCE, "status explains the wait", || has_explanation(&desk.run("status").text(), &host));
+    send_signal(agent, Signal::CONT);
+    desk.unblock();
+    running.wait().expect(0);
+    assert_eq!(begun(&desk)["1"], 1);
+}
+
+#[test]
+fn halt_now_does_not_wait_for_the_lease() {
+    let (_permit, desk) = (Permit::acquire(2), Desk::new());
+    write_cluster(&desk, &THREE_HOSTS[..2], 1);
+    let script = format!(
+        "test {{}} = 2 || {}; echo {{}} >>{}; {}; false",
+        record_agent(&desk),
+        desk.path("begun").display(),
+        desk.blocking_script()
+    );
+    let options = "--cluster c.toml --unhealthy-after 5m --lease 10m --kill-after 1s --halt now,fail=1";
+    let running = start(&desk, &format!("$titan map {options} -s '{script}' ::: 1 2"));
+    wait_until(PATIENCE, "both tasks have started", || begun(&desk).len() == 2);
+    let (agent, _) = freeze_agent(&desk);
+    desk.unblock();
+    running.wait().expect(1).says("halted");
+    send_signal(agent, Signal::KILL);
+}
+
 /// Runs a command line whose only task is [`script`], and checks that another host reruns the task.
 fn assert_rerun_before_lease_expires(desk: &Desk, line: &str) {
     write_cluster(desk, &THREE_HOSTS, 1);

@@ -123,7 +123,7 @@ impl<'a> Running<'a> {
         let has_printed = prints && self.detached.is_none() && ready.past().counts().completed > 0;
         background::leave_terminal(directory.path(), has_printed)?;
         let reporter = TaskReporter::new(batch, directory, logs, &progress)?;
-        ready.past().failed().for_each(|end| progress.tally.add_missed(end));
+        progress.tally.restore(ready.past());
         let (is_new, smaller_tasks) = (ready.is_new(), smaller_tasks_hint(&ready));
         let had_kept_files = ready.past().has_kept_files;
         let mut ended = match &self.detached {

@@ -112,6 +112,7 @@ impl Table {
             | Entry::Identified { .. }
             | Entry::Told { .. }
             | Entry::Jobs(_)
+            | Entry::Renamed(_)
             | Entry::Changed { .. }
             | Entry::CancelRequested
             | Entry::ServiceFiles { .. }

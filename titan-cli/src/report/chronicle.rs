@@ -48,6 +48,7 @@ impl Chronicle {
             | Aside::InVain { .. }
             | Aside::LeftRunning { .. }
             | Aside::KeptFiles { .. }
+            | Aside::StrayProcesses { .. }
             | Aside::Warning { .. } => {}
         }
     }

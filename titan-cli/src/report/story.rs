@@ -149,6 +149,7 @@ impl Story {
             Entry::HostAdded(host) => drop(host.add_to(&mut self.hosts)),
             Entry::Downloaded { until, .. } => self.lives.bring(until),
             Entry::Ended { at_ms, .. } if !self.lives.is_download() => self.pass(at_ms),
+            Entry::Manager { record: Record::Saved(_), .. } => {}
             // A download records these too.
             Entry::Manager {
                 record: Record::Grown { .. } | Record::Closed { .. } | Record::Appended { .. }, ..
@@ -225,6 +226,7 @@ impl Story {
             | Record::Over { .. }
             | Record::Closed { .. }
             | Record::Appended { .. }
+            | Record::Saved(_)
             | Record::Kept(_) => {}
         }
     }
@@ -232,6 +234,7 @@ impl Story {
     fn end(&mut self, end: TaskEnd, compute_us: Option<u64>, at_ms: u64) {
         if let Some(attempt) = end.attempt {
             self.left.remove(&attempt);
+            self.given.remove(&attempt);
         }
         let wall_us = end.process.map(|process| process.wall_us).or(compute_us);
         let start_ms = at_ms.saturating_sub(wall_us.unwrap_or(0) / 1_000);

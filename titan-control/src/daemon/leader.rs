@@ -116,7 +116,8 @@ async fn lead(
     requests: mpsc::Receiver<Call>,
 ) -> io::Result<()> {
     tracing::info!("elected leader; recovering the batch");
-    let journal = Journal::new(Arc::new(ReplicatedLog::new(leadership.clone())));
+    let format = recovery::read_format(&daemon.directory.base())?;
+    let journal = Journal::new(Arc::new(ReplicatedLog::new(leadership.clone(), format)));
     let mut on_finish = None;
     if let Some(mut recovered) = recovery::recover(daemon, raft, &journal, work).await? {
         // A viewer removes the batch as soon as it sees the end. Like a download, the command delays that.
@@ -198,7 +199,9 @@ async fn manage(
     for (host, id) in tally.hosts.iter_mut().zip((0..).map(HostId)) {
         host.done = completed_by.get(&id).copied().unwrap_or(0);
     }
-    ready.past().failed().for_each(|end| tally.add_missed(end));
+    tally.restore(ready.past());
+    let elapsed = Duration::from_millis(now_ms().saturating_sub(ready.past().resumed_ms));
+    tally.begun = tally.begun.checked_sub(elapsed).unwrap_or(tally.begun);
     let names = Names::of(&batch, ready.jobs());
     let checkpoints = &Replicator::new(daemon)?;
     let mut publisher =

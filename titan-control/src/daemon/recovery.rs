@@ -79,8 +79,15 @@ fn each_record(raft: &Raft, mut take: impl FnMut(Stored) -> io::Result<()>) -> i
 }
 
 pub(super) fn read_specification(base: &Path) -> io::Result<Specification> {
-    let specification = Specification::of_bytes(&fs::read(base.join(specification::FILE))?);
-    specification.ok_or_else(|| io::Error::other("the batch was started by an incompatible version of Titan"))
+    Specification::of_bytes(&fs::read(base.join(specification::FILE))?).ok_or_else(incompatible)
+}
+
+pub(super) fn read_format(base: &Path) -> io::Result<u8> {
+    specification::format_of(&fs::read(base.join(specification::FILE))?).ok_or_else(incompatible)
+}
+
+fn incompatible() -> io::Error {
+    io::Error::other("the batch was started by an incompatible version of Titan")
 }
 
 /// Returns `None` if the batch has finished.

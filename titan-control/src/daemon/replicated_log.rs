@@ -21,6 +21,8 @@ pub(super) struct ReplicatedLog {
     leadership: Leadership,
     committed: watch::Receiver<Committed>,
     buffer: Mutex<Buffer>,
+    /// The format in which the batch was started. Other replicas may still run that release, so newer entries are left out.
+    format: u8,
 }
 
 /// The next proposal. Its results precede its entries, which may refer to them.
@@ -39,15 +41,15 @@ impl Buffer {
 }
 
 impl ReplicatedLog {
-    pub(super) fn new(leadership: Leadership) -> Self {
-        Self { committed: leadership.committed(), leadership, buffer: Mutex::default() }
+    pub(super) fn new(leadership: Leadership, format: u8) -> Self {
+        Self { committed: leadership.committed(), leadership, buffer: Mutex::default(), format }
     }
 }
 
 impl Log for ReplicatedLog {
     fn append(&self, entries: &mut dyn Iterator<Item = Entry>, _result: Option<PathBuf>) -> u64 {
         let mut buffer = lock(&self.buffer);
-        buffer.entries.extend(entries);
+        buffer.entries.extend(entries.filter(|entry| entry.exists_in_format(self.format)));
         buffer.position()
     }
 

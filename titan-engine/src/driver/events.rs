@@ -5,7 +5,7 @@ use std::io;
 use titan_agent::descriptors;
 use titan_config::text::cut;
 use titan_manager::journal::{Aside, Traffic};
-use titan_manager::{Event, HostId, WorkerId};
+use titan_manager::{Event, WorkerId};
 use titan_proto::id::AttemptId;
 use titan_proto::message::{MAX_REASON_CHARS, ToManager};
 use titan_proto::time::Timestamp;
@@ -20,8 +20,6 @@ use crate::tasks::feed::Fed;
 
 /// After this many consecutive results that cannot be stored, no more tasks start.
 const MAX_UNSTORED: u32 = 3;
-/// Maximum number of warnings from all hosts together.
-const MAX_WARNINGS: u32 = 100;
 
 impl Driver<'_> {
     /// Handles a group of host events with one timestamp. Those that follow the end of the batch are dropped.
@@ -76,7 +74,7 @@ impl Driver<'_> {
                 self.append_asides(asides);
                 let remarks = joined.remarks.clone();
                 self.notify(&Notification::Joined { host, joined });
-                remarks.into_iter().for_each(|remark| self.notify(&Notification::Remark { host, remark }));
+                remarks.into_iter().for_each(|text| self.warn(Aside::Warning { host, text }));
                 self.allocations.join(host, worker, &capacity);
                 self.handle_at(now, Event::WorkerJoined { host, worker, capacity, is_alone, held });
             }
@@ -95,16 +93,17 @@ impl Driver<'_> {
                                 self.recorder.ended.unwritten.get_or_insert(error);
                             }
                         }
-                        (ToManager::Left { task, names }, Some(connected)) => {
-                            let host = connected.host;
-                            self.notify(&Notification::Left { host, task, names });
+                        (ToManager::Left { task, names }, Some(&Connected { host, .. })) => {
+                            self.warn(Aside::StrayProcesses { host, task, names: cut(&names, MAX_REASON_CHARS) });
                         }
                         (ToManager::Kept(mut files), Some(&Connected { host, .. })) => {
                             files.example = cut(&files.example, MAX_REASON_CHARS);
                             self.recorder.ended.has_kept_files = true;
                             self.append_asides(vec![Aside::KeptFiles { host, files }]);
                         }
-                        (ToManager::Warning { text }, Some(&Connected { host, .. })) => self.on_warning(host, &text),
+                        (ToManager::Warning { text }, Some(&Connected { host, .. })) => {
+                            self.warn(Aside::Warning { host, text: cut(&text, MAX_REASON_CHARS) });
+                        }
                         (ToManager::Checkpoint { task, .. }, _) => self.notify(&Notification::CheckpointSaved { task }),
                         (message, _) => self.handle_at(now, Event::Message { worker, message }),
                     }
@@ -154,13 +153,11 @@ impl Driver<'_> {
         descriptors::make_room(slots, u64::from(titan_manager::MAX_DEPTH));
     }
 
-    /// Shows a warning, and logs it for those who attach later.
-    fn on_warning(&mut self, host: HostId, text: &str) {
-        self.warnings += u32::from(self.warnings <= MAX_WARNINGS);
-        if self.warnings <= MAX_WARNINGS {
-            let text = cut(text, MAX_REASON_CHARS);
-            self.notify(&Notification::Remark { host, remark: text.clone() });
-            self.append_asides(vec![Aside::Warning { host, text }]);
+    /// Shows a warning once per batch, and logs it for those who attach later.
+    fn warn(&mut self, warning: Aside) {
+        if self.warnings.insert(&warning) {
+            Notification::of_warning(&warning).iter().for_each(|notification| self.notify(notification));
+            self.append_asides(vec![warning]);
         }
     }
 

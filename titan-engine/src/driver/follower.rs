@@ -142,9 +142,7 @@ impl<'a> Follower<'a> {
                 }
                 Entry::Aside { ref aside, .. } => {
                     self.recorder.ended.has_kept_files |= matches!(aside, Aside::KeptFiles { .. });
-                    if let Aside::Warning { host, text } = aside {
-                        self.recorder.observer.note(&Notification::Remark { host: *host, remark: text.clone() });
-                    }
+                    Notification::of_warning(aside).iter().for_each(|warning| self.recorder.observer.note(warning));
                     self.recorder.journal.append([entry], None);
                 }
                 Entry::Began { .. } | Entry::Jobs(_) | Entry::Changed { .. } | Entry::CancelRequested => {
@@ -176,7 +174,9 @@ impl<'a> Follower<'a> {
         match notification {
             // These are reported when their records are replayed.
             Notification::Missed(_)
-            | Notification::Manager(Report::Completed { .. } | Report::Control(_) | Report::Reopened { .. }) => return,
+            | Notification::Manager(
+                Report::Completed { .. } | Report::AttemptFailed { .. } | Report::Control(_) | Report::Reopened { .. },
+            ) => return,
             Notification::Manager(Report::Started { task, attempt, .. } | Report::Adopted { task, attempt, .. }) => {
                 self.recorder.sink.begun(*attempt, *task);
             }

@@ -43,6 +43,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use titan_collections::{SortedMap, SortedSet};
+use titan_manager::journal::past::Warnings;
 use titan_manager::{Event, HostId, JobSpec, Manager, WorkerId};
 use tokio::sync::{mpsc, watch};
 use tokio::task::{AbortHandle, JoinError, JoinSet};
@@ -178,8 +179,8 @@ pub(crate) struct Driver<'a> {
     handover: Handover,
     /// Number of consecutive results that could not be stored.
     unstored: u32,
-    /// Number of warnings that hosts have sent.
-    warnings: u32,
+    /// The warnings that this and earlier managers have logged.
+    warnings: Warnings,
     /// When a signal or a request first asked the batch to stop.
     stop_requested_at: Option<Instant>,
 }
@@ -192,6 +193,7 @@ impl<'a> Driver<'a> {
         Jobs { sources, staging, services }: Jobs<'a>,
         Hosts { additions, tasks, allocations, pause, stop }: Hosts<'a>,
         inputs: Inputs,
+        warnings: Warnings,
     ) -> Self {
         Self {
             recorder,
@@ -213,7 +215,7 @@ impl<'a> Driver<'a> {
             uncommitted: VecDeque::new(),
             handover: Handover::None,
             unstored: 0,
-            warnings: 0,
+            warnings,
             stop_requested_at: None,
         }
     }
@@ -266,10 +268,13 @@ impl<'a> Driver<'a> {
         let mut refreshes = interval(REFRESH_INTERVAL);
         refreshes.set_missed_tick_behavior(MissedTickBehavior::Skip);
         let (mut host_events, mut fed) = (Vec::new(), Vec::new());
-        let mut workers_dropped_at = None;
+        let (mut workers_dropped_at, mut halt_deadline) = (None, None);
         while !self.is_over() {
             let wake = self.recorder.manager.next_wake().map(|wake| self.recorder.clock.instant(wake));
             let stop_deadline = workers_dropped_at.or(self.stop_requested_at).map(|at| at + self.settings.stop_timeout);
+            let is_halting = stop_deadline.is_none() && self.recorder.manager.is_stopping_tasks();
+            halt_deadline =
+                is_halting.then(|| halt_deadline.unwrap_or_else(|| Instant::now() + self.settings.stop_timeout));
             self.send_out();
             // The next manager would not know of an agent on a host whose addition is not committed.
             if self.uncommitted.is_empty() {
@@ -293,6 +298,10 @@ impl<'a> Driver<'a> {
                 ending = endings.next() => if self.on_ending(ending) {
                     return Exit::Aborted;
                 },
+                () = until(halt_deadline) => {
+                    halt_deadline = None;
+                    self.handle(Event::StopTimedOut);
+                }
                 () = until(stop_deadline) => match workers_dropped_at.replace(Instant::now()) {
                     None => self.drop_workers(),
                     Some(_) => break,
@@ -387,6 +396,7 @@ impl<'a> Driver<'a> {
         for worker in self.connections.keys().copied().collect::<Vec<_>>() {
             self.handle(Event::SessionLost { worker, is_dead: false });
         }
+        self.handle(Event::StopTimedOut);
     }
 }
 

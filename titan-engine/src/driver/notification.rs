@@ -3,7 +3,7 @@
 //! Host daemons send them to clients of other releases, so new variants go at the end.
 
 use serde::{Deserialize, Serialize};
-use titan_manager::journal::Traffic;
+use titan_manager::journal::{Aside, Traffic};
 use titan_manager::{HostId, Report, TaskEnd};
 use titan_proto::id::TaskId;
 
@@ -58,4 +58,17 @@ pub enum Notification {
     CheckpointSaved { task: TaskId },
     /// The user has added a host.
     HostAdded { host: HostId, name: String },
+}
+
+impl Notification {
+    /// Returns the notification for a logged warning.
+    pub(super) fn of_warning(aside: &Aside) -> Option<Self> {
+        match aside {
+            Aside::Warning { host, text } => Some(Self::Remark { host: *host, remark: text.clone() }),
+            Aside::StrayProcesses { host, task, names } => {
+                Some(Self::Left { host: *host, task: *task, names: names.clone() })
+            }
+            _ => None,
+        }
+    }
 }

@@ -73,7 +73,7 @@ impl<'a> Recorder<'a> {
         };
         Self {
             manager,
-            clock: Clock::start(),
+            clock: Clock::start(now_ms()),
             committed: journal.committed(),
             journal,
             sink,

@@ -93,8 +93,12 @@ impl Timeline {
 
     fn report(&mut self, now: Instant, report: &Report) -> Vec<Aside> {
         match report {
-            Report::Started { task, attempt, host } | Report::Adopted { task, attempt, host } => {
+            Report::Started { task, attempt, host } => {
                 self.running.insert((*task, *host), (*attempt, now));
+                Vec::new()
+            }
+            Report::Adopted { task, attempt, host, elapsed } => {
+                self.running.insert((*task, *host), (*attempt, now.checked_sub(*elapsed).unwrap_or(now)));
                 Vec::new()
             }
             Report::Completed { task, host, .. } => {

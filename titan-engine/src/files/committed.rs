@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 
 use titan_collections::{SortedMap, SortedSet};
 use titan_config::paths::at;
-use titan_manager::journal::{Past, PlacedContent, PlacedFile};
+use titan_manager::journal::{Past, PlacedContent, PlacedFile, RenamedOutput};
 use titan_proto::id::{JobId, TaskId};
 
 use super::Input;
@@ -22,7 +22,7 @@ pub struct Committed(Arc<Mutex<State>>);
 struct State {
     by_job: SortedMap<JobId, SortedSet<Made>>,
     owners: SortedMap<Vec<u8>, (TaskId, PlacedContent)>,
-    conflicts: Vec<Conflict>,
+    conflicts: SortedSet<Conflict>,
     /// Paths that two tasks have written.
     contested: SortedSet<PathBuf>,
     /// Built when it is first needed.
@@ -55,7 +55,7 @@ struct Made {
 }
 
 /// An output that was saved under another name, because its path was taken.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Conflict {
     pub task: TaskId,
     pub path: PathBuf,
@@ -64,11 +64,26 @@ pub struct Conflict {
     pub other: Option<TaskId>,
 }
 
+impl From<&RenamedOutput> for Conflict {
+    fn from(RenamedOutput { task, path, saved_as, other }: &RenamedOutput) -> Self {
+        let [path, saved_as] = [path, saved_as].map(|bytes| OsStr::from_bytes(bytes).into());
+        Self { task: *task, path, saved_as, other: *other }
+    }
+}
+
+impl From<&Conflict> for RenamedOutput {
+    fn from(Conflict { task, path, saved_as, other }: &Conflict) -> Self {
+        let [path, saved_as] = [path, saved_as].map(|path| path.as_os_str().as_bytes().to_vec());
+        Self { task: *task, path, saved_as, other: *other }
+    }
+}
+
 impl Committed {
     /// Returns the files that earlier managers have put in place.
     pub(crate) fn of_past(past: &Past) -> Self {
         let committed = Self::default();
         past.placed().for_each(|(task, files)| committed.add(task, files));
+        committed.add_conflicts(&past.renamed.iter().map(Conflict::from).collect::<Vec<_>>());
         committed
     }
 
@@ -113,7 +128,7 @@ impl Committed {
     pub(crate) fn add_conflicts(&self, conflicts: &[Conflict]) {
         let mut state = lock(&self.0);
         state.contested.extend(conflicts.iter().filter(|it| it.other.is_some()).map(|it| it.path.clone()));
-        state.conflicts.extend_from_slice(conflicts);
+        state.conflicts.extend(conflicts.iter().cloned());
     }
 
     /// Returns true if two tasks have written different files to this path.
@@ -122,7 +137,7 @@ impl Committed {
     }
 
     pub(crate) fn conflicts(&self) -> Vec<Conflict> {
-        lock(&self.0).conflicts.clone()
+        lock(&self.0).conflicts.iter().cloned().collect()
     }
 
     pub(crate) fn files(&self) -> Vec<PathBuf> {

@@ -5,10 +5,12 @@
 //!
 //! - [`mod@hosts`]: the manager's settings and the task of each host.
 //! - [`jobs`]: checks before any job runs.
+//! - [`reopen`]: which finished tasks run again.
 //! - [`sinks`]: where results go.
 
 mod hosts;
 mod jobs;
+mod reopen;
 mod sinks;
 
 use std::pin::Pin;
@@ -110,11 +112,7 @@ pub struct Ready<'a> {
 impl<'a> Ready<'a> {
     /// Prepares a batch for a new manager. `past` is the state in its log.
     pub fn new(batch: &'a Batch, directory: &'a BatchDir, mut past: Past, options: Options) -> Result<Self, Error> {
-        let emptied = directory.reopen_services(&mut past, batch);
-        let spool = directory.spool();
-        past.reopen_stopped(options.retries_failed).into_iter().for_each(|task| spool.remove(task));
-        directory.reopen_without_result(&mut past);
-        directory.reopen_users(&mut past, batch, &emptied);
+        reopen::unfinished_work(batch, directory, &mut past, options.retries_failed);
         let mut ready = Self::restore(batch, directory, past, options)?;
         ready.snapshot = Snapshot::open(batch, directory.path());
         for (job, ready_job) in batch.jobs.iter().zip(&mut ready.jobs) {
@@ -365,6 +363,7 @@ impl<'a> Ready<'a> {
         let staging = Staging::new(self.batch.root.clone(), self.directory, inputs, committed, identifies);
         let (config, is_cancelled) = (self.manager_config(), self.past.is_cancel_requested);
         let added = self.past.added_hosts.iter().map(|host| host.request).collect();
+        let warnings = std::mem::take(&mut self.past.warnings);
         let manager = Manager::resumed(config.clone(), std::mem::take(&mut self.past));
         let recorder = Recorder::new(manager, &self.hosts, self.directory, sink, observer);
         let (host_events, events) = mpsc::channel(MAX_HOST_EVENTS);
@@ -379,7 +378,9 @@ impl<'a> Ready<'a> {
         };
         drop(self.jobs);
         let (jobs, inputs) = (Jobs { sources, staging, services }, Inputs { hosts: events, fed, requests });
-        Ok(Driver::new(recorder, self.directory, settings, jobs, hosts, inputs).run(specs, is_cancelled, endings).await)
+        Ok(Driver::new(recorder, self.directory, settings, jobs, hosts, inputs, warnings)
+            .run(specs, is_cancelled, endings)
+            .await)
     }
 
     /// Returns the maximum time that stopping the batch takes. Services stop one after another, after all other tasks.

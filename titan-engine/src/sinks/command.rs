@@ -229,6 +229,7 @@ impl CommandSink {
         let (placed, conflicts) = committed.inspect_err(|_| drop(self.keep_undelivered(task)))?;
         let _ = fs::remove_file(self.undelivered.join(task.to_string()));
         self.committed.add_conflicts(&conflicts);
+        self.journal.append(conflicts.iter().map(|conflict| Entry::Renamed(conflict.into())), None);
         // The tasks of a synced job have not promised to write different files.
         let declared = conflicts.iter().filter(|_| files.outputs != [Output::everything()]);
         let collision =

@@ -11,7 +11,7 @@ use std::time::SystemTime;
 
 use titan_manager::journal::{Boot, Entry, Past};
 use titan_manager::{End, Verdict};
-use titan_proto::id::{BatchId, Epoch, JobId, TaskId};
+use titan_proto::id::{BatchId, TaskId};
 
 use super::ended::{BatchState, EndMark};
 use super::journal::{Journal, Recovery, UNSURE};
@@ -20,7 +20,7 @@ use super::lock::{Lock, take_lock};
 use super::specification::{self, Convert, Heading, Specification};
 use super::temporaries::{Temporaries, remove_left};
 use super::{Stored, mailbox, make_folders};
-use crate::batch::{Batch, Job, Values};
+use crate::batch::Job;
 use crate::ending;
 use crate::intake::Intake;
 use crate::state::spool::{Damaged, Spool};
@@ -227,7 +227,7 @@ impl BatchDir {
     }
 
     /// Makes a task run again. This is noted, since later titans mustn't look for its result either.
-    fn reopen(&self, past: &mut Past, task: TaskId) {
+    pub(crate) fn reopen(&self, past: &mut Past, task: TaskId) {
         past.reopen(task);
         self.journal.append([Entry::Reopened { task }], None);
         if past.downloaded.0 > 0 {
@@ -236,40 +236,6 @@ impl BatchDir {
             self.journal.append([Entry::Downloaded { from: 0, until: past.downloaded.1 }], None);
         }
         self.journal.flush();
-    }
-
-    /// Forgets what has become of the replicas of services: what goes on may need them again. Returns the services that have certainly lost
-    /// what tasks had put into them.
-    pub(crate) fn reopen_services(&self, past: &mut Past, batch: &Batch) -> Vec<JobId> {
-        let mut emptied = Vec::new();
-        let was_restarted = batch.cluster.is_local() && past.epoch > Epoch::default() && past.boot != self.boot();
-        for (job, number) in batch.jobs.iter().zip(0..) {
-            let (Some(service), Values::Array(array)) = (&job.service, &job.values) else { continue };
-            let mut is_over = was_restarted;
-            for task in (0..array.count() as u32).map(|index| TaskId { job: JobId(number), index }) {
-                if past.has_ended(task) {
-                    is_over = true;
-                    self.reopen(past, task);
-                }
-                past.forget(task);
-            }
-            emptied.extend((is_over && service.is_stateful).then_some(JobId(number)));
-        }
-        emptied
-    }
-
-    /// Makes the tasks run again that have used one of these services, unless no other one needs it any more.
-    pub(crate) fn reopen_users(&self, past: &mut Past, batch: &Batch, services: &[JobId]) {
-        for service in services {
-            let is_user = |job: &Job| job.service.is_none() && job.after.iter().any(|after| after.job == *service);
-            let users = batch.jobs.iter().zip(0..).filter(|(job, _)| is_user(job)).map(|(_, number)| JobId(number));
-            let tasks = |job: JobId| (0..past.tasks_of(job)).map(move |index| TaskId { job, index });
-            let tasks: Vec<TaskId> = users.flat_map(tasks).collect();
-            let ended: Vec<TaskId> = tasks.iter().copied().filter(|task| past.has_ended(*task)).collect();
-            if ended.len() < tasks.len() {
-                ended.into_iter().for_each(|task| self.reopen(past, task));
-            }
-        }
     }
 
     pub fn id(&self) -> &BatchId {

@@ -322,9 +322,9 @@ pub(crate) fn any_batch(batches: &Path) -> BatchDir {
     Store::at(batches).create(&Specification::default(), StateOptions::default()).unwrap()
 }
 
-/// Returns the time in ms since 1970, for people.
+/// Returns the wall-clock time in Unix milliseconds. It may jump, so no lease depends on it.
 pub fn now_ms() -> u64 {
-    #[expect(clippy::disallowed_methods, reason = "for people only")]
+    #[expect(clippy::disallowed_methods, reason = "for display, and for the time between two managers")]
     let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }

@@ -14,6 +14,7 @@ use std::time::SystemTime;
 use kernels::Kernel;
 use kernels::mandelbrot::zoom::Zoom;
 use kernels::mandelbrot::{FORMAT_2, Mandelbrot};
+use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use titan_proto::codec;
 
@@ -29,7 +30,7 @@ const MAGIC: &[u8] = b"TITANSP";
 /// Version of the part that holds the batch.
 const VERSION: u8 = 2;
 /// Format of the stored batch as a whole, including its task results.
-const FORMAT: u8 = 3;
+const FORMAT: u8 = 4;
 /// Bytes before each part, for its length and its CRC-32.
 const FRONT_BYTES: usize = 12;
 /// Longest heading, in bytes.
@@ -144,7 +145,8 @@ impl Specification {
         let Body { format, secret, mut batch } = serde_json::from_slice(body).ok()?;
         match format {
             None => migrate_from_format_2(&mut batch),
-            Some(FORMAT) => {}
+            // Format 4 only adds kinds of log entries.
+            Some(3 | FORMAT) => {}
             Some(_) => return None,
         }
         Some(Self { heading, secret, batch })
@@ -155,6 +157,11 @@ impl Specification {
         let (_, heading, body) = parts(bytes)?;
         Self::decode(heading, body)
     }
+}
+
+/// Returns the format in which a batch was started, given the bytes of its specification.
+pub fn format_of(bytes: &[u8]) -> Option<u8> {
+    Some(serde_json::from_slice::<Body<IgnoredAny>>(parts(bytes)?.2).ok()?.format.unwrap_or(2))
 }
 
 /// Format 3 changes the arithmetic, defaults and colors of renders, and the frame encoding of videos. Earlier batches keep theirs.

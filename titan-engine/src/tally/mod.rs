@@ -11,6 +11,7 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use titan_collections::{SortedMap, SortedSet};
+use titan_manager::journal::Past;
 use titan_manager::{Controls, HostId, Lifecycle, Report, TaskEnd};
 use titan_proto::id::{AttemptId, TaskId};
 
@@ -86,6 +87,12 @@ impl Tally {
             is_stopping: false,
             running: SortedMap::new(),
         }
+    }
+
+    /// Counts the failures and retries under earlier managers.
+    pub fn restore(&mut self, past: &Past) {
+        past.failed().for_each(|end| self.add_missed(end));
+        self.retries = past.retries();
     }
 
     /// Marks hosts that the batch had before, and has no more.
@@ -179,9 +186,8 @@ impl Tally {
 
     fn report(&mut self, report: &Report) {
         match report {
-            Report::Started { task, host, attempt } | Report::Adopted { task, host, attempt } => {
-                self.on_started(*task, *host, *attempt);
-            }
+            Report::Started { task, host, attempt } => self.on_started(*task, *host, *attempt, Duration::ZERO),
+            Report::Adopted { task, host, attempt, elapsed } => self.on_started(*task, *host, *attempt, *elapsed),
             Report::Completed { task, host, compute, process, .. } => {
                 self.on_completed(*task, *host, *compute);
                 // A result of an earlier batch was no work of the host.
@@ -228,10 +234,10 @@ impl Tally {
         }
     }
 
-    fn on_started(&mut self, task: TaskId, host: HostId, attempt: AttemptId) {
+    fn on_started(&mut self, task: TaskId, host: HostId, attempt: AttemptId, elapsed: Duration) {
         let now = Instant::now();
         self.first_start.get_or_insert(now);
-        if self.running.insert((task, host), (attempt, now)).is_none() {
+        if self.running.insert((task, host), (attempt, now.checked_sub(elapsed).unwrap_or(now))).is_none() {
             self.host(host).running += 1;
         }
     }

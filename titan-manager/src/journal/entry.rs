@@ -14,7 +14,7 @@ use crate::event::HostId;
 /// Most files in one entry. The files of a task that has left more take several entries.
 pub const MAX_ENTRY_FILES: usize = 500;
 
-/// Something that has happened, or is about to. Times are only for people: ms since 1970, by the clock of the machine that wrote the entry.
+/// Something that has happened, or is about to. Times are Unix milliseconds, by the clock of the machine that wrote the entry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "a field without a comment is what it is called")]
 pub enum Entry {
@@ -67,6 +67,21 @@ pub enum Entry {
     ServiceFiles { job: JobId, digest: BlobId },
     /// The user has added a host. A new name is appended to the hosts of [`Entry::Began`].
     HostAdded(AddedHost),
+    /// An output of a task was saved under another name.
+    Renamed(RenamedOutput),
+}
+
+/// An output whose path was taken.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct RenamedOutput {
+    /// The task that wrote it.
+    pub task: TaskId,
+    /// The path that was taken.
+    pub path: Vec<u8>,
+    /// Where it is instead.
+    pub saved_as: Vec<u8>,
+    /// The task that wrote the path first; `None` if the file was edited locally.
+    pub other: Option<TaskId>,
 }
 
 /// A host that was added while the batch ran.
@@ -165,6 +180,8 @@ pub enum Aside {
     KeptFiles { host: HostId, files: KeptFiles },
     /// A host has sent a warning for the user.
     Warning { host: HostId, text: String },
+    /// A task left processes with these names running. Only the first such task of a batch is logged.
+    StrayProcesses { host: HostId, task: TaskId, names: String },
 }
 
 /// Reason why an attempt ran in vain.
@@ -204,6 +221,17 @@ impl Traffic {
 }
 
 impl Entry {
+    /// Returns true if a release that writes this batch format, 3 or later, can read the entry.
+    pub fn exists_in_format(&self, format: u8) -> bool {
+        let is_from_format_4 = matches!(
+            self,
+            Self::Manager { record: Record::Saved(_), .. }
+                | Self::Aside { aside: Aside::StrayProcesses { .. }, .. }
+                | Self::Renamed(_)
+        );
+        format >= 4 || !is_from_format_4
+    }
+
     /// Splits an entry that is too long for one frame into two that say the same. None: it can't be split.
     pub fn halves(&self) -> Option<[Self; 2]> {
         let (Self::Began { jobs, .. } | Self::Jobs(jobs)) = self else { return None };

@@ -1,5 +1,5 @@
 //! Holds effects back, in order, until the records before them are durable, so that nobody sees what a crash could
-//! undo. Starts of attempts and messages that only stop something pass immediately, since losing them in a crash is
+//! undo. Starts of attempts and messages that cancel them pass immediately, since losing them in a crash is
 //! harmless. Where starts are held, the messages that stop them queue behind them.
 
 use std::collections::VecDeque;
@@ -81,10 +81,11 @@ impl Gate {
             Effect::Keep { .. } | Effect::Record(_) | Effect::EndSession { .. } => true,
             Effect::Send { message: ToAgent::Start { .. }, .. } => !self.holds_starts,
             // An agent that doesn't know the attempt yet would ignore this, and run it.
-            Effect::Send {
-                message: ToAgent::Cancel { attempt } | ToAgent::Recall { attempt } | ToAgent::Retire { attempt },
-                ..
-            } => !self.held.contains(attempt),
+            Effect::Send { message: ToAgent::Cancel { attempt } | ToAgent::Recall { attempt }, .. } => {
+                !self.held.contains(attempt)
+            }
+            // The next manager must know why a replica has exited, or it would discard its outputs and restart it.
+            Effect::Send { message: ToAgent::Retire { .. }, .. } => false,
             Effect::Send { message, .. } => !matches!(message, ToAgent::Acknowledge { .. }),
             _ => false,
         }
@@ -118,6 +119,11 @@ mod tests {
         gate.note_durable(4);
         assert_eq!(gate.next_due(), Some(acknowledge()));
         assert!(gate.is_empty());
+    }
+
+    #[test]
+    fn a_replica_is_retired_only_when_the_reason_is_durable() {
+        assert_eq!(Gate::new(0).pass(1, send(ToAgent::Retire { attempt: ATTEMPT })), None);
     }
 
     #[test]

@@ -19,7 +19,9 @@ use std::sync::Arc;
 use titan_proto::codec::{self, CodecError};
 use titan_wal::{Format, Writer};
 
-pub use entry::{AddedHost, Aside, Boot, Entry, Identity, JobName, PlacedContent, PlacedFile, Traffic, Why};
+pub use entry::{
+    AddedHost, Aside, Boot, Entry, Identity, JobName, PlacedContent, PlacedFile, RenamedOutput, Traffic, Why,
+};
 pub use gate::Gate;
 pub use past::Past;
 pub use titan_wal::Storage;

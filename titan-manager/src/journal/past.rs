@@ -1,21 +1,27 @@
 //! State of a batch, rebuilt from its journal: the progress of each task, and what remains to be reported.
 
 mod mark;
+pub(crate) mod schedule;
 mod values;
+mod warnings;
 
 use titan_collections::{SortedMap, SortedSet};
 use titan_proto::files::BlobId;
 use titan_proto::id::{AttemptId, Epoch, JobId, TaskId};
 use titan_proto::message::ResultSummary;
+use titan_proto::time::Timestamp;
 
-use super::entry::{AddedHost, Aside, Boot, Entry, JobName, PlacedFile};
+use super::entry::{AddedHost, Aside, Boot, Entry, JobName, PlacedFile, RenamedOutput, Why};
 use crate::control::{Control, Controls, Values};
 use crate::effect::{End, Kept, Record, TaskEnd, Verdict};
 use crate::event::HostId;
 use crate::manager::Counts;
+use crate::saved::Saved;
 use crate::task::Lifecycle;
 pub use mark::ValuesMark;
+use schedule::{PastHosts, PastSchedule};
 use values::Taken;
+pub use warnings::Warnings;
 
 /// First of the exit codes that say which signal has ended titan.
 const SIGNAL: u8 = 128;
@@ -55,10 +61,17 @@ pub struct Past {
     pub added_hosts: Vec<AddedHost>,
     /// Tasks that the user has retried. The result of their failure may still be in the spool.
     retried: SortedSet<TaskId>,
-    /// The latest rolling update of each service.
-    pub(crate) updates: SortedMap<JobId, PastUpdate>,
-    /// The newest attempt that was given to a host.
-    last_given: Option<AttemptId>,
+    /// When the user last started or resumed it, in Unix milliseconds.
+    pub resumed_ms: u64,
+    /// The warnings of its hosts.
+    pub warnings: Warnings,
+    /// Outputs that were saved under other names.
+    pub renamed: SortedSet<RenamedOutput>,
+    /// Number of attempts that failed by themselves or were lost while they ran.
+    wasted_attempts: u64,
+    /// How the manager before the last one ended; `None` if it crashed or handed the batch over.
+    pub(crate) previous_end: Option<End>,
+    pub(crate) schedule: PastSchedule,
     plan: Option<BlobId>,
     jobs: SortedMap<JobId, PastJob>,
     pub(crate) tasks: SortedMap<TaskId, PastTask>,
@@ -70,15 +83,6 @@ pub struct Past {
     values: SortedMap<TaskId, Values>,
     taken: SortedMap<JobId, Taken>,
     placed: SortedMap<TaskId, Vec<PlacedFile>>,
-}
-
-/// A rolling update of a service, which may or may not have finished.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct PastUpdate {
-    /// Attempts up to and including this one run an older version. Attempt ids only grow, also across managers.
-    pub(crate) last_outdated: AttemptId,
-    /// Why the new version last failed, by replica.
-    pub(crate) failures: SortedMap<u32, String>,
 }
 
 /// End of a manager.
@@ -168,7 +172,14 @@ impl Past {
                 if is_first {
                     self.began_ms = at_ms;
                 }
-                let is_safe = is_first || boot == Boot::Replicated;
+                if boot != Boot::Replicated {
+                    self.resumed_ms = at_ms;
+                    // The user may have fixed the hosts before resuming the batch.
+                    self.schedule.hosts = PastHosts::default();
+                }
+                self.previous_end = self.ended.map(|ended| ended.verdict.end);
+                // A crash loses only the tail of a journal, so one that has the manager's end is complete.
+                let is_safe = is_first || boot == Boot::Replicated || self.ended.is_some();
                 self.may_lack |= !is_safe && (boot != self.boot || boot == Boot::Unknown);
                 let has_parted = self.ended.is_some_and(|ended| ended.verdict.end != End::NoWorkers);
                 // A manager on a host may have had a higher epoch than this machine's next one.
@@ -181,14 +192,15 @@ impl Past {
                 let may_run = self.given.values().any(|(task, _)| is_open(task));
                 self.may_have_agents = !is_first && (!has_parted || may_run);
             }
-            Entry::Manager { record, .. } => self.add_record(record, is_sure),
+            Entry::Manager { record, at_ms } => {
+                self.schedule.add(&record, Timestamp::from_millis(at_ms));
+                self.add_record(record, is_sure);
+            }
             Entry::Taken { task, values } => self.add_taken(task, values),
             Entry::Downloaded { from, until } => self.downloaded = (from, until),
             Entry::Changed { job, service } => {
                 self.changed.insert(job, service);
-                if let Some(last_outdated) = self.last_given {
-                    self.updates.insert(job, PastUpdate { last_outdated, failures: SortedMap::new() });
-                }
+                self.schedule.change_service(job);
             }
             Entry::HostAdded(host) => {
                 host.add_to(&mut self.hosts);
@@ -197,7 +209,10 @@ impl Past {
             Entry::CancelRequested => self.is_cancel_requested = true,
             Entry::ServiceFiles { job, digest } => drop(self.service_files.insert(job, digest)),
             Entry::Aside { aside: Aside::KeptFiles { .. }, .. } => self.has_kept_files = true,
-            Entry::Identified { .. } | Entry::Jobs(_) | Entry::Aside { .. } => {}
+            Entry::Aside { aside: Aside::InVain { why: Why::Lost, .. }, .. } => self.wasted_attempts += 1,
+            Entry::Aside { aside, .. } => drop(self.warnings.insert(&aside)),
+            Entry::Renamed(output) => drop(self.renamed.insert(output)),
+            Entry::Identified { .. } | Entry::Jobs(_) => {}
             Entry::Reopened { task } => self.reopen(task),
             Entry::Placed { task, files } => self.placed.entry(task).or_default().extend(files),
             Entry::Told { task } => {
@@ -214,6 +229,9 @@ impl Past {
             }
             Entry::Ended { verdict, exit_code, is_final, at_ms } => {
                 self.ended = Some(PastEnd { verdict, exit_code, is_final, at_ms });
+                if is_final {
+                    self.schedule.restart();
+                }
                 if verdict.end == End::Done && !is_final && exit_code < SIGNAL {
                     // Not all values could be read. Older versions of titan have closed the job all the same.
                     let of_values = self.jobs.iter_mut().filter(|(job, _)| self.taken.contains_key(job));
@@ -230,11 +248,12 @@ impl Past {
         match record {
             Record::Grown { job, tasks } => self.job(job).tasks = self.job(job).tasks.max(tasks),
             Record::Closed { job } => self.job(job).is_closed = true,
-            Record::Given { task, attempt, host } => {
-                self.given.insert(attempt, (task, host));
-                self.last_given = self.last_given.max(Some(attempt));
+            Record::Given { task, attempt, host } => drop(self.given.insert(attempt, (task, host))),
+            Record::Saved(Saved::Retries { task, state }) => {
+                let task = self.task(task);
+                (task.tried, task.failures) = (state.finished_attempts, state.failures);
             }
-            Record::HostFault { .. } => {}
+            Record::HostFault { .. } | Record::Saved(_) => {}
             Record::Control { request, control } => {
                 self.controls.apply(request, &control);
                 match control {
@@ -251,10 +270,8 @@ impl Past {
                 task.tried += 1;
                 (task.state, task.is_sure) = (PastState::Kept(Box::new(kept)), is_sure);
             }
-            Record::AttemptFailed { task, attempt, is_its_own, reason, .. } => {
-                if let Some(update) = self.updates.get_mut(&task.job).filter(|update| attempt > update.last_outdated) {
-                    update.failures.insert(task.index, reason);
-                }
+            Record::AttemptFailed { task, attempt, is_its_own, .. } => {
+                self.wasted_attempts += u64::from(is_its_own);
                 self.noted.insert(attempt);
                 let task = self.task(task);
                 task.failures += u32::from(is_its_own);
@@ -287,6 +304,7 @@ impl Past {
     pub fn reopen_stopped(&mut self, retries_failed: bool) -> Vec<TaskId> {
         if retries_failed {
             self.controls.cancelled.clear();
+            self.schedule.restart();
         }
         let runs_again = |(task, past): (&TaskId, &mut PastTask)| {
             let is_retried = past.state == PastState::Open && self.retried.contains(task);
@@ -423,12 +441,29 @@ impl Past {
     pub fn reopen(&mut self, task: TaskId) {
         self.task(task).state = PastState::Open;
         self.placed.remove(&task);
+        self.schedule.reopen_services();
     }
 
-    /// Forgets what has become of a task, except for attempts that may still run.
-    pub fn forget(&mut self, task: TaskId) {
-        self.tasks.remove(&task);
-        self.placed.remove(&task);
+    /// Returns the state in which a task has finished running. Its output files may not be in place yet.
+    pub fn outcome(&self, task: TaskId) -> Option<Lifecycle> {
+        match &self.tasks.get(&task)?.state {
+            PastState::Open => None,
+            PastState::Kept(_) | PastState::Settled => Some(Lifecycle::Completed),
+            PastState::Ended(past) => Some(past.end.state),
+        }
+    }
+
+    /// Returns true if a service was told to stop, and no task can need it again.
+    pub fn is_shut_down(&self, service: JobId) -> bool {
+        self.is_cancel_requested || self.schedule.services.get(&service).is_some_and(|past| past.is_retired.is_some())
+    }
+
+    /// Returns the number of attempts that were repeated after a failure of their task or their host.
+    pub fn retries(&self) -> u64 {
+        let has_failed = |past: &&PastTask| {
+            past.failures > 0 && matches!(&past.state, PastState::Ended(past) if past.end.state == Lifecycle::Failed)
+        };
+        self.wasted_attempts.saturating_sub(self.tasks.values().filter(has_failed).count() as u64)
     }
 
     fn job(&mut self, job: JobId) -> &mut PastJob {
@@ -459,7 +494,9 @@ impl PastTask {
             PastState::Ended(end) if end.end.state == Lifecycle::Failed && retries_failed => end.kept,
             _ => return false,
         };
-        self.failures = 0;
+        if retries_failed {
+            self.failures = 0;
+        }
         self.state = kept.map_or(PastState::Open, |kept| PastState::Kept(Box::new(kept)));
         kept.is_none()
     }

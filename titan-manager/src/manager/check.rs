@@ -171,12 +171,11 @@ impl Manager {
     /// others. The last means a lost agent's end, another task, or both.
     fn check_pending(&self, task: TaskId, waits: bool) {
         let held = self.is_held(task);
-        assert!(!held || self.is_journaled(task) || self.reopening.contains(&task), "{task} needn't be held");
         let waits_for_others = !self.may_begin(task);
         let is_delayed = self.is_delayed(task);
         assert!(!is_delayed || !held, "{task} waits in two places");
         assert_ne!(waits, held || waits_for_others || is_delayed, "{task} is PENDING and waits {waits}");
-        assert!(!self.is_stopping(), "{task} is PENDING though nothing more starts");
+        assert!(!self.is_stopping() || self.is_awaited(task), "{task} is PENDING though nothing more starts");
     }
 
     /// Checks that no task is on a host that lacks what it needs.

@@ -51,6 +51,7 @@ impl Manager {
         if self.config.follows && self.all_ended() && self.ended.cancelled == 0 {
             self.followed = self.followed.or(Some(self.end()));
         }
+        self.adoption.give_up();
         self.on_cancel();
         for worker in self.workers.which(|_| true) {
             self.on_session_lost(worker, true);

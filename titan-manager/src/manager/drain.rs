@@ -87,7 +87,7 @@ impl Manager {
         // Tasks on silent workers could delay the drain for a whole lease.
         let is_in_use = users.iter().any(|attempt| self.is_live(*attempt) && self.is_heard(*attempt));
         self.take_back(users);
-        if !is_in_use {
+        if !is_in_use && !self.is_adopting() {
             replicas.into_iter().for_each(|attempt| self.make_way(attempt));
         }
     }

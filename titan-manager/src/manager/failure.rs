@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
-use titan_proto::id::{AttemptId, TaskId};
+use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::message::Fault;
 
 use super::Manager;
 use super::services::{EMPTIED, LOST_BEFORE_KEPT};
 use crate::effect::{Effect, Record, Report};
 use crate::event::HostId;
+use crate::saved::Saved;
 use crate::task::{TaskState, Tried};
 use crate::worker::{Health, HostState, Phase};
 
@@ -52,7 +53,10 @@ impl Manager {
                 self.note_service_failed(task, &reason);
                 self.fail_task(task, reason, kept);
             }
-            None => self.wait_again(task),
+            None => {
+                self.save_retries(task);
+                self.wait_again(task);
+            }
         }
         if matches!(fault, Fault::Machine | Fault::Setup) && !is_known {
             self.count_host_fault(host, reason);
@@ -75,7 +79,7 @@ impl Manager {
         let state = self.task_mut(task);
         state.failures += 1;
         let (attempt, of) = (state.failures, retries.saturating_add(1));
-        let wait = if attempt < of { self.retry_wait(tried) } else { Duration::ZERO };
+        let wait = if attempt < of { self.retry_wait(task, process.is_some()) } else { Duration::ZERO };
         let trouble = self.troubles.entry(task).or_default();
         (trouble.avoid, trouble.last_failed) = (Some(host), Some(tried));
         trouble.retried_at = (!wait.is_zero()).then_some(self.now + wait);
@@ -111,19 +115,25 @@ impl Manager {
         let trouble = self.troubles.entry(task).or_default();
         trouble.last_failed = Some(tried);
         trouble.lacks.insert(host, reason.to_owned());
+        self.save(Saved::TaskExcluded { task, host, reason: reason.to_owned() });
         (Report::HostLacks { task, host, reason: reason.to_owned() }, self.end_if_unmeetable(task))
     }
 
     /// Keeps all tasks of a job away from a host. Returns the report, and the reason of the failure if no host is left for the task.
     fn exclude_from_job(&mut self, tried: Tried, reason: &str) -> (Report, Option<String>) {
         let Tried { task, host, .. } = tried;
-        if self.jobs[task.job.0 as usize].unusable.insert(host, reason.to_owned()).is_none() {
-            *self.failed_setups.entry(host).or_default() += 1;
-            self.queue.set_apart(task.job);
-        }
+        self.mark_unusable(task.job, host, reason.to_owned());
+        self.save(Saved::JobExcluded { job: task.job, host, reason: reason.to_owned() });
         self.troubles.entry(task).or_default().last_failed = Some(tried);
         self.recheck = true;
         (Report::SetupFailed { task, host, reason: reason.to_owned() }, self.end_if_unmeetable(task))
+    }
+
+    pub(super) fn mark_unusable(&mut self, job: JobId, host: HostId, reason: String) {
+        if self.jobs[job.0 as usize].unusable.insert(host, reason).is_none() {
+            *self.failed_setups.entry(host).or_default() += 1;
+            self.queue.set_apart(job);
+        }
     }
 
     fn end_if_unmeetable(&self, task: TaskId) -> Option<String> {
@@ -170,7 +180,9 @@ impl Manager {
             self.wait_beside_silent(task);
             return;
         }
-        if self.is_stopping() {
+        if self.is_awaited(task) {
+            // Another attempt may be running.
+        } else if self.is_stopping() {
             self.cancel_task(task, None);
         } else if self.is_retired(task.job) {
             self.end_unrun(task);

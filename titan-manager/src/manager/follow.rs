@@ -6,20 +6,34 @@ use titan_proto::id::TaskId;
 
 use super::Manager;
 use crate::effect::{Effect, End, Record, Report, TaskEnd};
+use crate::event::HostId;
 use crate::journal::past::{PastState, PastTask, PastTaskEnd};
+use crate::saved::Saved;
 use crate::task::{Lifecycle, TaskState};
 
 impl Manager {
     /// Takes over what the other manager has noted, if it says something new.
     pub(super) fn on_noted(&mut self, record: Record) {
         let (task, state, tried) = match &record {
-            Record::Kept(kept) => (kept.task, PastState::Kept(Box::new(*kept)), 1),
+            Record::Kept(kept) if self.is_open(kept.task) => {
+                (kept.task, PastState::Kept(Box::new(*kept)), self.task(kept.task).tried + 1)
+            }
+            Record::Kept(_) => return,
             Record::Ended { end, summary } => {
                 let past = PastTaskEnd::new(end.clone(), *summary);
                 (end.task, PastState::Ended(Box::new(past)), end.attempts)
             }
             Record::Control { request, control } => return self.on_control(*request, control.clone()),
             Record::Appended { request, first, values } => return self.append(*request, *first, values.clone()),
+            Record::AttemptFailed { task, host, reason, is_its_own: true, .. } if self.is_open(*task) => {
+                let report = self.count_followed_failure(*task, *host, reason.clone());
+                return self.effects.extend([Effect::Record(record), Effect::Report(report)]);
+            }
+            Record::Saved(Saved::Retries { task, state }) if self.is_open(*task) => {
+                let task = self.task_mut(*task);
+                (task.tried, task.failures) = (state.finished_attempts, state.failures);
+                return self.effects.push(Effect::Record(record));
+            }
             _ => return self.effects.push(Effect::Record(record)),
         };
         if !self.is_open(task) {
@@ -49,7 +63,15 @@ impl Manager {
             self.effects.extend(report.map(Effect::Report));
         }
         self.effects.push(Effect::Record(record));
-        self.recall_task(task, PastTask::new(state, tried));
+        self.restore_task(task, PastTask::new(state, tried));
+    }
+
+    /// Returns the report of a failed attempt. It comes from the log, because nobody may have been attached at the time.
+    fn count_followed_failure(&mut self, task: TaskId, host: HostId, reason: String) -> Report {
+        self.task_mut(task).failures += 1;
+        let (attempt, of) = (self.task(task).failures, self.job(task.job).spec.retries.saturating_add(1));
+        let wait = if attempt < of { self.retry_wait(task, true) } else { Duration::ZERO };
+        Report::AttemptFailed { task, host, reason, attempt, of, wait, process: None }
     }
 
     /// Returns true if nothing is known of the end of a task.

@@ -7,7 +7,7 @@ use super::Manager;
 use super::hold::Holder;
 use crate::effect::{Effect, Report};
 use crate::event::{Capacity, HostId, Rerun, WorkerId};
-use crate::worker::{Health, HostState, Worker};
+use crate::worker::{Attempt, Health, HostState, Phase, Worker};
 
 impl Manager {
     pub(super) fn on_host_starting(&mut self, host: HostId) {
@@ -15,6 +15,7 @@ impl Manager {
             self.wait_for_host(host, self.now);
         }
         self.hosts.set(host, HostState::Starting);
+        self.adoption.expect(host);
     }
 
     pub(super) fn on_host_down(&mut self, host: HostId) {
@@ -22,7 +23,7 @@ impl Manager {
             self.lose(worker, false);
         }
         self.hosts.set(host, HostState::Down);
-        self.release_held(Holder::Reconnect(host));
+        self.stop_awaiting(host);
         self.away.remove(&host);
         self.recheck = true;
     }
@@ -67,11 +68,13 @@ impl Manager {
     }
 
     pub(super) fn on_tick(&mut self) {
+        self.save_skipped_starts();
         self.forgive_own_gap();
         let is_silent = |worker: &Worker| self.now.since(worker.last_heard) >= self.config.unhealthy_after;
         for worker in self.workers.which(is_silent) {
             self.on_silence(worker);
         }
+        self.give_up_unresponsive();
         self.review_absences();
         self.tell_holds();
     }
@@ -155,9 +158,9 @@ impl Manager {
         let cut_off = self.cut_off(&lost);
         for &attempt in &lost.attempts {
             let cut = cut_off.as_ref().filter(|(whole, _)| self.ran_for_most_of(*whole, &self.attempts[&attempt]));
-            let task = self.attempts[&attempt].task;
+            let Attempt { task, phase, .. } = self.attempts[&attempt];
             if is_dead {
-                self.note_over(task, attempt);
+                self.note_over(attempt);
             }
             match (self.on_attempt_lost(attempt, host), cut) {
                 (Some(task), Some((_, asked))) if self.is_cut_again(task) => {
@@ -169,6 +172,9 @@ impl Manager {
                     given_back += 1;
                 }
                 (None, _) => {}
+            }
+            if phase == Phase::Running {
+                self.save_retries(task);
             }
             if !is_dead {
                 self.note_unfenced(task, host, lost.last_heard + self.config.lease);

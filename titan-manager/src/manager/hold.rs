@@ -1,4 +1,4 @@
-//! Tasks that may not run twice and whose agent was lost. No worker gets them until the old attempt is known to be dead.
+//! Tasks that may be running on an agent that is not connected. No worker gets them until their rerun policy allows it.
 
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ pub(super) enum Holder {
     Worker(WorkerId),
     /// Any agent that an earlier manager had on that host.
     Past(HostId),
-    /// The agent on that host, which probably still runs replicas of an earlier manager. They may run twice, so this is not a wait for
+    /// The agent on that host, which probably still runs tasks of an earlier manager. They may run twice, so this is not a wait for
     /// a lease: it only gives the agent time to reconnect.
     Reconnect(HostId),
 }
@@ -142,7 +142,7 @@ impl Manager {
         self.release_holds(|hold| hold.until <= now);
     }
 
-    fn release_holds(&mut self, is_over: impl Fn(&Hold) -> bool) {
+    pub(super) fn release_holds(&mut self, is_over: impl Fn(&Hold) -> bool) {
         let over: Vec<Holder> = self.held.iter().filter(|(_, hold)| is_over(hold)).map(|(&id, _)| id).collect();
         over.into_iter().for_each(|holder| self.release_held(holder));
     }
@@ -154,6 +154,7 @@ impl Manager {
         for task in hold.tasks.into_iter().filter(pending).collect::<Vec<_>>() {
             match self.may_begin(task) {
                 _ if self.is_retired(task.job) && !self.is_held(task) => self.end_lost_replica(task),
+                _ if self.is_stopping() => self.cancel_waiting([task], None),
                 // The task waits on if it may run on another lost agent too.
                 true if !self.is_held(task) => self.queue_again(task),
                 true => {}
@@ -167,8 +168,8 @@ impl Manager {
     /// Gives back the tasks that were held for a host, because everything that ran there before has ended.
     pub(super) fn release_host(&mut self, host: HostId) {
         self.release_holds(|hold| hold.host == host);
-        self.past_given.retain(|_, given| *given != host);
-        self.past_places.remove(&host);
+        self.stop_awaiting(host);
+        self.adoption.forget_host(host);
         self.unfenced.retain(|_, (of, _)| *of != host);
     }
 
@@ -178,7 +179,6 @@ impl Manager {
             hold.tasks.remove(&task);
             !hold.tasks.is_empty()
         });
-        self.past_given.remove(&task);
         self.reopening.remove(&task);
         self.unsuspend(task);
         self.leftovers.retain(|(of, _)| *of != task);

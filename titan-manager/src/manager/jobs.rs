@@ -32,6 +32,7 @@ impl Manager {
         self.smallest_task_bytes = Some(least);
         self.jobs.push(Job::new(JobSpec { closed: false, tasks: 0, ..spec }));
         self.note_job(job);
+        self.restore_job(job);
         self.link(job);
         self.on_grow(job, tasks);
         if closed {
@@ -87,7 +88,7 @@ impl Manager {
         self.total += u64::from(tasks);
         grown.spec.tasks = all;
         self.effects.push(Effect::Record(Record::Grown { job, tasks: all }));
-        let have_past = self.recall(job, before..all);
+        let have_past = self.restore_tasks(job, before..all);
         if self.is_stopping() {
             self.cancel_waiting((before..all).map(|index| TaskId { job, index }), None);
             self.just_ended.clear();
@@ -118,7 +119,7 @@ impl Manager {
             return self.cancel_waiting(tasks, Some(&reason));
         };
         for task in tasks {
-            if self.task(task).state == TaskState::Pending {
+            if self.task(task).state == TaskState::Pending && !self.is_awaited(task) {
                 self.fail_task(task, failure.clone(), None);
             }
         }
@@ -130,7 +131,7 @@ impl Manager {
         let lets_go = |dependency: &&Dependency| {
             let other = self.job(dependency.job);
             if other.spec.service.is_some() {
-                return self.is_up(dependency.job);
+                return self.is_up(dependency.job) || self.was_shut_down(dependency.job);
             }
             // A job that has just ended badly shuts the gate when its turn comes.
             dependency.each || (other.is_over() && (dependency.any_end || other.spoiled.is_none()))
@@ -157,7 +158,7 @@ impl Manager {
         };
         if gate != Gate::Waiting {
             self.jobs[job.0 as usize].gate = gate;
-            let have_past = self.is_resumed || self.job(job).ended > 0 || self.is_reopening();
+            let have_past = self.recovered.is_resumed || self.job(job).ended > 0 || self.is_reopening();
             self.admit(job, 0..self.job(job).tasks.len() as u32, have_past);
         }
     }

@@ -2,6 +2,7 @@
 //! what events mean for placement, outcomes and health. Nothing else changes the state.
 
 mod absence;
+mod adoption;
 mod backpressure;
 mod check;
 mod commit;
@@ -16,10 +17,10 @@ mod loans;
 mod outcome;
 mod placement;
 mod quarantine;
+mod recovery;
 mod reopen;
 mod replacement;
 mod requests;
-mod resume;
 mod retries;
 mod services;
 mod stop;
@@ -35,16 +36,17 @@ use crate::config::Config;
 use crate::control::Controls;
 use crate::effect::{Effect, End, Kept, Verdict};
 use crate::event::{Event, HostId};
-use crate::journal::past::PastTask;
 use crate::queue::Queue;
 use crate::roster::Roster;
 use crate::task::{Job, Task, Trouble, Turn};
 use crate::worker::{Attempt, Hosts, Phase};
 use absence::Away;
+use adoption::Adoption;
 use drain::Drain;
 use hold::{Hold, Holder};
 use placement::Reservation;
 use quarantine::HostFaults;
+use recovery::Recovered;
 use services::Services;
 use stop::Stop;
 
@@ -79,16 +81,8 @@ pub struct Manager {
     /// Tasks that wait only for their files to be put in their places.
     commits: SortedMap<TaskId, Kept>,
     troubles: SortedMap<TaskId, Trouble>,
-    /// True if there was a manager before this one.
-    is_resumed: bool,
-    /// States that tasks reached under earlier managers, until their job has these tasks.
-    past: SortedMap<TaskId, PastTask>,
-    /// Attempts of earlier managers whose ends are noted, though they haven't counted for their tasks.
-    past_noted: SortedSet<AttemptId>,
-    /// Tasks whose attempt under an earlier manager may still run, with its host.
-    past_given: SortedMap<TaskId, HostId>,
-    /// Hosts on which earlier managers may have started any task, because their journal may lack starts.
-    past_places: SortedSet<HostId>,
+    recovered: Recovered,
+    adoption: Adoption,
     /// Ends that others wait for, until those others have been looked at.
     just_ended: Vec<Turn>,
     /// True if a task may be waiting that no host can ever take.
@@ -159,6 +153,7 @@ impl Manager {
         self.release_due();
         self.release_delayed();
         self.on_event(event);
+        self.review_adoption();
         self.follow();
         self.halt_if_due();
         self.retire_unneeded();
@@ -177,7 +172,11 @@ impl Manager {
 
     fn on_event(&mut self, event: Event) {
         match event {
-            Event::Submit(specs) => specs.into_iter().for_each(|spec| self.on_submit(spec)),
+            Event::Submit(specs) => {
+                self.restore_batch();
+                self.start_adoption();
+                specs.into_iter().for_each(|spec| self.on_submit(spec));
+            }
             Event::Grow { job, tasks } => self.on_grow(job, tasks),
             Event::Close { job } => self.on_close(job),
             Event::HostStarting { host } => self.on_host_starting(host),
@@ -188,11 +187,7 @@ impl Manager {
             Event::HostEmptied { host } => self.release_host(host),
             Event::WorkerJoined { host, worker, capacity, is_alone, held } => {
                 self.on_worker_joined(host, worker, capacity);
-                if is_alone {
-                    self.release_host(host);
-                }
-                held.into_iter().for_each(|held| self.adopt(worker, held));
-                self.release_held(Holder::Reconnect(host));
+                self.adopt_all(worker, held, is_alone);
             }
             Event::Message { worker, message } => {
                 self.on_heard(worker);
@@ -209,6 +204,7 @@ impl Manager {
             Event::CancelTask { task } => self.on_cancel_task(task),
             Event::Cancel => self.on_cancel(),
             Event::Halt => self.on_halt(),
+            Event::StopTimedOut => self.on_stop_timed_out(),
             Event::Abandon => self.on_abandon(),
             Event::Change { job, spec } => self.on_change(job, *spec),
             Event::Tick => self.on_tick(),

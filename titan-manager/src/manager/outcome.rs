@@ -63,6 +63,7 @@ impl Manager {
             self.set_phase(attempt, Phase::Running);
             let host = self.workers[&worker].host;
             self.effects.push(Effect::Report(Report::Started { task, attempt, host }));
+            self.save_start(attempt, task.job);
         }
     }
 
@@ -92,7 +93,7 @@ impl Manager {
             return;
         }
         let held = self.release(attempt);
-        self.note_over(held.task, attempt);
+        self.note_over(attempt);
         self.never_began(held.task, attempt);
         if held.phase.is_live() {
             self.detach(held.task, attempt);
@@ -182,9 +183,10 @@ impl Manager {
     /// Drops an attempt whose end says nothing of its task. The task waits again.
     fn give_back(&mut self, Tried { task, attempt, .. }: Tried) {
         self.effects.push(Effect::Discard { attempt });
-        self.note_over(task, attempt);
+        self.note_over(attempt);
         self.detach(task, attempt);
         self.wait_again(task);
+        self.save_retries(task);
     }
 
     /// Counts that the inputs of a task had moved. Returns true if they are listed again. The number is bounded, so
@@ -297,15 +299,8 @@ impl Manager {
     }
 
     /// Notes that an attempt is over, so that a manager that resumes the batch needn't wait for it.
-    pub(super) fn note_over(&mut self, task: TaskId, attempt: AttemptId) {
-        if self.is_journaled(task) {
-            self.effects.push(Effect::Record(Record::Over { attempt }));
-        }
-    }
-
-    /// Returns true if the journal tracks where the attempts of a task run, because the next manager has to wait for them.
-    pub(super) fn is_journaled(&self, task: TaskId) -> bool {
-        !self.may_run_twice(task) || self.is_service(task.job)
+    pub(super) fn note_over(&mut self, attempt: AttemptId) {
+        self.effects.push(Effect::Record(Record::Over { attempt }));
     }
 
     pub(super) fn detach(&mut self, task: TaskId, attempt: AttemptId) {
@@ -319,7 +314,7 @@ impl Manager {
     }
 
     /// Notes how long a task of that job took.
-    fn note_pace(&mut self, job: JobId, span: Duration) {
+    pub(super) fn note_pace(&mut self, job: JobId, span: Duration) {
         let pace = &mut self.jobs[job.0 as usize].pace;
         let before = pace.depth();
         pace.add(span);

@@ -33,7 +33,7 @@ impl Manager {
     pub(super) fn place(&mut self) {
         self.begun |= self.workers.healthy() as u64 >= u64::from(self.config.min_workers);
         self.delayed_until = None;
-        while self.begun && !self.is_stopping() && !self.queue.is_empty() {
+        while self.begun && !self.is_stopping() && !self.may_be_about_to_halt() && !self.queue.is_empty() {
             self.delayed_until = self.last_start.map(|last| last + self.config.start_delay).filter(|&at| at > self.now);
             if self.delayed_until.is_some() {
                 return;
@@ -216,9 +216,7 @@ impl Manager {
             let work = self.job(task.job).spec.work.clone();
             self.effects.push(Effect::Send { worker, message: ToAgent::Job { job: task.job, work } });
         }
-        if self.is_journaled(task) {
-            self.effects.push(Effect::Record(Record::Given { task, attempt, host }));
-        }
+        self.effects.push(Effect::Record(Record::Given { task, attempt, host }));
         self.effects.push(Effect::Send { worker, message: ToAgent::Start { attempt, task, tried, part: Part::OfJob } });
     }
 

@@ -9,6 +9,7 @@ use titan_proto::time::Timestamp;
 use super::Manager;
 use crate::effect::{Effect, Record, Report};
 use crate::event::HostId;
+use crate::saved::{Saved, SavedFaults};
 use crate::worker::{Health, HostState, Worker};
 
 /// Number of faults in a row after which a host gets no tasks. A lower number would take a host away for one bad
@@ -41,13 +42,14 @@ impl Manager {
         let (row, is_away) = (faults.row, faults.until.is_some());
         let is_due = row >= FAULTS_IN_A_ROW && !is_away && !self.config.quarantine.is_zero();
         if !is_due || self.others(host).next().is_none() || self.is_needed(host) {
-            return;
+            return self.save_faults(host);
         }
         let faults = self.faults.get_mut(&host).expect("it has just been made");
         let factor = 2_u32.saturating_pow(faults.times).min(LONGEST_FACTOR);
         let span = self.config.quarantine.saturating_mul(factor);
         faults.times += 1;
         faults.until = Some(self.now + span);
+        self.save_faults(host);
         self.effects.push(Effect::Report(Report::Quarantined { host, faults: row, reason: reason.to_owned(), span }));
         // Attempts that haven't begun there go elsewhere.
         let held = self.worker_on(host).map(|worker| worker.attempts.iter().copied().collect());
@@ -56,8 +58,29 @@ impl Manager {
 
     /// Clears the faults of a host, because a task has ended well there.
     pub(super) fn clear_host_faults(&mut self, host: HostId) {
-        if let Some(faults) = self.faults.get_mut(&host).filter(|faults| faults.until.is_none()) {
+        if let Some(faults) = self.faults.get_mut(&host).filter(|faults| faults.row > 0 && faults.until.is_none()) {
             (faults.row, faults.times) = (0, 0);
+            self.save_faults(host);
+        }
+    }
+
+    fn save_faults(&mut self, host: HostId) {
+        let HostFaults { row, times, until } = self.faults[&host];
+        let quarantine_left = until.map(|until| until.since(self.now));
+        self.save(Saved::Faults { host, state: SavedFaults { consecutive: row, quarantines: times, quarantine_left } });
+    }
+
+    pub(super) fn restore_faults(&mut self, host: HostId, saved: SavedFaults, saved_at: Timestamp) {
+        let until = saved.quarantine_left.map(|left| saved_at + left);
+        self.faults.insert(host, HostFaults { row: saved.consecutive, times: saved.quarantines, until });
+        if let Some(until) = until {
+            let (faults, reason) = (saved.consecutive, "see 'titan logs'".to_owned());
+            self.effects.push(Effect::Report(Report::Quarantined {
+                host,
+                faults,
+                reason,
+                span: until.since(self.now),
+            }));
         }
     }
 
@@ -72,6 +95,7 @@ impl Manager {
                 faults.until = None;
                 // The next fault sends the host away again.
                 faults.row = FAULTS_IN_A_ROW - 1;
+                self.save_faults(host);
                 self.effects.push(Effect::Report(Report::Released { host, is_needed: !is_over }));
             }
         }
@@ -101,7 +125,7 @@ impl Manager {
     /// Returns true if something waits that this host could do, and no other.
     pub(super) fn is_needed(&self, host: HostId) -> bool {
         let here = self.worker_on(host).filter(|worker| worker.health == Health::Healthy);
-        let Some(here) = here else { return false };
+        let Some(here) = here.filter(|_| !self.is_adopting()) else { return false };
         let only_here = |task: TaskId| {
             self.could_take(task, here) && !self.others(host).any(|worker| self.could_take(task, worker))
         };

@@ -3,31 +3,19 @@
 //! The replacement is a second attempt at the same task. The original keeps its place if its host responds before the replacement is
 //! ready, so a short network outage restarts nothing. Either way, the surplus copy is stopped.
 
-use std::time::Duration;
-
-use titan_collections::SortedSet;
 use titan_proto::id::{AttemptId, TaskId};
 use titan_proto::message::ToAgent;
 
 use super::Manager;
-use super::hold::Holder;
 use crate::effect::Effect;
-use crate::event::{HostId, WorkerId};
-use crate::worker::{Health, HostState, Phase};
+use crate::event::WorkerId;
+use crate::worker::{Health, Phase};
 
 impl Manager {
     /// Returns true if a task is a replica that may be started elsewhere while its host is silent.
     pub(super) fn may_be_replaced(&self, task: TaskId) -> bool {
         let is_running = self.services.all.get(&task.job).is_some_and(|service| !service.is_ending);
         is_running && self.may_run_twice(task) && self.may_begin(task) && !self.is_suspended(task)
-    }
-
-    /// Gives the host of an earlier manager's replica time to reconnect before the replica is replaced.
-    pub(super) fn await_reconnect(&mut self, task: TaskId, host: HostId) {
-        let may_reconnect = !matches!(self.hosts.get(&host), Some(HostState::Up(_) | HostState::Down));
-        if may_reconnect && self.is_service(task.job) && !self.task(task).state.is_over() && !self.is_stopping() {
-            self.hold(Holder::Reconnect(host), host, SortedSet::from([task]), Duration::ZERO);
-        }
     }
 
     /// Returns true if the worker of an attempt is HEALTHY.
@@ -89,7 +77,7 @@ impl Manager {
         self.set_phase(attempt, Phase::Cancelling);
         self.detach(held.task, attempt);
         // The next manager must wait for the host of the remaining copy, not for this one.
-        self.note_over(held.task, attempt);
+        self.note_over(attempt);
         self.effects.push(Effect::Send { worker: held.worker, message: ToAgent::Cancel { attempt } });
         self.note_unready(held.task, attempt);
     }

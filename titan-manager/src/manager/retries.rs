@@ -7,7 +7,8 @@ use titan_proto::message::Work;
 use titan_proto::time::Timestamp;
 
 use super::Manager;
-use crate::task::{TaskState, Tried};
+use crate::saved::{Saved, SavedRetries};
+use crate::task::{Task, TaskState, Trouble};
 
 /// Wait after a task that couldn't be started. A moment later it may start: a process table isn't full any more, or a disk comes back.
 const WAIT_AFTER_NO_START: Duration = Duration::from_secs(1);
@@ -16,9 +17,9 @@ const LONGEST_WAIT: Duration = Duration::from_secs(300);
 
 impl Manager {
     /// Returns how long a task waits for its next try after a failure that has just been counted.
-    pub(super) fn retry_wait(&self, Tried { task, process, .. }: Tried) -> Duration {
+    pub(super) fn retry_wait(&self, task: TaskId, had_process: bool) -> Duration {
         let spec = &self.job(task.job).spec;
-        let has_run = process.is_some() || !matches!(spec.work, Work::Command(_));
+        let has_run = had_process || !matches!(spec.work, Work::Command(_));
         let first = spec.retry_wait.unwrap_or(if has_run { Duration::ZERO } else { WAIT_AFTER_NO_START });
         let factor = 2_u32.saturating_pow(self.task(task).failures.saturating_sub(1));
         first.saturating_mul(factor).min(LONGEST_WAIT.max(first))
@@ -43,6 +44,34 @@ impl Manager {
         self.queue.withdraw(task);
         if let Some(at) = self.retried_at(task) {
             self.delayed.remove(&(at, task));
+        }
+    }
+
+    /// Logs the counters and the retry wait of a task, unless it has finished.
+    pub(super) fn save_retries(&mut self, task: TaskId) {
+        let Task { state, tried, failures, losses } = *self.task(task);
+        if state.is_over() {
+            return;
+        }
+        let Trouble { avoid, retried_at, last_failed, moves, cuts, lacks: _ } =
+            *self.troubles.get(&task).unwrap_or(&Trouble::default());
+        let finished_attempts = tried.saturating_sub(state.live().count() as u32);
+        let wait = retried_at.map_or(Duration::ZERO, |at| at.since(self.now));
+        let state = SavedRetries { finished_attempts, failures, losses, moves, cuts, avoid, last_failed, wait };
+        self.save(Saved::Retries { task, state: Box::new(state) });
+    }
+
+    /// Restores what [`Manager::save_retries`] has logged, and the hosts that cannot run the task.
+    pub(super) fn restore_retries(&mut self, task: TaskId) {
+        let schedule = &mut self.recovered.schedule;
+        let Some((saved, at)) = schedule.retries.remove(&task) else { return };
+        let lacks = schedule.hosts.excluded_by_task.remove(&task).unwrap_or_default();
+        let SavedRetries { losses, moves, cuts, avoid, last_failed, wait, .. } = saved;
+        let retried_at = Some(self.restore_time(at) + wait).filter(|at| *at > self.now);
+        self.task_mut(task).losses = losses;
+        let trouble = Trouble { avoid, retried_at, last_failed, lacks, moves, cuts };
+        if trouble != Trouble::default() {
+            self.troubles.insert(task, trouble);
         }
     }
 

@@ -4,21 +4,22 @@
 use std::time::Duration;
 
 use titan_collections::{SortedMap, SortedSet};
-use titan_proto::id::{AttemptId, JobId, TaskId};
+use titan_proto::id::{AttemptId, Epoch, JobId, TaskId};
 use titan_proto::message::ToAgent;
 use titan_proto::service::Endpoint;
 use titan_proto::time::Timestamp;
 
 use super::Manager;
 use super::updates::Update;
-use crate::effect::{Effect, Report};
+use crate::effect::{Effect, Record, Report};
 use crate::event::{HostId, WorkerId};
-use crate::journal::past::PastUpdate;
+use crate::journal::past::schedule::PastService;
+use crate::saved::Saved;
 use crate::task::{Gate, TaskState};
 use crate::worker::{Attempt, Health, HostState, Worker};
 
 /// Time for which a replica has to be ready so that its failures before that are forgotten.
-pub(super) const STEADY_SPAN: Duration = Duration::from_secs(60);
+const STEADY_SPAN: Duration = Duration::from_secs(60);
 /// Reason why a replica fails that nothing needs any more, but whose files count.
 pub(super) const LOST_BEFORE_KEPT: &str = "the host was lost before the service's outputs were downloaded";
 /// Reason for a failed replica of a stateful service that tasks have used.
@@ -29,22 +30,9 @@ pub(super) const EMPTIED: &str =
 #[derive(Debug, Default)]
 pub(super) struct Services {
     pub(super) all: SortedMap<JobId, Service>,
-    /// Updates from earlier managers, until their services are submitted.
-    past_updates: SortedMap<JobId, Update>,
     /// Number of other jobs, and of those that aren't over.
     jobs: usize,
     open_jobs: usize,
-}
-
-impl Services {
-    /// Restores the updates of earlier managers. `given` holds the attempts that may still run.
-    pub(super) fn resumed(
-        updates: SortedMap<JobId, PastUpdate>,
-        given: &SortedMap<AttemptId, (TaskId, HostId)>,
-    ) -> Self {
-        let past_updates = updates.into_iter().map(|(job, past)| (job, Update::resumed(job, past, given))).collect();
-        Self { past_updates, ..Self::default() }
-    }
 }
 
 /// What the manager knows of a service beyond its job.
@@ -68,21 +56,35 @@ pub(super) struct Service {
     last: SortedMap<u32, Endpoint>,
     /// Reason of each replica's last failure.
     failures: SortedMap<u32, String>,
+    /// The attempt of each replica that became ready last, and when. An adopted one may not have reported that again yet.
+    ready_since: SortedMap<u32, (AttemptId, Timestamp)>,
+    /// True if an earlier manager may have given out addresses that the log does not have, as in format 3.
+    may_have_unlogged_endpoints: bool,
+    /// Set if an earlier manager has shut it down, to its value of `is_retired`.
+    was_retired: Option<bool>,
+}
+
+impl Service {
+    /// Returns true if this attempt of a replica has been ready for so long that earlier failures no longer count.
+    pub(super) fn is_steady(&self, replica: u32, attempt: AttemptId, now: Timestamp) -> bool {
+        self.ready_since
+            .get(&replica)
+            .is_some_and(|&(ready, since)| ready == attempt && now.since(since) >= STEADY_SPAN)
+    }
 }
 
 #[derive(Debug)]
 pub(super) struct Ready {
     pub(super) attempt: AttemptId,
     endpoint: Endpoint,
-    pub(super) since: Timestamp,
 }
 
 impl Manager {
     /// Notes a job that was just submitted.
     pub(super) fn note_job(&mut self, job: JobId) {
         if self.job(job).spec.service.is_some() {
-            let update = self.services.past_updates.remove(&job).unwrap_or_default();
-            self.services.all.insert(job, Service { update, ..Service::default() });
+            let service = self.restore_service(job);
+            self.services.all.insert(job, service);
         } else {
             self.services.jobs += 1;
             self.services.open_jobs += 1;
@@ -98,6 +100,28 @@ impl Manager {
                 service.needed_by += 1;
             }
         }
+    }
+
+    fn restore_service(&mut self, job: JobId) -> Service {
+        let PastService { endpoints, mut ready_since, failures, update, is_retired } =
+            self.recovered.schedule.services.remove(&job).unwrap_or_default();
+        ready_since.values_mut().for_each(|(_, since)| *since = self.restore_time(*since));
+        let unreached = self.adoption.started_by(job, update.last_before_change);
+        let update = Update::restored(update, unreached);
+        Service {
+            may_have_unlogged_endpoints: self.config.epoch > Epoch(1) && endpoints.is_empty(),
+            update,
+            last: endpoints,
+            failures,
+            ready_since,
+            was_retired: is_retired,
+            ..Service::default()
+        }
+    }
+
+    /// Returns true if an earlier manager has shut a service down. All tasks that need it had finished or were cancelled by then.
+    pub(super) fn was_shut_down(&self, job: JobId) -> bool {
+        self.services.all.get(&job).is_some_and(|service| service.was_retired.is_some())
     }
 
     /// Notes that a job has all its tasks and they are over. It needs no service any more.
@@ -180,13 +204,21 @@ impl Manager {
         }
         let (since, host) = (self.now, self.workers[&worker].host);
         let Some(service) = self.services.all.get_mut(&task.job) else { return };
-        let ready = Ready { attempt, endpoint: endpoint.clone(), since };
+        let ready = Ready { attempt, endpoint: endpoint.clone() };
+        let is_new = service.ready_since.get(&task.index).is_none_or(|(known, _)| *known != attempt);
+        if is_new {
+            service.ready_since.insert(task.index, (attempt, since));
+            self.effects.push(Effect::Record(Record::Saved(Saved::Ready {
+                task,
+                attempt,
+                endpoint: endpoint.clone(),
+            })));
+        }
         if service.ready.insert(task.index, ready).is_some_and(|before| before.endpoint == endpoint) {
             return;
         }
         let last = service.last.insert(task.index, endpoint.clone());
-        // An earlier manager may have told others of another place.
-        let is_news = last.is_none() && self.is_resumed && attempt.epoch == self.config.epoch;
+        let is_news = last.is_none() && service.may_have_unlogged_endpoints && attempt.epoch == self.config.epoch;
         let has_moved = last.is_some_and(|last| last != endpoint) || is_news;
         self.effects.push(Effect::Report(Report::Ready { task, attempt, host, endpoint }));
         self.tell_serving(task.job);
@@ -203,17 +235,18 @@ impl Manager {
         let now = self.now;
         let Some(service) = self.services.all.get_mut(&task.job) else { return };
         service.leaving.remove(&attempt);
-        if service.ready.get(&task.index).is_none_or(|ready| ready.attempt != attempt) {
-            return;
+        let was_ready = service.ready.get(&task.index).is_some_and(|ready| ready.attempt == attempt);
+        if was_ready {
+            service.ready.remove(&task.index);
         }
-        let ready = service.ready.remove(&task.index).expect("it was just there");
-        let was_steady = now.since(ready.since) >= STEADY_SPAN;
-        if was_steady && !self.task(task).state.is_final() {
+        if service.is_steady(task.index, attempt, now) && !self.task(task).state.is_final() {
             let task = self.task_mut(task);
             (task.failures, task.losses) = (0, 0);
         }
-        self.effects.push(Effect::Report(Report::Unready { task, attempt }));
-        self.tell_serving(task.job);
+        if was_ready {
+            self.effects.push(Effect::Report(Report::Unready { task, attempt }));
+            self.tell_serving(task.job);
+        }
     }
 
     /// Tells all workers that know of a service where it is now.
@@ -323,12 +356,17 @@ impl Manager {
         // A replica that stops with the batch restarts with it. Its output files, if it has any, still count.
         let is_retired = !self.is_stopping() || self.job(job).spec.commits;
         let service = self.services.all.get_mut(&job).expect("it is one");
+        let is_retired = service.was_retired.unwrap_or(is_retired);
         (service.is_ending, service.is_retired) = (true, is_retired);
+        if !self.is_interrupted() {
+            self.save(Saved::ShutDown { job, is_retired });
+        }
         for task in self.replicas_of(job) {
             self.unsuspend(task);
             match self.task(task).state {
                 // It may still be running, with output files to fetch.
                 TaskState::Pending if self.is_held(task) && self.job(job).spec.commits => {}
+                TaskState::Pending if self.is_awaited(task) && (self.is_adopting() || !is_retired) => {}
                 TaskState::Pending => {
                     self.queue.remove(task);
                     self.end_unrun(task);
@@ -353,7 +391,7 @@ impl Manager {
         }
         let is_emptied = |task: &TaskId| {
             // One that never ran has lost nothing.
-            let has_run = self.task(*task).tried > 0 || self.is_resumed;
+            let has_run = self.task(*task).tried > 0 || self.recovered.is_resumed;
             has_run && self.find_replica_worker(*task).is_some() && self.loses_work(task.job)
         };
         let emptied: Vec<TaskId> = self.queue.heads().filter(is_emptied).collect();
@@ -375,6 +413,16 @@ impl Manager {
         let users = self.job(service).dependents.iter().map(|dependent| dependent.job);
         let has_run = |state: TaskState| state == TaskState::Completed || state.live().next().is_some();
         users.filter(|job| !self.is_service(*job)).any(|job| self.job(job).tasks.iter().any(|task| has_run(task.state)))
+    }
+
+    /// Completes the unneeded replicas on hosts that have not reported. Only outputs are worth waiting for a lease.
+    pub(super) fn end_unreported_replicas(&mut self) {
+        let retired = self.service_jobs().filter(|job| self.is_retired(*job) && !self.job(*job).spec.commits);
+        for task in retired.flat_map(|job| self.replicas_of(job)).collect::<Vec<_>>() {
+            if self.task(task).state == TaskState::Pending {
+                self.end_unrun(task);
+            }
+        }
     }
 
     /// Ends a replica that isn't needed any more, and whose host was lost with it.

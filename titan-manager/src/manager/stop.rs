@@ -1,19 +1,24 @@
 //! End of a batch: a person cancels it, the condition of `--halt` is met, nobody is left to work, or all is done.
 
+use titan_collections::SortedMap;
 use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::message::ToAgent;
 
 use super::{Ended, Manager};
 use crate::config::{Halt, HaltWhy};
 use crate::effect::{Effect, End, Verdict};
+use crate::saved::Saved;
 use crate::task::TaskState;
-use crate::worker::{Attempt, Phase};
+use crate::worker::{Attempt, Health, Phase};
 
 /// Reason why no more tasks start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Stop {
     Cancelled,
-    Halted(HaltWhy),
+    /// The halt policy has triggered.
+    Halted(Halt),
+    /// Results cannot be stored.
+    StorageFailed,
     /// No host can do what is left.
     Unable,
 }
@@ -27,15 +32,49 @@ impl Manager {
         self.stop.is_some()
     }
 
+    /// Returns true if the running tasks have been told to stop.
+    pub fn is_stopping_tasks(&self) -> bool {
+        matches!(self.stop, Some(Stop::Cancelled | Stop::Halted(Halt { now: true, .. })))
+    }
+
+    /// Returns true if the batch stops for a reason that does not apply when it is resumed.
+    pub(super) fn is_interrupted(&self) -> bool {
+        self.stop.is_some_and(|stop| !matches!(stop, Stop::Halted(_)))
+    }
+
     /// Returns true once the batch has ended and ignores events, even if [`Effect::Finished`] still waits for the log.
     pub fn has_finished(&self) -> bool {
         self.verdict.is_some()
     }
 
     pub(super) fn on_cancel(&mut self) {
-        self.stop = Some(Stop::Cancelled);
-        self.cancel_pending();
-        self.stop_running();
+        self.stop_for(Stop::Cancelled);
+    }
+
+    pub(super) fn on_stop_timed_out(&mut self) {
+        let running = self.attempts.values().map(|held| held.task);
+        let awaited = self.held.values().flat_map(|hold| hold.tasks.iter().copied());
+        // Services are told to stop only after the tasks that use them.
+        let tasks: Vec<TaskId> = running.chain(awaited).filter(|task| !self.is_service(task.job)).collect();
+        tasks.into_iter().for_each(|task| self.on_cancel_task(task));
+        if self.is_interrupted() {
+            self.adoption.give_up();
+            self.cancel_pending();
+        }
+    }
+
+    /// Gives up unresponsive hosts instead of waiting for their leases, once nothing that they run is wanted any more.
+    pub(super) fn give_up_unresponsive(&mut self) {
+        if !matches!(self.stop, Some(Stop::Halted(Halt { now: true, .. }))) {
+            return;
+        }
+        for worker in self.workers.which(|worker| worker.health == Health::Unhealthy) {
+            self.on_session_lost(worker, false);
+            self.effects.push(Effect::EndSession { worker });
+        }
+        if !self.is_adopting() {
+            self.release_holds(|_| true);
+        }
     }
 
     /// Cancels one task, and stops its attempts.
@@ -49,22 +88,29 @@ impl Manager {
     pub(super) fn halt_if_due(&mut self) {
         // Who follows another manager doesn't halt: what ran when the other one did may have come to its end there.
         let may_halt = !self.is_stopping() && !self.config.follows;
-        let due = self.config.halt.filter(|halt| may_halt && self.is_due(halt.why));
-        if let Some(halt) = due {
-            self.halt(halt);
+        let was_halted = self.recovered.schedule.is_halted && !self.jobs.is_empty();
+        if let Some(halt) = self.config.halt.filter(|halt| may_halt && (was_halted || self.is_due(halt.why, 0))) {
+            self.save(Saved::Halted);
+            self.stop_for(Stop::Halted(halt));
         }
+    }
+
+    /// Returns true if tasks that have finished running may trigger the halt: their hosts have not reported them to this manager
+    /// yet, or their output files are not in place yet.
+    pub(super) fn may_be_about_to_halt(&self) -> bool {
+        self.config.halt.is_some_and(|halt| self.is_adopting() || self.is_due(halt.why, self.commits.len() as u64))
     }
 
     pub(super) fn on_halt(&mut self) {
         if !self.is_stopping() {
-            self.halt(Halt { now: false, why: HaltWhy::Failed(1) });
+            self.stop_for(Stop::StorageFailed);
         }
     }
 
-    fn halt(&mut self, Halt { now, why }: Halt) {
-        self.stop = Some(Stop::Halted(why));
+    fn stop_for(&mut self, reason: Stop) {
+        self.stop = Some(reason);
         self.cancel_pending();
-        match now {
+        match self.is_stopping_tasks() {
             true => self.stop_running(),
             // Attempts that wait in a worker's queue mustn't start any more.
             false => self.take_back(self.attempts.keys().copied().collect()),
@@ -72,8 +118,8 @@ impl Manager {
     }
 
     /// Returns true if the condition of a halt is met. Tasks that were CANCELLED because of others don't count, because nothing was tried.
-    fn is_due(&self, why: HaltWhy) -> bool {
-        let Ended { completed, failed, .. } = self.ended;
+    fn is_due(&self, why: HaltWhy, more_completed: u64) -> bool {
+        let (completed, failed) = (self.ended.completed + more_completed, self.ended.failed);
         let ended = completed + failed;
         match why {
             HaltWhy::Failed(least) => failed >= least,
@@ -109,7 +155,10 @@ impl Manager {
 
     pub(super) fn cancel_pending(&mut self) {
         let mut waiting = self.queue.drain();
-        waiting.extend(std::mem::take(&mut self.held).into_values().flat_map(|hold| hold.tasks));
+        let (awaited, fenced): (SortedMap<_, _>, SortedMap<_, _>) =
+            std::mem::take(&mut self.held).into_iter().partition(|(_, hold)| self.adoption.awaits(hold.host));
+        self.held = awaited;
+        waiting.extend(fenced.into_values().flat_map(|hold| hold.tasks));
         waiting.extend(std::mem::take(&mut self.delayed).into_iter().map(|(_, task)| task));
         waiting.extend(self.leftovers.iter().map(|(task, _)| *task));
         waiting.extend(&self.reopening);
@@ -122,10 +171,10 @@ impl Manager {
         self.just_ended.clear();
     }
 
-    /// Cancels those of these tasks that are PENDING.
+    /// Cancels those of these tasks that are PENDING and not awaited.
     pub(super) fn cancel_waiting(&mut self, tasks: impl IntoIterator<Item = TaskId>, reason: Option<&str>) {
         for task in tasks {
-            if self.task(task).state == TaskState::Pending {
+            if self.task(task).state == TaskState::Pending && !self.is_awaited(task) {
                 self.cancel_task(task, reason.map(str::to_owned));
             }
         }
@@ -156,6 +205,7 @@ impl Manager {
         };
         if end == End::NoWorkers && self.followed.is_none() {
             self.stop = Some(Stop::Cancelled);
+            self.adoption.give_up();
             self.give_up_workers();
             self.cancel_pending();
         }
@@ -166,14 +216,17 @@ impl Manager {
     }
 
     pub(super) fn end(&self) -> End {
-        let halted = self.config.halt.filter(|halt| self.config.follows && self.is_due(halt.why));
-        match self.stop.or(halted.map(|halt| Stop::Halted(halt.why))) {
+        let halted = self.config.halt.filter(|halt| self.config.follows && self.is_due(halt.why, 0));
+        match self.stop.or(halted.map(Stop::Halted)) {
             None => End::Done,
             Some(Stop::Cancelled) => End::Cancelled,
             Some(Stop::Unable) => End::NoWorkers,
-            Some(Stop::Halted(HaltWhy::Completed(_))) => End::Halted(true),
-            Some(Stop::Halted(HaltWhy::Ended(_))) => End::Halted(self.ended.failed == 0),
-            Some(Stop::Halted(HaltWhy::Failed(_) | HaltWhy::FailedPercent(_))) => End::Halted(false),
+            Some(Stop::StorageFailed) => End::Halted(false),
+            Some(Stop::Halted(Halt { why, .. })) => End::Halted(match why {
+                HaltWhy::Completed(_) => true,
+                HaltWhy::Ended(_) => self.ended.failed == 0,
+                HaltWhy::Failed(_) | HaltWhy::FailedPercent(_) => false,
+            }),
         }
     }
 

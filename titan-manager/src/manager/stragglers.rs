@@ -16,6 +16,7 @@ impl Manager {
     pub(super) fn help_stragglers(&mut self) {
         let waits = !self.queue.is_empty() || !self.held.is_empty() || self.is_stopping() || !self.begun;
         if waits
+            || self.is_adopting()
             || self.controls.is_paused
             || !self.config.speculates
             || self.config.has_gate()

@@ -11,10 +11,10 @@ use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::message::ToAgent;
 
 use super::Manager;
-use super::services::STEADY_SPAN;
-use crate::effect::Effect;
-use crate::event::{HostId, JobSpec};
-use crate::journal::past::PastUpdate;
+use crate::effect::{Effect, Record};
+use crate::event::JobSpec;
+use crate::journal::past::schedule::PastUpdate;
+use crate::saved::Saved;
 
 /// The update state of a service. Attempt ids only grow, so one id separates the outdated attempts from the rest, including attempts on
 /// agents that have not reconnected yet.
@@ -35,17 +35,10 @@ pub(super) struct Update {
 }
 
 impl Update {
-    /// Restores the update of an earlier manager. `given` holds the attempts that may still run.
-    pub(super) fn resumed(job: JobId, past: PastUpdate, given: &SortedMap<AttemptId, (TaskId, HostId)>) -> Self {
-        let outdated = given.range(..=past.last_outdated).map(|(_, (task, _))| *task);
-        let unreached: SortedSet<TaskId> = outdated.filter(|task| task.job == job).collect();
-        Self {
-            last_before_change: Some(past.last_outdated),
-            is_unfinished: !unreached.is_empty(),
-            unreached,
-            failures: past.failures,
-            ..Self::default()
-        }
+    /// Restores the update of an earlier manager.
+    pub(super) fn restored(past: PastUpdate, unreached: SortedSet<TaskId>) -> Self {
+        let PastUpdate { last_before_change, last_before_move, is_unfinished, failures, suspended } = past;
+        Self { last_before_change, last_before_move, unreached, is_unfinished, failures, suspended }
     }
 
     fn is_old_version(&self, attempt: AttemptId) -> bool {
@@ -97,6 +90,7 @@ impl Manager {
             self.troubles.remove(&task);
             let replica = self.task_mut(task);
             (replica.failures, replica.losses) = (0, 0);
+            self.save_retries(task);
             if restarts {
                 self.wait_again(task);
             }
@@ -108,7 +102,9 @@ impl Manager {
         let last = AttemptId { epoch: self.config.epoch, number: if only_earlier { 0 } else { self.started } };
         for (job, service) in self.services.all.iter_mut() {
             if self.jobs[job.0 as usize].spec.service.as_ref().is_some_and(|serves| serves.names.contains(&moved)) {
-                service.update.last_before_move = service.update.last_before_move.max(Some(last));
+                let last = service.update.last_before_move.map_or(last, |before| before.max(last));
+                service.update.last_before_move = Some(last);
+                self.effects.push(Effect::Record(Record::Saved(Saved::Outdated { job: *job, last })));
             }
         }
     }
@@ -120,6 +116,7 @@ impl Manager {
         for job in services.map(|(job, _)| *job).collect::<Vec<_>>() {
             if self.services.all[&job].update.is_unfinished && self.is_settled(job) {
                 self.update_mut(job).is_unfinished = false;
+                self.save(Saved::Updated { job });
             }
             self.forget_past_failures(job);
             let outdated: Vec<AttemptId> = self.outdated(job).filter(|attempt| self.is_staying(*attempt)).collect();
@@ -175,6 +172,7 @@ impl Manager {
         let update = self.update_mut(task.job);
         update.failures.entry(task.index).or_insert_with(|| reason.to_owned());
         update.suspended.insert(task.index, reason.to_owned());
+        self.save(Saved::Suspended { task, reason: reason.to_owned() });
         true
     }
 
@@ -217,8 +215,10 @@ impl Manager {
     fn forget_past_failures(&mut self, job: JobId) {
         let mut failures = std::mem::take(&mut self.update_mut(job).failures);
         let has_recovered = |index: u32| {
-            let ready = self.services.all[&job].ready.get(&index);
-            ready.is_some_and(|ready| self.is_staying(ready.attempt) && self.now.since(ready.since) >= STEADY_SPAN)
+            let ready = self.ready_attempt(TaskId { job, index });
+            ready.is_some_and(|ready| {
+                self.is_staying(ready) && self.services.all[&job].is_steady(index, ready, self.now)
+            })
         };
         failures.retain(|index, _| !has_recovered(*index) && self.is_updating(job));
         self.update_mut(job).failures = failures;
@@ -228,7 +228,8 @@ impl Manager {
     fn is_updating(&self, job: JobId) -> bool {
         let Some(service) = self.services.all.get(&job).filter(|service| !service.is_ending) else { return false };
         let enough = self.job(job).spec.service.as_ref().map_or(1, |serves| serves.enough.max(1)) as usize;
-        let running = || self.job(job).tasks.iter().filter(|task| task.state.live().next().is_some()).count();
+        let is_running = |task: &TaskId| self.task(*task).state.live().next().is_some() || self.is_awaited(*task);
+        let running = || self.replicas_of(job).filter(is_running).count();
         (service.update.is_unfinished && running() >= enough)
             || self.outdated(job).any(|attempt| service.update.is_old_version(attempt))
             || service.update.unreached.iter().any(|task| self.waits_for_agent(*task))

@@ -9,7 +9,7 @@ use titan_collections::SortedMap;
 use titan_config::text::printable;
 use titan_config::units::human_duration;
 use titan_engine::state::view::{self, label};
-use titan_manager::journal::{Entry, JobName};
+use titan_manager::journal::{Boot, Entry, JobName};
 use titan_manager::{Lifecycle, Record, TaskEnd};
 use titan_proto::id::{AttemptId, TaskId};
 
@@ -62,7 +62,8 @@ pub(super) async fn print(args: &LogsArgs, mut source: Source) -> Result<u8, Fai
 pub(super) struct Names {
     jobs: Vec<JobName>,
     hosts: Vec<String>,
-    lives: u32,
+    /// Where the latest manager ran.
+    boot: Option<Boot>,
     /// Tasks that hosts have, with the attempts and the hosts.
     given: SortedMap<AttemptId, (TaskId, u32)>,
 }
@@ -81,9 +82,9 @@ struct Event {
 
 impl Names {
     pub(super) fn take(&mut self, entry: &Entry) {
-        if let Entry::Began { hosts, jobs, .. } = entry {
+        if let Entry::Began { hosts, jobs, boot, .. } = entry {
             (self.hosts, self.jobs) = (hosts.clone(), jobs.clone());
-            self.lives += 1;
+            self.boot = Some(boot.clone());
         }
         if let Entry::HostAdded(host) = entry {
             host.add_to(&mut self.hosts);
@@ -100,8 +101,13 @@ impl Names {
     fn event(&self, entry: &Entry) -> Option<Event> {
         let of_batch = |at_ms: u64, kind, what: String| Event { at_ms, kind, what, ..Event::default() };
         match entry {
-            Entry::Began { hosts, at_ms, .. } => {
-                let what = if self.lives == 0 { "STARTED" } else { "STARTED (resumed)" };
+            Entry::Began { hosts, boot, at_ms, .. } => {
+                let what = match (&self.boot, boot) {
+                    (None, _) => "STARTED",
+                    (Some(Boot::Replicated), Boot::Replicated) => "STARTED (new leader)",
+                    (Some(_), Boot::Replicated) => "STARTED (detached)",
+                    (Some(_), _) => "STARTED (resumed)",
+                };
                 Some(of_batch(*at_ms, "BEGAN", format!("batch {what} on {}", printable(&hosts.join(", ")))))
             }
             Entry::Manager { record, at_ms } => self.of_record(record, *at_ms),
@@ -124,6 +130,7 @@ impl Names {
             | Entry::Told { .. }
             | Entry::Downloaded { .. }
             | Entry::Jobs(_)
+            | Entry::Renamed(_)
             | Entry::Changed { .. }
             | Entry::CancelRequested
             | Entry::ServiceFiles { .. }
@@ -183,6 +190,7 @@ impl Names {
             | Record::Closed { .. }
             | Record::Appended { .. }
             | Record::Kept(_)
+            | Record::Saved(_)
             | Record::HostFault { .. } => None,
         }
     }

@@ -20,7 +20,7 @@ fn connection(
     commands: mpsc::UnboundedReceiver<Vec<WorkerCommand>>,
     stop: watch::Receiver<bool>,
 ) -> Connection {
-    let (spool, clock) = (Spool::new(directory.to_owned(), directory.join("packs")), Clock::start());
+    let (spool, clock) = (Spool::new(directory.to_owned(), directory.join("packs")), Clock::start(0));
     Connection {
         worker: WorkerId(0),
         state: SessionState::new(Session::new(clock.now(), HEARTBEAT)),

@@ -157,7 +157,7 @@ fn services_stay_consistent_through_updates_drains_and_a_failover() {
                         let state = if chance.once_in(4) { arbitrary::value(&mut chance) } else { HeldState::Runs };
                         survivors.entry(host).or_default().push(Held { attempt, task: held.task, state, from: 0 });
                     }
-                    cluster = cluster.dies(false);
+                    cluster = cluster.dies_with_hosts();
                 }
                 cluster.submit_all(jobs.clone());
                 for _ in 0..steps {

@@ -32,6 +32,7 @@ mod retries;
 mod services;
 mod stops;
 mod stragglers;
+mod takeovers;
 mod tasks;
 mod updates;
 
@@ -60,21 +61,25 @@ impl Cluster {
 
     fn on(&mut self, event: Event) -> &mut Self {
         self.effects.clear();
+        self.handle(event);
+        self
+    }
+
+    fn handle(&mut self, event: Event) {
+        let (earlier, at_ms) = (self.effects.len(), self.now.as_micros() / 1_000);
         self.manager.handle(self.now, event, &mut self.effects);
         self.manager.check();
-        let records = self.effects.iter().filter_map(|effect| match effect {
-            Effect::Record(record) => Some(Entry::Manager { record: record.clone(), at_ms: 0 }),
+        let records = self.effects[earlier..].iter().filter_map(|effect| match effect {
+            Effect::Record(record) => Some(Entry::Manager { record: record.clone(), at_ms }),
             _ => None,
         });
         self.journal.extend(records);
-        self
     }
 
     fn later(&mut self, seconds: u64) -> &mut Self {
         for _ in 0..seconds / 5 {
             self.now = self.now + Duration::from_secs(5);
-            self.manager.handle(self.now, Event::Tick, &mut self.effects);
-            self.manager.check();
+            self.handle(Event::Tick);
         }
         self
     }

@@ -58,7 +58,7 @@ fn a_single_replica_waits_for_the_lease() {
 
 #[test]
 fn after_a_failover_a_replica_is_replaced_only_if_its_host_does_not_reconnect() {
-    let mut cluster = running().dies(false);
+    let mut cluster = running().dies_with_hosts();
     cluster.submit_all(jobs()).on(joins(2, 2, capacity(2), false, vec![runs(2, task(1))])).join(3, 1);
     assert_eq!(cluster.later_hearing(&[2, 3], 25).manager.lifecycle(task(0)), Lifecycle::Pending);
     assert_eq!(cluster.manager.lease_wait(), None);
@@ -71,6 +71,6 @@ fn after_a_failover_a_replica_is_replaced_only_if_its_host_does_not_reconnect() 
 
 #[test]
 fn a_replica_starts_at_once_if_its_host_reconnects_without_it() {
-    let mut cluster = running().dies(false);
+    let mut cluster = running().dies_with_hosts();
     assert_eq!(cluster.submit_all(jobs()).join(1, 1).starts(), [(1, 1, 0)]);
 }

@@ -14,6 +14,16 @@ impl Cluster {
         Self { manager, journal, ..self }
     }
 
+    /// Like [`Cluster::dies`], and the next manager starts to connect to the same hosts.
+    pub(super) fn dies_with_hosts(self) -> Self {
+        let hosts: Vec<HostId> = self.manager.hosts.keys().copied().collect();
+        let mut next = self.dies(false);
+        for host in hosts {
+            next.starting(host.0);
+        }
+        next
+    }
+
     /// Ends an attempt that the second manager has started.
     pub(super) fn ends_in_second_life(&mut self, worker: u32, number: u32, outcome: Outcome) -> &mut Self {
         let attempt = AttemptId { epoch: Epoch(2), number };

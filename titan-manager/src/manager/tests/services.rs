@@ -11,7 +11,7 @@ pub(super) fn service(name: &str, replicas: u32, enough: u32, after: Vec<Depende
         name: name.to_owned(),
         service: Some(Serves { enough, ..Serves::default() }),
         request: Request { is_beside: true, ..Request::default() },
-        rerun: if replicas == 1 { Rerun::Lost } else { Rerun::Anytime },
+        rerun: if replicas == 1 { Rerun::Lost } else { Rerun::Unresponsive },
         retry_wait: Some(Duration::from_secs(1)),
         priority: i32::MAX,
         after,

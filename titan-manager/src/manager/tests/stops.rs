@@ -134,3 +134,12 @@ fn what_is_queued_is_cancelled_before_what_runs_makes_room_for_it() {
     });
     assert_eq!(cancelled.collect::<Vec<_>>(), [3, 2, 1]);
 }
+
+#[test]
+fn no_task_starts_while_the_outputs_of_the_deciding_task_are_written() {
+    let mut cluster = halts(false, HaltWhy::Completed(1));
+    cluster.submit_all(vec![JobSpec { commits: true, ..spec(2) }]).join(1, 1);
+    assert_eq!(cluster.ends(1, 1, completed()).starts(), []);
+    cluster.on(Event::Committed { task: task(0), problem: None });
+    assert_eq!(cluster.verdict(), verdict(End::Halted(true), 1, 0, 1));
+}

@@ -48,7 +48,7 @@ fn updating(retries: u32) -> Cluster {
 
 #[test]
 fn an_update_continues_after_a_failover_once_all_replicas_are_ready() {
-    let mut cluster = updating(0).dies(false);
+    let mut cluster = updating(0).dies_with_hosts();
     cluster.submit_all(vec![web(0)]);
     assert!(!cluster.reconnects(2, 2).retires_any());
     assert!(!cluster.reconnects(1, 4).retires_any(), "the third host has not reconnected");
@@ -60,7 +60,7 @@ fn an_update_continues_after_a_failover_once_all_replicas_are_ready() {
 
 #[test]
 fn a_change_also_reaches_replicas_whose_hosts_reconnect_later() {
-    let mut cluster = updating(0).dies(false);
+    let mut cluster = updating(0).dies_with_hosts();
     cluster.submit_all(vec![web(0)]).changes(web(0)).reconnects(1, 4).reconnects(2, 2).reconnects(3, 3);
     assert!(cluster.retires(4));
 }
@@ -82,7 +82,7 @@ fn a_bad_update_keeps_the_old_replicas_and_a_fix_continues() {
 fn a_bad_update_stays_stopped_after_a_failover() {
     let mut cluster = updating(0);
     cluster.ends(1, 4, Outcome::failed("exit 1"));
-    let mut cluster = cluster.dies(false);
+    let mut cluster = cluster.dies_with_hosts();
     cluster.submit_all(vec![web(0)]);
     assert!(cluster.manager.waits().iter().any(|wait| wait == STOPPED));
     cluster.join(1, 1).ends_in_second_life(1, 1, Outcome::failed("exit 1"));
