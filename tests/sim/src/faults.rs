@@ -45,7 +45,7 @@ async fn inject_at(world: Arc<World>, fault: Fault, machine: MachineId, duration
     let all = [&outgoing[..], &incoming].concat();
     // The record of a delivery may be lost even after the process has exited.
     if machine == MachineId::LOCAL && matches!(fault, Fault::PowerLoss | Fault::FullDisk | Fault::FullLocalDisk) {
-        world.oracle.allow_redelivery();
+        world.oracle.allow_reprint();
     }
     match fault {
         Fault::KillManager => {

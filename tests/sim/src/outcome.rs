@@ -31,6 +31,8 @@ pub enum Rule {
     Result,
     /// A task gets its own value, and its output is whole and comes from one attempt.
     Output,
+    /// Each result's bytes are printed exactly once, unless the local disk fails.
+    Stdout,
     /// A task gets its inputs and its chunk, its output file comes from the reported attempt, and no other file appears.
     Files,
     /// Retry waits and the gaps of `--delay` are never shortened.

@@ -56,7 +56,7 @@ pub(crate) fn batch(scenario: &Scenario, directory: &Path) -> io::Result<Batch> 
             ..Rules::default()
         },
         jobs,
-        printing: Printing { keeps_order: scenario.keeps_order, ..Printing::default() },
+        printing: Printing { keeps_order: scenario.keeps_order, tags: scenario.tags, ..Printing::default() },
         ..Batch::default()
     })
 }

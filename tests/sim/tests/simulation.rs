@@ -6,6 +6,17 @@ use std::process::Command;
 
 const CONTROLS: [&str; 7] =
     ["AddValues: ok", "Pause: ok", "Drain: ok", "CancelTask: ok", "Slots: ok", "AddHost: ok", "Retry: ok"];
+const FEATURES: [&str; 9] = [
+    "compared with a baseline",
+    "change: Resume",
+    "change: Detach",
+    "change: Failover",
+    "file: delivered",
+    "wait: retry wait",
+    "wait: start delay",
+    "reader: paused",
+    "fault: FullLocalDisk",
+];
 
 /// Returns the output of a run without violations.
 fn simulate(arguments: &[&str]) -> String {
@@ -21,6 +32,7 @@ fn the_first_seeds_break_no_rule_and_cover_every_recovery_path() {
     for event in ["manager: resumed", "manager: handed over", "manager: failed over", "Cancel: ok", "Update: ok"]
         .into_iter()
         .chain(CONTROLS)
+        .chain(FEATURES)
     {
         assert!(summary.contains(event), "no seed covers '{event}':\n{summary}");
     }

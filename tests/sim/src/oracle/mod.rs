@@ -5,6 +5,7 @@ mod differential;
 mod executions;
 mod files;
 mod results;
+mod stdout;
 mod waits;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -45,6 +46,9 @@ struct History {
     delivered: BTreeMap<TaskId, Delivered>,
     /// What all processes together have printed of each task.
     printed: BTreeMap<TaskId, Vec<u8>>,
+    /// What has been printed since the last report.
+    unreported_stdout: Vec<u8>,
+    may_reprint: bool,
     print_order: Vec<TaskId>,
     warnings: BTreeSet<String>,
     /// The verdict and the exit code of the last run or download.

@@ -26,10 +26,6 @@ impl Oracle {
             self.fail(rule, format!("task {task} was reported as {:?} ({:?}), but {problem}", end.state, end.reason));
         }
         self.check_output_file(&history, task, report);
-        if !output.is_empty() {
-            history.printed.entry(task).or_default().extend(output);
-            history.print_order.push(task);
-        }
         // A manager that cannot commit a retry reports its tasks as cancelled, and the next one finds them failed.
         let stays_failed = end.state == Lifecycle::Cancelled
             && end.reason.is_none()
@@ -112,6 +108,7 @@ impl Oracle {
 
     /// Checks that no task or result was lost, once the batch is over.
     pub(crate) fn batch_finished(&self, is_cancelled: bool) {
+        self.check_stdout_complete();
         let history = lock(&self.history);
         let cancel_requested = history.cancel_requested.filter(|_| is_cancelled);
         let state = |task| history.delivered.get(&task).map(|report| report.state);

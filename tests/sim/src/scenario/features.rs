@@ -26,6 +26,7 @@ impl Scenario {
             self.jobs[index].add_features(random, readable);
         }
         self.keeps_order |= random.chance(25);
+        self.tags = random.chance(20);
         self.has_slow_reader = random.chance(30);
         if self.jobs.len() == 1 && !self.has_only_services() && random.chance(25) {
             let count = random.between(1, 5);

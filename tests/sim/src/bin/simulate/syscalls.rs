@@ -1,4 +1,4 @@
-//! Replaces the C library's wall clock, sleep and writes, which the product uses without going through a trait.
+//! Replaces the C library's wall clock, sleep, CPU count and writes, which the product uses without going through a trait.
 
 #![expect(unsafe_code, reason = "a C symbol can only be interposed with unsafe code")]
 
@@ -42,6 +42,23 @@ extern "C" fn clock_nanosleep(
     remaining: *mut timespec,
 ) -> c_int {
     nanosleep(duration, remaining)
+}
+
+/// Gives a simulation one CPU on every machine, because the number limits how many inputs are read at once.
+///
+/// # Safety
+/// `mask` must be valid for writing `length` bytes, and at least one.
+#[unsafe(no_mangle)]
+unsafe extern "C" fn sched_getaffinity(process: libc::pid_t, length: usize, mask: *mut u8) -> c_int {
+    // SAFETY: all writes stay within the caller's mask.
+    unsafe {
+        mask.write_bytes(0, length);
+        if wall_clock().is_none() {
+            return libc::syscall(libc::SYS_sched_getaffinity, process, length, mask).min(0) as c_int;
+        }
+        mask.write(1);
+    }
+    0
 }
 
 fn unless_full(descriptor: c_int, write: impl FnOnce() -> libc::c_long) -> isize {
