@@ -58,10 +58,16 @@ impl ClusterText {
         self
     }
 
+    /// Shortens the heartbeat and the tick, but no timeout.
+    #[must_use]
+    pub fn short_heartbeat(self) -> Self {
+        self.scheduler("tick = '100ms'").scheduler("heartbeat = '300ms'")
+    }
+
     /// Marks a silent host as unhealthy after 3 s. For tests of that timeout.
     #[must_use]
     pub fn short_health_timeout(self) -> Self {
-        self.scheduler("tick = '100ms'").scheduler("heartbeat = '300ms'").scheduler("unhealthy_after = '3s'")
+        self.short_heartbeat().scheduler("unhealthy_after = '3s'")
     }
 
     /// Also sets the lease to [`SHORT_LEASE`]. For tests of lease expiry.

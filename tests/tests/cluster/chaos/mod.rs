@@ -6,9 +6,11 @@
 //! # Layout
 //! - [`schedule`]: what a seed stands for. [`runner`]: carries a schedule out. [`faults`]: injects and heals faults.
 //! - [`user`]: the titan commands of a run. [`tasks`]: the script of the tasks, and the files that it shares with the test.
+//! - [`data`]: the chunks, input files and outputs of the tasks.
 //! - [`oracle`]: judges a run. [`agent_cache`]: saves each run the upload of the agent.
 
 mod agent_cache;
+mod data;
 mod faults;
 mod oracle;
 mod runner;
@@ -54,9 +56,11 @@ fn no_schedule_violates_a_guarantee() {
             scope.spawn(|| {
                 while let Some(seed) = next_seed() {
                     let started = Instant::now();
-                    let result = runner::run(&Schedule::generate(seed), &agents);
+                    let schedule = Schedule::generate(seed);
+                    let result = runner::run(&schedule, &agents);
                     let verdict = if result.is_ok() { "passed" } else { "FAILED" };
-                    println!("chaos seed {seed}: {verdict} in {:.1?}", started.elapsed());
+                    let Schedule { input, files, .. } = schedule;
+                    println!("chaos seed {seed} ({input:?}, files: {files:?}): {verdict} in {:.1?}", started.elapsed());
                     failures.lock().unwrap().extend(result.err().map(|report| (seed, report)));
                 }
             });

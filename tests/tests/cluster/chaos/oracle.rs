@@ -23,6 +23,14 @@ pub(super) struct Record {
     pub(super) time: Duration,
 }
 
+/// An output file that the user got.
+#[derive(Clone, Debug)]
+pub(super) struct OutputFile {
+    pub(super) task: usize,
+    /// The host and pid of the attempt that wrote it. `None` if its content is wrong.
+    pub(super) writer: Option<(String, u32)>,
+}
+
 /// A period during which a host had a fault.
 #[derive(Clone, Debug)]
 pub(super) struct Outage {
@@ -67,6 +75,8 @@ pub(super) struct History {
     pub(super) completed: BTreeSet<usize>,
     /// The tasks whose output the user got.
     pub(super) printed: BTreeSet<usize>,
+    /// `None` if the tasks write no files. Otherwise each writes one at its start and one at its end.
+    pub(super) files: Option<Vec<OutputFile>>,
     pub(super) remaining_processes: Vec<String>,
 }
 
@@ -75,6 +85,9 @@ pub(super) enum Violation {
     WrongState(String),
     NeverEnded(usize),
     OutputMissing(usize),
+    /// A completed task does not have exactly its two files, whole and from one attempt that ran to its end.
+    WrongFiles(usize),
+    FilesWithoutCompletion(usize),
     Overlapped(usize),
     Repeated(usize),
     StartedAfterCancel(usize),
@@ -98,6 +111,7 @@ pub(super) fn check(history: &History) -> Vec<Violation> {
     }
     for task in 1..=history.tasks {
         violations.extend(check_result(history, task));
+        violations.extend(check_files(history, task));
         violations.extend(check_attempts(history, task));
     }
     if let Some(cancel) = history.cancel {
@@ -124,6 +138,16 @@ fn check_result(history: &History, task: usize) -> Option<Violation> {
         return Some(Violation::NeverEnded(task));
     }
     (!history.printed.contains(&task)).then_some(Violation::OutputMissing(task))
+}
+
+fn check_files(history: &History, task: usize) -> Option<Violation> {
+    let files: Vec<&OutputFile> = history.files.as_ref()?.iter().filter(|file| file.task == task).collect();
+    if !history.completed.contains(&task) {
+        return (!files.is_empty()).then_some(Violation::FilesWithoutCompletion(task));
+    }
+    let mut ends = history.records.iter().filter(|record| record.task == task && !record.is_start);
+    let wrote_all = |end: &Record| files.iter().all(|file| file.writer == Some((end.host.clone(), end.pid)));
+    (files.len() != 2 || !ends.any(wrote_all)).then_some(Violation::WrongFiles(task))
 }
 
 fn check_attempts(history: &History, task: usize) -> Option<Violation> {
@@ -225,6 +249,24 @@ mod tests {
         assert_eq!(check(&history("start 1 a 7 1")), [Violation::NeverEnded(1)]);
         let silent = History { printed: BTreeSet::new(), ..history("start 1 a 7 1, end 1 a 7 2") };
         assert_eq!(check(&silent), [Violation::OutputMissing(1)]);
+    }
+
+    #[test]
+    fn only_a_completed_task_has_files_and_they_are_whole_and_from_one_finished_attempt() {
+        let repeated = history("start 1 a 6 1, start 1 a 7 2, end 1 a 7 3, start 1 a 8 4, end 1 a 8 5");
+        let with_files = |pids: &[Option<u32>]| {
+            let file = |pid: &Option<u32>| OutputFile { task: 1, writer: pid.map(|pid| ("a".to_owned(), pid)) };
+            History {
+                files: Some(pids.iter().map(file).collect()),
+                ..with_outage(&repeated, "a", Fault::FillDisk, [1, 4])
+            }
+        };
+        assert_eq!(check(&with_files(&[Some(8); 2])), []);
+        for pids in [&[Some(8)][..], &[Some(8); 3], &[Some(8), None], &[Some(7), Some(8)], &[Some(6); 2]] {
+            assert_eq!(check(&with_files(pids)), [Violation::WrongFiles(1)], "{pids:?}");
+        }
+        let unfinished = History { completed: BTreeSet::new(), ..with_files(&[Some(8)]) };
+        assert_eq!(check(&unfinished), [Violation::FilesWithoutCompletion(1)]);
     }
 
     #[test]

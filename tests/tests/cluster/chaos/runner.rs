@@ -1,7 +1,9 @@
 //! Carries out one schedule on a rig of its own, and gives the resulting history to the oracle.
 
 use std::collections::BTreeSet;
+use std::fs::File;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::process::Stdio;
 use std::thread;
 use std::time::Duration;
 
@@ -13,9 +15,9 @@ use titan_tests::scene::{ClusterText, KILLED_CLEAN_SPAN, Scene};
 use super::agent_cache::AgentCache;
 use super::faults::Faults;
 use super::oracle::{self, Cancel, History, Hold, LEASE, Outage};
-use super::schedule::{Action, Disks, Fault, MANAGERS, Schedule, Target, WORKER};
-use super::tasks;
+use super::schedule::{Action, Disks, Fault, Files, Input, MANAGERS, Schedule, Target, WORKER};
 use super::user::User;
+use super::{data, tasks};
 
 /// The hosts of a run mostly sleep, so it takes less of the budget than a rig of its size.
 const BUDGET_UNITS: usize = 2;
@@ -126,10 +128,14 @@ impl<'scope, 'env, 'user, 'scene> Runner<'scope, 'env, 'user, 'scene> {
 
     fn start_batch(&mut self) {
         let cluster = ClusterText::of(&[&MANAGERS[..], &[WORKER]].concat(), "")
-            .short_health_timeout()
             .scheduler(&format!("lease = '{}s'", LEASE.as_secs()));
+        let cluster = match self.schedule.files {
+            Files::Declared => cluster.short_heartbeat(),
+            Files::None | Files::Synced => cluster.short_health_timeout(),
+        };
+        data::write_inputs(self.scene, self.schedule.tasks());
         let cluster = self.scene.write_cluster(&cluster);
-        let (script, managers) = (tasks::script(&self.schedule.task_durations), MANAGERS.join(","));
+        let (script, managers) = (tasks::script(self.schedule), MANAGERS.join(","));
         if !self.schedule.has(Action::Retry) {
             tasks::fix(&self.scene.rig);
         }
@@ -142,12 +148,16 @@ impl<'scope, 'env, 'user, 'scene> Runner<'scope, 'env, 'user, 'scene> {
         if self.schedule.starts_detached {
             arguments.extend(["--detach", "--managers", &managers]);
         }
-        arguments.extend(["-s", &script, ":::"].into_iter().chain(values.iter().map(String::as_str)));
-        if self.schedule.starts_detached {
-            self.user.run(&arguments).expect(0);
-        } else {
-            self.user.start_in_foreground(&arguments);
+        arguments.extend(data::options(self.schedule).into_iter().chain(["-s", &script]));
+        let mut stdin = Stdio::null();
+        match self.schedule.input {
+            Input::Values => arguments.extend([":::"].into_iter().chain(values.iter().map(String::as_str))),
+            Input::FileChunks => {}
+            Input::PipeChunks => {
+                stdin = File::open(self.scene.rig.laptop().work_dir().join(data::LINES)).unwrap().into()
+            }
         }
+        self.user.start_batch(&arguments, stdin);
     }
 
     fn wait_for_ends(&mut self, ends: usize) {
@@ -357,7 +367,8 @@ impl<'scope, 'env, 'user, 'scene> Runner<'scope, 'env, 'user, 'scene> {
             cancelled_task: self.cancelled_task,
             state: self.scene.status()["state"].as_str().unwrap_or_default().to_owned(),
             completed,
-            printed: self.user.printed.clone(),
+            printed: self.user.printed(),
+            files: (self.schedule.files != Files::None).then(|| data::output_files(self.scene)),
             remaining_processes,
         }
     }

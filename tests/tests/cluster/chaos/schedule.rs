@@ -17,7 +17,26 @@ pub(super) struct Schedule {
     pub(super) task_durations: Vec<Duration>,
     pub(super) starts_detached: bool,
     pub(super) disks: Disks,
+    pub(super) input: Input,
+    pub(super) files: Files,
     pub(super) steps: Vec<Step>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Input {
+    Values,
+    FileChunks,
+    PipeChunks,
+}
+
+/// How the tasks return their output files. Those that have any also have an input file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Files {
+    None,
+    /// With `-o`, which allows a second attempt once a host is unhealthy. No fault of such a run lasts that long.
+    Declared,
+    /// With `--sync`.
+    Synced,
 }
 
 /// The state disks of the managers. A disk that can be filled is in memory, so it would not survive a power loss.
@@ -106,8 +125,17 @@ impl Schedule {
             let offset = random.between(1, interval as u64) as usize;
             Step { after_ends: index * interval + offset, action }
         };
-        let steps = actions.into_iter().enumerate().map(step).collect();
-        Self { task_durations, starts_detached, disks, steps }
+        let steps = actions.iter().copied().enumerate().map(step).collect();
+        let input = match actions.contains(&Action::AddValue) {
+            true => Input::Values,
+            false => random.pick(&[Input::Values, Input::FileChunks, Input::PipeChunks]),
+        };
+        // A host must become unhealthy before it can be declared dead.
+        let files = match actions.contains(&Action::DeclareDead) {
+            true => random.pick(&[Files::None, Files::Synced]),
+            false => random.pick(&[Files::None, Files::Declared, Files::Synced]),
+        };
+        Self { task_durations, starts_detached, disks, input, files, steps }
     }
 
     pub(super) fn has(&self, action: Action) -> bool {
@@ -177,6 +205,7 @@ impl fmt::Display for Schedule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let start = if self.starts_detached { "detached" } else { "in the foreground" };
         writeln!(f, "{} tasks, started {start}, {:?} disks", self.tasks(), self.disks)?;
+        writeln!(f, "input: {:?}, files: {:?}", self.input, self.files)?;
         self.steps.iter().try_for_each(|step| writeln!(f, "after {} ends: {:?}", step.after_ends, step.action))
     }
 }

@@ -8,7 +8,9 @@ use std::time::Duration;
 
 use titan_tests::rig::Rig;
 
+use super::data;
 use super::oracle::{Record, parse_uptime};
+use super::schedule::{Input, Schedule};
 
 /// The file to which tasks append their starts and ends.
 const RECORDS: &str = "chaos-records";
@@ -16,8 +18,6 @@ const RECORDS: &str = "chaos-records";
 const LIMIT: &str = "chaos-limit";
 /// The file without which the first task fails.
 const FIXED: &str = "chaos-fixed";
-/// Width of the padding in each task's output. Results must take up space, or a full disk would go unnoticed.
-const PADDING: usize = 2_000;
 
 /// Creates the shared files.
 pub(super) fn prepare(rig: &Rig) {
@@ -29,15 +29,18 @@ pub(super) fn prepare(rig: &Rig) {
 }
 
 /// The script for `titan map -s`. It uses shell builtins where it can, to save CPU time.
-pub(super) fn script(durations: &[Duration]) -> String {
-    let seconds: Vec<String> = durations.iter().map(|duration| format!("{:.3}", duration.as_secs_f64())).collect();
+pub(super) fn script(schedule: &Schedule) -> String {
+    let seconds: Vec<String> =
+        schedule.task_durations.iter().map(|duration| format!("{:.3}", duration.as_secs_f64())).collect();
     let record =
-        |event: &str| format!("read now idle </proc/uptime; echo {event} {{}} $host $$ $now >>/etc/ssh/{RECORDS}");
+        |event: &str| format!("read now idle </proc/uptime; echo {event} $task $host $$ $now >>/etc/ssh/{RECORDS}");
+    let task = if schedule.input == Input::Values { "{}" } else { "{#}" };
+    let [read_inputs, write_outputs] = data::commands(schedule);
     format!(
-        "test {{}} != 1 || test -e /etc/ssh/{FIXED} || exit 1; \
-         read host </proc/sys/kernel/hostname; {}; set -- 0 {}; shift {{}}; sleep $1; \
-         until read limit </etc/ssh/{LIMIT} && test {{}} -le $limit; do sleep 0.1; done; \
-         printf 'task %s %0{PADDING}d\\n' {{}} 0; {}",
+        "task={task}; test $task != 1 || test -e /etc/ssh/{FIXED} || exit 1; \
+         read host </proc/sys/kernel/hostname; {}; {read_inputs}; set -- 0 {}; shift $task; sleep $1; \
+         until read limit </etc/ssh/{LIMIT} && test $task -le $limit; do sleep 0.1; done; \
+         {write_outputs}; {}",
         record("start"),
         seconds.join(" "),
         record("end")
@@ -65,14 +68,6 @@ pub(super) fn records(rig: &Rig) -> Vec<Record> {
     }
     records.sort_by_key(|record| record.time);
     records
-}
-
-/// The values of the tasks whose whole line is in this output.
-pub(super) fn printed(output: &str) -> impl Iterator<Item = usize> {
-    output.lines().filter_map(|line| {
-        let (value, padding) = line.strip_prefix("task ")?.split_once(' ')?;
-        value.parse().ok().filter(|_| padding == "0".repeat(PADDING))
-    })
 }
 
 /// The time on the clock that the tasks use. All hosts share it.

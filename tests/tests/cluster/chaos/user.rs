@@ -10,8 +10,9 @@ use titan_tests::cli::{Outcome, PATIENCE, Running};
 use titan_tests::rig::{Signal, holds_within, wait_until};
 use titan_tests::scene::Scene;
 
+use super::data;
 use super::schedule::MANAGERS;
-use super::tasks::{now, printed};
+use super::tasks::now;
 
 /// The exit code with which titan reports a bug.
 const EXIT_BUG: i32 = 70;
@@ -46,8 +47,11 @@ pub(super) struct User<'s> {
     viewer: Option<(Command, Option<Instant>)>,
     queries: Vec<Command>,
     is_detached: bool,
-    /// The tasks whose output came from a foreground process or from the final `titan attach`.
-    pub(super) printed: BTreeSet<usize>,
+    /// What the foreground processes have printed, and what the viewers have printed after them.
+    foreground_output: String,
+    viewer_output: String,
+    /// What one more `titan attach` prints once the batch is downloaded.
+    replayed_output: String,
     pub(super) transcript: Vec<String>,
 }
 
@@ -60,7 +64,9 @@ impl<'s> User<'s> {
             viewer: None,
             queries: Vec::new(),
             is_detached: false,
-            printed: BTreeSet::new(),
+            foreground_output: String::new(),
+            viewer_output: String::new(),
+            replayed_output: String::new(),
             transcript: Vec::new(),
         }
     }
@@ -88,8 +94,20 @@ impl<'s> User<'s> {
         self.collect(command)
     }
 
-    pub(super) fn start_in_foreground(&mut self, arguments: &[&str]) {
-        self.foreground = Some(self.spawn(arguments));
+    pub(super) fn start_batch(&mut self, arguments: &[&str], stdin: Stdio) {
+        let command = self.spawn_with_stdin(arguments, stdin);
+        if arguments.contains(&"--detach") {
+            self.collect(command).expect(0);
+        } else {
+            self.foreground = Some(command);
+        }
+    }
+
+    /// The tasks whose output the user got, whether they read what all viewers printed or only the replay.
+    pub(super) fn printed(&self) -> BTreeSet<usize> {
+        let [viewed, replayed] = [&self.viewer_output, &self.replayed_output]
+            .map(|output| data::printed(&format!("{}{output}", self.foreground_output)));
+        &viewed & &replayed
     }
 
     pub(super) fn start_query(&mut self, arguments: &[&str]) {
@@ -101,6 +119,8 @@ impl<'s> User<'s> {
         if let Some(mut foreground) = self.foreground.take() {
             foreground.signal(Signal::KILL);
             self.collect_output(foreground);
+            // Its last line may be incomplete.
+            self.foreground_output.push('\n');
         }
     }
 
@@ -166,15 +186,17 @@ impl<'s> User<'s> {
             self.collect(command);
         }
         let foreground_code = self.foreground.take().map(|foreground| self.collect_output(foreground));
-        let last_command = if self.is_detached || self.has_daemon_file() {
-            "attach"
+        if self.is_detached || self.has_daemon_file() {
+            let download = self.run(&["attach"]);
+            self.viewer_output += &download.text();
+            self.replayed_output = self.run(&["attach"]).text();
+            Some(download.code)
         } else if foreground_code.is_none() && !is_cancelled {
-            "resume"
+            let resumed = self.spawn(&["resume"]);
+            Some(self.collect_output(resumed))
         } else {
-            return foreground_code;
-        };
-        let command = self.spawn(&[last_command]);
-        Some(self.collect_output(command))
+            foreground_code
+        }
     }
 
     /// Resumes the batch, and waits until the new process owns it. Otherwise the next command could take the batch first.
@@ -189,7 +211,8 @@ impl<'s> User<'s> {
     fn interrupt_viewer(&mut self) {
         if let Some((mut viewer, _)) = self.viewer.take() {
             viewer.signal(Signal::INT);
-            self.collect(viewer);
+            let output = self.collect(viewer).text();
+            self.viewer_output += &output;
         }
     }
 
@@ -200,9 +223,13 @@ impl<'s> User<'s> {
     }
 
     fn spawn(&mut self, arguments: &[&str]) -> Command {
+        self.spawn_with_stdin(arguments, Stdio::null())
+    }
+
+    fn spawn_with_stdin(&mut self, arguments: &[&str], stdin: Stdio) -> Command {
         let name = format!("titan {:.40}", arguments.join(" "));
         self.log(&format!("started: {name}"));
-        let process = Running::start(self.scene.titan(arguments).stdin(Stdio::null()));
+        let process = Running::start(self.scene.titan(arguments).stdin(stdin));
         Command { name, process }
     }
 
@@ -214,10 +241,10 @@ impl<'s> User<'s> {
         outcome
     }
 
-    /// Waits for a command that prints task output, and returns its exit code.
+    /// Waits for a foreground process, and returns its exit code.
     fn collect_output(&mut self, command: Command) -> i32 {
         let outcome = self.collect(command);
-        self.printed.extend(printed(&outcome.text()));
+        self.foreground_output += &outcome.text();
         outcome.code
     }
 }
