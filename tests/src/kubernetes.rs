@@ -45,6 +45,11 @@ impl Kubernetes {
         self.kubectl(&["apply", "--filename", &file.path().to_string_lossy()]);
     }
 
+    /// [`Self::IMAGE`] in the format of `docker save`.
+    pub fn image_archive(&self) -> PathBuf {
+        self.sandbox.path("box.tar")
+    }
+
     /// The kubeconfig of the user `alice`, who has no permissions until a test binds a role to her.
     pub fn user_config(&self) -> PathBuf {
         self.sandbox.path("alice")

@@ -89,6 +89,9 @@ disable_cgroup = true
 restrict_oom_score_adj = true
 cni = { bin_dir = "$debian/usr/lib/cni", conf_dir = "/run/cni.d" }
 
+[plugins."io.containerd.grpc.v1.cri".registry.mirrors."127.0.0.1:5000"]
+endpoint = ["http://127.0.0.1:5000"]
+
 [plugins."io.containerd.grpc.v1.cri".containerd]
 snapshotter = "native"
 
@@ -99,6 +102,7 @@ END
     daemon containerd containerd --config /run/containerd.toml
     wait_for test -S /run/containerd/containerd.sock
     ctr --namespace k8s.io images import --snapshotter native "$TITAN_TEST_CONTAINERS/box.tar" >&2
+    ln -s "$TITAN_TEST_CONTAINERS/box.tar" "$STATE"
 }
 
 start_kubelet() {

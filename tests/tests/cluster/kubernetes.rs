@@ -55,6 +55,17 @@ impl Lab {
         Running::start(self.titan(&["map", "-v", "-k"]).args(options).args(["-s", TASK, ":::"]).args(values))
     }
 
+    /// Starts `registry.py`. Its outage lasts until the desk is unblocked.
+    fn start_registry(&self) -> Option<Running> {
+        titan_prerequisites::has_programs(&["python3"]).then(|| {
+            let mut python = self.kubernetes.command(&self.desk, "python3");
+            python.args(["-c", include_str!("registry.py")]).args([self.kubernetes.image_archive(), self.desk.gate()]);
+            let mut registry = Running::start(&mut python);
+            registry.wait_for("ready");
+            registry
+        })
+    }
+
     fn pods(&self) -> Vec<String> {
         let names =
             self.kubernetes.kubectl(&["get", "pods", "--namespace=ml", "--output=jsonpath={.items[*].metadata.name}"]);
@@ -86,8 +97,12 @@ impl Lab {
 
 /// Returns the manual's manifest of that kind.
 fn manifest(kind: &str) -> String {
+    manifest_with(&format!("kind: {kind}\n"))
+}
+
+fn manifest_with(text: &str) -> String {
     let mut blocks = GUIDE.split("```yaml\n").skip(1).filter_map(|block| block.split("```").next());
-    blocks.find(|block| block.contains(&format!("kind: {kind}\n"))).unwrap().to_owned()
+    blocks.find(|block| block.contains(text)).unwrap().to_owned()
 }
 
 fn option(settings: &str) -> String {
@@ -218,15 +233,13 @@ fn an_abandoned_pod_is_adopted_or_exits_by_itself_and_titan_clean_finds_it() {
 }
 
 #[test]
-fn a_missing_permission_image_or_quota_is_reported_with_the_reason_of_kubernetes() {
+fn a_missing_permission_or_quota_is_reported_with_the_reason_of_kubernetes() {
     let Some(lab) = Lab::without_role() else { return };
     let fails = |pods: &str| lab.run(&["map", pods, "echo", ":::", "1"]).expect(3);
     fails(&option("")).says("User \"alice\" cannot create resource \"pods\"").never_says("startup file");
     lab.grant(&manifest("Role").replace("pods/exec", "pods/log"));
     fails(&option("")).says("User \"alice\" cannot").says("\"pods/exec\"");
     lab.grant(&manifest("Role"));
-    // Once when it happens, and once in the summary.
-    fails("--kubernetes=localhost/missing:1,namespace=ml,pods=20").says("failed to pull").says_times(2, "cannot start");
     lab.wait_for_no_pods();
 
     lab.kubernetes.kubectl(&["create", "quota", "team", "--namespace=ml", "--hard=requests.cpu=3"]);
@@ -239,4 +252,58 @@ fn a_missing_permission_image_or_quota_is_reported_with_the_reason_of_kubernetes
     running.wait_for_times(2, " started on ");
     lab.unblock(&lab.pods().remove(0));
     assert_eq!(running.wait().expect(0).text().lines().count(), 3);
+}
+
+#[test]
+fn a_wrong_image_name_or_denied_access_fails_at_once() {
+    let Some(lab) = Lab::start() else { return };
+    let Some(_registry) = lab.start_registry() else { return };
+    for (name, cause) in
+        [("404", "not found"), ("401", "Unauthorized"), ("403", "Forbidden"), ("A", "InvalidImageName")]
+    {
+        let pods = format!("--kubernetes=127.0.0.1:5000/{name}:1,namespace=ml,pods=20");
+        let outcome = lab.run(&["map", &pods, "echo", ":::", "1"]).expect(3);
+        // Once when it happens, and once in the summary.
+        outcome.says(cause).says_times(2, "cannot start").says("imagePullSecrets").never_says("waiting up to");
+    }
+    lab.wait_for_no_pods();
+}
+
+#[test]
+fn a_registry_outage_is_waited_for_until_the_start_timeout() {
+    let Some(lab) = Lab::start() else { return };
+    let Some(_registry) = lab.start_registry() else { return };
+    let pool = "[[host]]\nkubernetes = '127.0.0.1:5000/429:1,namespace=ml,pods=20'";
+    lab.desk.write("c.toml", format!("[ssh]\nstart_timeout = '3s'\n{pool}"));
+    let outcome = lab.run(&["map", "--cluster=c.toml", "echo", ":::", "1"]).expect(3);
+    outcome.says_times(2, "within 3 s: ErrImagePull").says("429 Too Many Requests").says("start_timeout");
+    lab.wait_for_no_pods();
+
+    let pods = "--kubernetes=127.0.0.1:5000/box:1,namespace=ml";
+    let mut running = Running::start(&mut lab.titan(&["map", pods, "echo", ":::", "1"]));
+    running.wait_for("503 Service Unavailable");
+    lab.desk.unblock();
+    assert_eq!(running.wait().expect(0).text(), "1\n");
+}
+
+#[test]
+fn pods_run_in_a_restricted_namespace_and_a_template_gets_a_hint_that_works() {
+    let Some(lab) = Lab::start() else { return };
+    let user_id = |settings| lab.run(&["map", &option(settings), "id", ":::", "-u"]);
+    assert_eq!(user_id("").expect(0).text(), "0\n");
+    lab.kubernetes.kubectl(&["label", "namespace", "ml", "pod-security.kubernetes.io/enforce=restricted"]);
+    let mut create = lab.kubernetes.command(&lab.desk, "kubectl");
+    create.args(["run", "probe", "--namespace=ml", "--dry-run=server", "--image", Kubernetes::IMAGE]);
+    wait_until(PATIENCE, "the level is enforced", || !create.output().unwrap().status.success());
+    assert_eq!(user_id("").expect(0).text(), "65534\n");
+    assert_same_bytes(&lab.desk.path(""), &option(""), |arguments| lab.run(arguments));
+
+    let template = "apiVersion: v1\nkind: Pod\nspec:\n  containers:\n  - name: main\n";
+    lab.desk.write("pod.yaml", template);
+    let refused = user_id(",template=pod.yaml").expect(3);
+    let hint = refused.says("violates PodSecurity").stderr.lines().find_map(|line| line.split_once("template this "));
+    lab.desk.write("pod.yaml", format!("{template}    {}", hint.expect(&refused.stderr).1.trim_end_matches(')')));
+    assert_eq!(user_id(",template=pod.yaml").expect(0).text(), "65534\n");
+    lab.desk.write("pod.yaml", manifest_with("runAsNonRoot"));
+    assert_eq!(user_id(",template=pod.yaml").expect(0).text(), "1000\n");
 }

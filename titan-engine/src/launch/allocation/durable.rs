@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use titan_config::cluster::Host;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::placeholder::GREETING;
 use super::site::Site;
@@ -48,6 +48,12 @@ pub(super) struct Job {
 #[derive(Debug, Clone)]
 pub(super) enum JobState {
     Pending(Option<String>),
+    /// It has failed to start, and the scheduler tries again. Not every report has the cause.
+    Retrying {
+        problem: String,
+        cause: Option<String>,
+        hint: &'static str,
+    },
     /// It is not going to start.
     Stuck(LaunchError),
     Running(AllocationTerms),
@@ -171,11 +177,13 @@ impl<S: Scheduler> Durable<S> {
 
     async fn wait_until_running(&self, launching: &Launching, on_pending: OnPending<'_>) -> Result<(), LaunchError> {
         let (mut polling, mut has_submitted) = (Polling::new(on_pending), false);
+        let (mut failing_since, mut last_cause) = (None, String::new());
         loop {
             if self.current().is_none() && self.may_have_unknown.load(Ordering::Relaxed) {
                 self.adopt(launching).await?;
             }
             let Some(job) = self.current() else {
+                failing_since = None;
                 match self.submit(launching).await? {
                     Some(reason) => polling.defer(reason).await,
                     None => (polling, has_submitted) = (Polling::new(on_pending), true),
@@ -185,6 +193,18 @@ impl<S: Scheduler> Durable<S> {
             match self.refresh(job, launching).await {
                 Ok(JobState::Running(_)) => return Ok(()),
                 Ok(JobState::Pending(reason)) => reason.into_iter().for_each(|reason| polling.report(reason)),
+                Ok(JobState::Retrying { problem, cause, hint }) => {
+                    last_cause = cause.map_or(last_cause, |cause| format!(": {cause}"));
+                    let (limit, since) = (launching.ssh.start_timeout, failing_since.get_or_insert_with(Instant::now));
+                    let Some(remaining) = limit.checked_sub(since.elapsed()) else {
+                        self.release(launching).await;
+                        let reason = format!("{problem} within {} s{last_cause}", limit.as_secs());
+                        return Err(LaunchError::new(reason, Some(hint.to_owned()), LaunchErrorKind::Rejected));
+                    };
+                    polling.report(format!("{problem}; waiting up to {} s{last_cause}", limit.as_secs()));
+                    let _ = timeout(remaining, polling.sleep()).await;
+                    continue;
+                }
                 Ok(JobState::Stuck(error)) => {
                     self.release(launching).await;
                     return Err(error);

@@ -10,6 +10,7 @@ use tokio::time::Instant;
 
 use super::super::AllocationTerms;
 use super::super::durable::JobState;
+use super::pull;
 use crate::launch::{LaunchError, LaunchErrorKind};
 
 const GPU: &str = "nvidia.com/gpu";
@@ -18,15 +19,9 @@ const USUAL_START: Duration = Duration::from_secs(10);
 /// Time in which a pod starts if its node has the image. Timestamps are in whole seconds.
 const FAST_START: Duration = Duration::from_secs(3);
 /// Reasons for a waiting container that do not go away by waiting.
-const STUCK: [&str; 7] = [
-    "CreateContainerConfigError",
-    "CreateContainerError",
-    "ErrImageNeverPull",
-    "ErrImagePull",
-    "ImagePullBackOff",
-    "InvalidImageName",
-    "RunContainerError",
-];
+const STUCK: [&str; 3] = ["CreateContainerConfigError", "CreateContainerError", "RunContainerError"];
+/// The user and group `nobody`.
+const UNPRIVILEGED_ID: u32 = 65_534;
 
 /// What identifies a pod as Titan's.
 pub(super) struct Metadata {
@@ -84,6 +79,19 @@ pub(super) fn build(
     Ok(manifest)
 }
 
+/// Returns a container's `securityContext` for the "restricted" Pod Security level. It names a user, because most images
+/// would run as root.
+pub(super) fn restricted_context() -> Value {
+    json!({
+        "allowPrivilegeEscalation": false,
+        "capabilities": { "drop": ["ALL"] },
+        "runAsGroup": UNPRIVILEGED_ID,
+        "runAsNonRoot": true,
+        "runAsUser": UNPRIVILEGED_ID,
+        "seccompProfile": { "type": "RuntimeDefault" },
+    })
+}
+
 /// Returns a value as an object, replacing it if it is none.
 fn object(value: &mut Value) -> &mut Map<String, Value> {
     if !value.is_object() {
@@ -119,12 +127,8 @@ pub(super) fn state(pod: &Value) -> JobState {
         let reason = reasons.into_iter().flatten().next().or_else(|| describe(&worker["terminated"]));
         format!("pod {name} has stopped ({})", reason.as_deref().unwrap_or("no reason given"))
     };
-    let stuck = |reason: String, hint: &str| {
-        let reason = format!("the pod cannot start: {reason}");
-        JobState::Stuck(LaunchError::new(reason, Some(hint.to_owned()), LaunchErrorKind::Rejected))
-    };
     if worker["terminated"]["reason"] == "StartError" {
-        return stuck(describe(&worker["terminated"]).unwrap_or_default(), "the image must contain sh");
+        return stuck(&describe(&worker["terminated"]).unwrap_or_default(), "the image must contain sh");
     }
     if worker.get("terminated").is_some() || ["Succeeded", "Failed"].contains(&text(&status["phase"])) {
         return JobState::Ended(why());
@@ -136,22 +140,28 @@ pub(super) fn state(pod: &Value) -> JobState {
         return JobState::Running(terms(pod));
     }
     let containers = items(&status["initContainerStatuses"]).chain(items(&status["containerStatuses"]));
-    let mut waiting = containers.map(|container| &container["state"]["waiting"]);
-    if let Some(waiting) = waiting.find(|waiting| STUCK.contains(&text(&waiting["reason"]))) {
-        let is_bare_word = !text(&container["image"]).contains([':', '/', '@']);
-        let hint = match text(&waiting["reason"]).contains("Image") {
-            // Without its value, the option takes the command for the image.
-            true if is_bare_word => "the image comes before the command, as in: --kubernetes python:3.13 COMMAND",
-            true => "check the image's name and the template's imagePullSecrets",
-            false => "check the pod template",
-        };
-        return stuck(describe(waiting).unwrap_or_default(), hint);
+    if let Some(failure) = containers.filter_map(start_failure).max_by_key(|it| matches!(it, JobState::Stuck(_))) {
+        return failure;
     }
     let unscheduled = condition("PodScheduled").filter(|it| it["status"] == "False").and_then(describe);
     let is_slow = age(&pod["metadata"]["creationTimestamp"]) > USUAL_START;
     let slow_start =
         describe(&worker["waiting"]).filter(|_| is_slow).map(|why| format!("{why}; see 'kubectl describe pod {name}'"));
     JobState::Pending(unscheduled.or(slow_start).map(|why| format!("the pod is pending ({why})")))
+}
+
+/// Reads from a container's status why it cannot start.
+fn start_failure(container: &Value) -> Option<JobState> {
+    let waiting = &container["state"]["waiting"];
+    if STUCK.contains(&text(&waiting["reason"])) {
+        return Some(stuck(&describe(waiting)?, "check the pod template"));
+    }
+    pull::state(text(&container["image"]), text(&waiting["reason"]), text(&waiting["message"]).trim())
+}
+
+pub(super) fn stuck(reason: &str, hint: &str) -> JobState {
+    let reason = format!("the pod cannot start: {reason}");
+    JobState::Stuck(LaunchError::new(reason, Some(hint.to_owned()), LaunchErrorKind::Rejected))
 }
 
 /// Returns true for a pod that has a node, and was created a moment ago.
@@ -242,17 +252,6 @@ mod tests {
         assert!(matches!(pod(json!({ "running": {} })), JobState::Ending(_)));
         let ended = pod(json!({ "terminated": { "reason": "Error" } }));
         assert!(matches!(ended, JobState::Ended(reason) if reason == "pod p has stopped (EvictionByEvictionAPI)"));
-    }
-
-    #[test]
-    fn an_image_that_looks_like_a_command_gets_a_hint_about_the_option() {
-        let hint = |image: &str| {
-            let status = json!({ "containerStatuses": [{ "state": { "waiting": { "reason": "ErrImagePull" } } }] });
-            let state = state(&json!({ "spec": { "containers": [{ "image": image }] }, "status": status }));
-            let JobState::Stuck(error) = state else { panic!("{state:?}") };
-            error.hint.unwrap()
-        };
-        assert!(hint("echo").contains("before the command") && hint("lab/tools:1").contains("imagePullSecrets"));
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! Kubernetes, through the user's own `kubectl`. Each allocation is a bare pod, which later commands find by its labels.
 
 mod manifest;
+mod pull;
 
 use std::path::Path;
 
@@ -28,6 +29,7 @@ const DIRECTORY_ANNOTATION: &str = "titan/batch-directory";
 /// The placeholder is alone in its container.
 const KEY: &str = "pod";
 const REQUEST_TIMEOUT: &str = "--request-timeout=60s";
+const RESTRICTED_VIOLATION: &str = "violates PodSecurity \"restricted";
 /// Parts of the messages for an API server that cannot be reached, or is overloaded.
 const UNAVAILABLE: [&str; 8] = [
     "connection refused",
@@ -160,12 +162,18 @@ impl Scheduler for Kubernetes {
             annotations: Vec::from_iter(directory.map(|it| (DIRECTORY_ANNOTATION, it.to_string_lossy().into_owned()))),
         };
         let (template, script) = (self.template(launching).await?.clone(), placeholder(KEY, launching.lease));
-        let manifest = manifest::build(template, &self.pod, metadata, &script)
+        let mut manifest = manifest::build(template, &self.pod, metadata, &script)
             .map_err(|problem| invalid_template(self.pod.template.as_deref().unwrap_or(Path::new("")), problem))?;
         // The template's conversion keeps unknown fields, and only validation finds those typos.
         let validate = if self.pod.template.is_some() { "--validate=true" } else { "--validate=false" };
         let (namespace, arguments) = (self.namespace(launching).await?, ["create", validate, "--filename=-"]);
-        match self.request(launching, namespace, &arguments, &manifest.to_string()).await {
+        let mut created = self.request(launching, namespace, &arguments, &manifest.to_string()).await;
+        // Only a refusal shows the level, since users may not read their namespace. A template's author chooses the user.
+        if self.pod.template.is_none() && created.as_ref().is_err_and(|it| it.reason.contains(RESTRICTED_VIOLATION)) {
+            manifest["spec"]["containers"][0]["securityContext"] = manifest::restricted_context();
+            created = self.request(launching, namespace, &arguments, &manifest.to_string()).await;
+        }
+        match created {
             Ok(pod) => Ok(Submitted::Accepted(self.job(&pod))),
             Err(error) => quota_wait(&error.reason).map(Submitted::Deferred).ok_or(error),
         }
@@ -235,10 +243,14 @@ fn failure(stderr: &str) -> LaunchError {
     let message = lines.collect::<Vec<_>>().join(" ").replace("error when creating \"STDIN\": ", "");
     let message =
         Some(message.trim_start_matches("error: ")).filter(|it| !it.is_empty()).unwrap_or("unexpected output");
+    let restrict =
+        format!("give each container of the template this securityContext: {}", manifest::restricted_context());
     let (hint, kind) = if UNAVAILABLE.iter().any(|text| message.contains(text)) {
         (Some("check that 'kubectl get pods' works"), LaunchErrorKind::Unreachable)
     } else if message.contains("(Unauthorized)") || message.contains("must be logged in") {
         (Some("renew the credentials in your kubeconfig"), LaunchErrorKind::Rejected)
+    } else if message.contains(RESTRICTED_VIOLATION) && message.contains("securityContext") {
+        (Some(restrict.as_str()), LaunchErrorKind::Permanent)
     } else if message.contains("(Forbidden)") && message.contains(" cannot ") {
         (
             Some("Titan needs create, get, list and delete on pods, and create and get on pods/exec"),
