@@ -192,14 +192,11 @@ impl Client {
             let error = Error::asked(cannot("it is run by an older version of Titan"));
             return Err(error.with_remedy("interrupt that process, then detach the batch"));
         }
-        match mailbox::call(&self.batch.path, request).await? {
+        let response = self.request_handover_step(request).await;
+        match response.map_err(|error| Error { problem: cannot(&error.problem), ..error })? {
             Some(Ok(())) => Ok(()),
             Some(Err(refusal)) => Err(Error { problem: cannot(&refusal.problem), ..refusal.into() }),
             None => {
-                // The process has stopped scheduling, and concludes the batch once it has delivered all results.
-                while self.is_directory_in_use() {
-                    sleep(super::LOCAL_POLL_INTERVAL).await;
-                }
                 self.check_unfinished()?;
                 Err(Error::asked(cannot("the process that ran it has exited")).with_remedy("run the command again"))
             }
