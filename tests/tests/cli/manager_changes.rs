@@ -4,7 +4,7 @@ use std::fs;
 
 use serde_json::Value;
 use titan_tests::budget::Permit;
-use titan_tests::cli::batches::{begun, kill, start, stdout};
+use titan_tests::cli::batches::{begun, id, kill, start, stdout};
 use titan_tests::cli::hosts::{
     THREE_HOSTS, kill_leader, task_script, unblock_only, wait_for_counts, wait_for_starts, wait_for_status,
     write_cluster,
@@ -55,11 +55,15 @@ impl Change {
     fn finish(self, desk: &Desk, running: Running, tasks: u64) -> Outcome {
         let next = self.apply(desk, running);
         wait_for_status(desk, "the tasks are adopted", |status| {
-            status["tasks"]["running"] == tasks && desk.run("logs").text().contains("ADOPTED")
+            status["tasks"]["running"] == tasks && events(desk).contains("ADOPTED")
         });
         desk.unblock();
         next.wait()
     }
+}
+
+fn events(desk: &Desk) -> String {
+    desk.run(&format!("logs {}", id(desk))).text()
 }
 
 fn wait_for_file(desk: &Desk, name: &str) {
@@ -148,11 +152,11 @@ fn status_keeps_the_retry_wait_the_retries_and_the_elapsed_time() {
             start(desk, &format!("$titan map --cluster c.toml --retries 2 --retry-wait 1h -s '{script}' ::: 1 2"));
         wait_for_status(desk, "a task has run for 3 s", |status| status["retries"] == 1 && elapsed(status) > Some(3.0));
         let next = change.apply(desk, running);
-        wait_until(PATIENCE, "the task is adopted", || desk.run("logs").text().contains("ADOPTED"));
+        wait_until(PATIENCE, "the task is adopted", || events(desk).contains("ADOPTED"));
         let status = wait_for_status(desk, "the task is listed", |status| elapsed(status).is_some());
         assert!(elapsed(&status) > Some(3.0) && status["retries"] == 1, "{status}");
         assert!(status.to_string().contains("waiting to be retried"), "{status}");
-        assert_eq!(desk.run("logs").text().contains("(resumed)"), matches!(change, Change::Resume));
+        assert_eq!(events(desk).contains("(resumed)"), matches!(change, Change::Resume));
         desk.run("cancel map").expect(0);
         next.wait().expect(1);
         assert_eq!(begun(desk)["1"], 1);
