@@ -255,14 +255,14 @@ fn a_run_whose_picture_cannot_be_written_is_told_and_the_others_go_on() {
     );
     std::fs::create_dir_all(desk.path("f/3.png")).unwrap();
     let outcome = desk.run("batch b.toml").expect(4);
-    // The tile that ends last reports the error.
-    let said = |tile: &str| format!("titan: task frame 3 ({tile}) on localhost: cannot write output");
-    assert!(["1 of 2", "2 of 2"].iter().any(|tile| outcome.stderr.contains(&said(tile))), "{}", outcome.stderr);
+    outcome.says("cannot write output").says("f/3.png");
     for picture in ["f/1.png", "f/2.png", "f/4.png"] {
         assert!(desk.read(picture).starts_with(b"\x89PNG"), "{picture}");
     }
     let files = std::fs::read_dir(desk.path("f")).unwrap().count();
     assert_eq!(files, 4, "nothing temporary is left");
+    desk.sh("rmdir f/3.png; $titan resume").expect(0);
+    assert!(desk.read("f/3.png").starts_with(b"\x89PNG"));
     desk.wait_until_tidy();
 }
 

@@ -152,15 +152,15 @@ fn what_hosts_have_done_can_be_read_before_it_is_home() {
     assert!(desk.run(&format!("logs {id}")).expect(0).text().contains("task 1  COMPLETED"));
     let status = &desk.run(&format!("status --json {id}")).expect(0).json()[0];
     assert_eq!((&status["state"], &status["managers"]), (&"RUNNING".into(), &serde_json::json!(["a", "b", "c"])));
-    // People who leave see everything the next time, and as often as wanted.
+    // The next viewer continues after an interrupted one, and later viewers see everything.
     let mut attached = Running::start(&mut line(&desk, &format!("$titan attach {id}")));
     wait_until(PATIENCE, "it shows what is done", || attached.stdout() == b"out 1\n");
     attached.signal(Signal::INT);
     assert_eq!(attached.wait().expect(130).text(), "out 1\n");
     let followed = Running::start(&mut line(&desk, &format!("$titan logs -f {id}")));
     desk.write("go", "");
-    for _ in 0..2 {
-        let shown = desk.run(&format!("attach {id}")).expect(0).text();
+    for before in ["out 1\n", ""] {
+        let shown = before.to_owned() + &desk.run(&format!("attach {id}")).expect(0).text();
         let mut lines: Vec<&str> = shown.lines().collect();
         lines.sort_unstable();
         assert_eq!(lines, ["out 1", "out 2", "out 3", "out 4"]);

@@ -194,11 +194,11 @@ fn ten_thousand_files_are_given_and_given_back() {
 }
 
 #[test]
-fn an_output_that_has_no_place_here_ends_its_task_badly_and_the_rest_goes_on() {
+fn an_output_that_has_no_place_here_is_kept_and_the_rest_goes_on() {
     let desk = Desk::new();
     desk.write("full/inside", "x");
     let outcome = desk.sh("$titan map -j1 -o {} -s 'echo new > {}' ::: full other").expect(4);
-    outcome.says("task 1 on localhost: cannot write output full: a directory with that name already exists");
+    outcome.says("cannot write output full: a directory with that name already exists");
     assert_eq!((desk.text("other"), desk.text("full/inside")), ("new\n".to_owned(), "x".to_owned()));
     assert_eq!(desk.sh("ls -A").expect(0).text(), "full\nother\n");
 }
@@ -210,7 +210,7 @@ fn a_full_disk_here_takes_what_fits() {
         ls -A; exit $code";
     let Some(outcome) = desk.sh_with_small_disk("small", 1 << 20, script) else { return };
     let outcome = outcome.expect(4);
-    outcome.says("task 2 on localhost: cannot write output 8.out: No space left");
+    outcome.says("cannot write output 8.out: No space left");
     assert_eq!(outcome.text(), "1.out\n7.out\n");
 }
 

@@ -84,7 +84,7 @@ fn output_that_attach_has_downloaded_stays_readable_while_the_batch_runs() {
     interrupt(attached, &desk);
     assert_eq!(desk.run(&format!("logs {} 1", id(&desk))).expect(0).text(), "one\n");
     desk.unblock();
-    assert_eq!(desk.run("attach").expect(0).text(), "one\ntwo\n");
+    assert_eq!(desk.run("attach").expect(0).text(), "two\n");
     desk.wait_until_tidy();
 }
 

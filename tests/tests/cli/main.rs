@@ -37,6 +37,8 @@ mod commands;
 #[cfg(target_os = "linux")]
 mod control;
 #[cfg(target_os = "linux")]
+mod delivery;
+#[cfg(target_os = "linux")]
 mod detach;
 #[cfg(target_os = "linux")]
 mod diagnostics;
@@ -70,6 +72,8 @@ mod map_asks;
 mod memory;
 #[cfg(target_os = "linux")]
 mod noise;
+#[cfg(target_os = "linux")]
+mod output;
 #[cfg(target_os = "linux")]
 mod report;
 #[cfg(target_os = "linux")]

@@ -154,13 +154,13 @@ fn a_log_says_what_gnu_parallel_says_of_the_same_ends() {
 }
 
 #[test]
-fn a_full_state_directory_fails_what_it_has_no_room_for_and_the_rest_goes_on() {
+fn a_full_state_directory_interrupts_what_it_has_no_room_for_and_the_rest_goes_on() {
     let desk = Desk::new();
-    let line = "XDG_STATE_HOME=$PWD/small $titan map -j1 -k -s 'head -c {} /dev/zero; echo {} >&2' ::: 10 5000000 20";
+    let line = "XDG_STATE_HOME=$PWD/small $titan map -j1 -s 'head -c {} /dev/zero; echo {} >&2' ::: 10 5000000 20";
     let Some(outcome) = desk.sh_with_small_disk("small", 2 << 20, line) else { return };
     let outcome = outcome.expect(4);
     assert_eq!(outcome.text().len(), 30);
-    outcome.says("task 2 on localhost: cannot store the task's output locally: No space left");
+    outcome.says("No space left").says("free up disk space");
     desk.wait_until_tidy();
 }
 
@@ -169,13 +169,13 @@ fn no_more_tasks_begin_for_a_full_disk() {
     let desk = Desk::new();
     let line = "XDG_STATE_HOME=$PWD/small $titan map -j1 --retries 2 -s 'echo {} >>ran; head -c 5000000 /dev/zero' ::: $(seq 40)";
     let Some(outcome) = desk.sh_with_small_disk("small", 2 << 20, line) else { return };
-    outcome.expect(4).says("resume with: titan resume --retry-failed ");
+    outcome.expect(4).says("resume with: titan resume ").never_says("--retry-failed");
     let ran = String::from_utf8(desk.read("ran")).unwrap().lines().count();
     assert!((3..20).contains(&ran), "{ran} of 40 ran");
     let line = "rm ran; ran=$PWD/ran; cd small; \
                 $titan map -j1 -o {}.out -s \"echo {} >>$ran; head -c 1000000 /dev/zero >{}.out\" ::: $(seq 40)";
     let Some(outcome) = desk.sh_with_small_disk("small", 2 << 20, line) else { return };
-    outcome.expect(4).says("after freeing disk space, resume with: titan resume --retry-failed ");
+    outcome.expect(4).says("resume with: titan resume ").never_says("--retry-failed");
     let ran = desk.text("ran").lines().count();
     assert!((4..20).contains(&ran), "{ran} of 40 ran");
     desk.wait_until_tidy();

@@ -132,7 +132,7 @@ fn files_that_could_not_get_their_places_get_them_when_that_is_tried_again() {
     let begun = desk.path("begun").display().to_string();
     desk.sh(&format!("$titan map -o 'out/{{}}.txt' -s '{}' ::: 3 20000", script.replace("begun", &begun))).expect(4);
     fs::remove_file(desk.path("out")).unwrap();
-    desk.sh("$titan resume --retry-failed map").expect(0);
+    desk.sh("$titan resume map").expect(0);
     for (name, lines) in [("3", 3), ("20000", 20_000)] {
         assert_eq!(desk.read(&format!("out/{name}.txt")).iter().filter(|byte| **byte == b'\n').count(), lines);
     }

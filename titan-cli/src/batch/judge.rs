@@ -232,7 +232,7 @@ fn missing(running: &Running<'_>) -> Option<Missing> {
     running.directory.intake()?.missing(&to_batch(running, "resume"))
 }
 
-/// Returns a hint how to resume a batch that isn't over. Tasks whose results couldn't be written here have FAILED, and are tried again.
+/// Returns a hint how to resume a batch that isn't over.
 fn continue_with(running: &Running<'_>, ended: &Ended) -> String {
     let detach = if background::is_here() { " --detach" } else { "" };
     let retry = if ended.unwritten.is_some() { " --retry-failed" } else { "" };

@@ -60,7 +60,8 @@ Examples:
   titan attach --hosts render1 k3f9   Attach to a batch that was started from another machine
 
 You can attach any number of times, even after the batch has finished. Ctrl-C detaches
-without stopping the batch. titan attach exits with the exit code of the batch.";
+without stopping the batch. If the output is redirected, the next titan attach then continues
+where this one stopped. titan attach exits with the exit code of the batch.";
 
 /// Time between two looks for more.
 const LOOK_SPAN: Duration = Duration::from_millis(100);

@@ -20,6 +20,8 @@ use crate::tasks::feed::Fed;
 
 /// After this many consecutive results that cannot be stored, no more tasks start.
 const MAX_UNSTORED: u32 = 3;
+/// Likewise after this many results in total that are left to a resume.
+const MAX_UNDELIVERED: u32 = 1_000;
 
 impl Driver<'_> {
     /// Handles a group of host events with one timestamp. Those that follow the end of the batch are dropped.
@@ -53,8 +55,9 @@ impl Driver<'_> {
     /// Lets the manager give up a task whose result this machine cannot write, unless that fails the task.
     fn leave_for_resume(&mut self, event: Event) {
         if self.recorder.sink.can_deliver_later {
-            // No later task could be printed.
-            if self.settings.keeps_order {
+            self.undelivered += 1;
+            // In task order, no later task could be printed.
+            if self.settings.keeps_order || self.undelivered >= MAX_UNDELIVERED {
                 self.handle(Event::Halt);
             }
             self.handle(event);

@@ -181,6 +181,8 @@ pub(crate) struct Driver<'a> {
     unstored: u32,
     /// The warnings that this and earlier managers have logged.
     warnings: Warnings,
+    /// Number of results that are left to a resume.
+    undelivered: u32,
     /// When a signal or a request first asked the batch to stop.
     stop_requested_at: Option<Instant>,
 }
@@ -216,6 +218,7 @@ impl<'a> Driver<'a> {
             handover: Handover::None,
             unstored: 0,
             warnings,
+            undelivered: 0,
             stop_requested_at: None,
         }
     }

@@ -65,6 +65,8 @@ pub(crate) struct CommandSink {
     keeps_order: bool,
     /// Ended tasks that are reported after others. Their values and commands are asked for only then.
     held: SortedMap<u32, Unreported>,
+    /// Tasks that were cancelled with the whole batch. They are reported last, and not at all if another manager takes over.
+    gaps: SortedMap<u32, Unreported>,
     /// Index of the next task in order.
     next: u32,
     /// Tasks whose end an earlier titan process has reported, at least in part.
@@ -83,13 +85,6 @@ pub(super) struct Unreported {
     pub(super) end: TaskEnd,
     /// Time of the end by this machine's clock, since 1970.
     at: Duration,
-}
-
-impl Unreported {
-    /// Returns true if the task was cancelled with the whole batch, so that a resume would run it.
-    fn is_gap(&self) -> bool {
-        self.end.state == Lifecycle::Cancelled && self.end.reason.is_none()
-    }
 }
 
 /// A task whose end is reported.
@@ -133,6 +128,7 @@ impl CommandSink {
             in_place: placed.map(|(task, files)| (task.index, paths(files))).collect(),
             keeps_order: outlet.keeps_order,
             held: SortedMap::new(),
+            gaps: SortedMap::new(),
             next: 0,
             told_before,
             journal: outlet.directory.journal().clone(),
@@ -148,10 +144,10 @@ impl CommandSink {
         while self.told_before.remove(&self.next) {
             self.next += 1;
         }
-        let (&index, first) = self.held.iter().next()?;
+        let index = *self.held.keys().next()?;
         // A retried task may have had its turn.
         if self.keeps_order && index >= self.next {
-            if index > self.next || first.is_gap() {
+            if index > self.next {
                 return None;
             }
             self.next += 1;
@@ -167,6 +163,7 @@ impl CommandSink {
 
     /// Takes the tasks whose turn has never come. With `keeps_gaps`, those that have output are left to the resumed batch.
     pub(super) fn take_held(&mut self, keeps_gaps: bool) -> impl Iterator<Item = Unreported> + use<> {
+        self.held.extend(std::mem::take(&mut self.gaps));
         std::mem::take(&mut self.held)
             .into_values()
             .filter(move |it| !keeps_gaps || it.end.state == Lifecycle::Cancelled)
@@ -184,11 +181,11 @@ impl CommandSink {
         TaskRecord { end, host, asked: self.tasks.conclude(index), committed, ended: at }
     }
 
-    /// Logs that a task was reported. Returns false for a cancelled task, which a resumed batch reports again.
-    pub(super) fn finish_report(&mut self, record: &TaskRecord) -> io::Result<bool> {
+    /// Logs that a task was reported, unless it was cancelled: each manager decides that anew.
+    pub(super) fn finish_report(&mut self, record: &TaskRecord) -> io::Result<()> {
         let TaskEnd { task, attempt, state, .. } = record.end;
         if state == Lifecycle::Cancelled {
-            return Ok(false);
+            return Ok(());
         }
         let noted = self.journal.append([Entry::Told { task }], None);
         if !self.journal.flush() {
@@ -197,7 +194,7 @@ impl CommandSink {
         }
         self.removable.push_back(Removable { noted, task, attempt, has_files: !record.committed.is_empty() });
         self.remove_results();
-        Ok(true)
+        Ok(())
     }
 
     /// Removes results, as soon as the journal on the disk says that their tasks are reported.
@@ -264,7 +261,9 @@ impl JobSink for CommandSink {
         {
             intake.release(&chunk, end.state == Lifecycle::Failed);
         }
-        self.held.insert(index, Unreported { end, at: Duration::from_millis(at_ms) });
+        let is_gap = end.state == Lifecycle::Cancelled && end.reason.is_none();
+        let ended = if is_gap { &mut self.gaps } else { &mut self.held };
+        ended.insert(index, Unreported { end, at: Duration::from_millis(at_ms) });
         Ok(())
     }
 
@@ -274,6 +273,7 @@ impl JobSink for CommandSink {
 
     fn reopen(&mut self, task: TaskId) {
         self.held.remove(&task.index);
+        self.gaps.remove(&task.index);
         self.told_before.remove(&task.index);
         self.in_place.remove(&task.index);
         self.removable.retain(|removable| removable.task != task);

@@ -182,6 +182,7 @@ impl Delivery {
 
     fn reopen(&mut self, task: TaskId) {
         self.sinks[task.job.0 as usize].reopen(task);
+        self.printer.iter_mut().for_each(|printer| printer.forget(task));
         self.update_backlog(|backlog| backlog.remove(task));
         let _ = self.events.send(SinkEvent::Reopened(task));
     }
@@ -220,9 +221,8 @@ impl Delivery {
     fn finish_report(&mut self, record: &TaskRecord) -> io::Result<()> {
         let task = record.end.task;
         self.reporter.ended(record, &self.spool)?;
-        if self.command_sink(task).finish_report(record)? {
-            self.printer.iter_mut().for_each(|printer| printer.release(task));
-        }
+        self.command_sink(task).finish_report(record)?;
+        self.printer.as_mut().map_or(Ok(()), |printer| printer.finish(&record.end))?;
         self.update_backlog(|backlog| backlog.remove(task));
         Ok(())
     }

@@ -104,6 +104,9 @@ fn decode(bytes: &[u8; SLOT_BYTES]) -> Option<Slot> {
 /// Identifies a result. A task that has failed without running has no attempt.
 pub(crate) type ResultId = (TaskId, Option<AttemptId>);
 
+/// Takes the place of the attempt to record that a task's cancellation was printed. The journal has no entry for that.
+const CANCELLATION: Option<AttemptId> = Some(AttemptId { epoch: Epoch(u32::MAX), number: u32::MAX });
+
 /// How far one result has been printed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Cursor {
@@ -132,7 +135,7 @@ impl Cursors {
                 let attempt =
                     (attempt > 0).then_some(AttemptId { epoch: Epoch((attempt >> 32) as u32), number: attempt as u32 });
                 let id = (TaskId { job: JobId(job as u32), index: task as u32 }, attempt);
-                if is_needed(id) && !used.contains_key(&id) {
+                if (attempt == CANCELLATION || is_needed(id)) && !used.contains_key(&id) {
                     used.insert(id, (index, Cursor { printed_bytes: [stdout, stderr], ended_at_ms }));
                     continue;
                 }
@@ -148,7 +151,16 @@ impl Cursors {
     }
 
     pub(crate) fn first_task(&self) -> Option<TaskId> {
-        self.used.keys().next().map(|(task, _)| *task)
+        self.used.keys().find(|(_, attempt)| *attempt != CANCELLATION).map(|(task, _)| *task)
+    }
+
+    pub(crate) fn mark_cancelled(&mut self, task: TaskId) -> io::Result<()> {
+        self.reserve((task, CANCELLATION), 0)?;
+        self.advance((task, CANCELLATION), 0, 0)
+    }
+
+    pub(crate) fn is_cancelled(&self, task: TaskId) -> bool {
+        self.used.contains_key(&(task, CANCELLATION))
     }
 
     /// Returns the cursor of a result that is about to be printed. Advancing it needs no more disk space.

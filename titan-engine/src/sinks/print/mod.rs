@@ -117,6 +117,9 @@ impl Printer {
     /// Starts to print a task that has ended. `line` replaces its stdout, or with JSON all of its output.
     pub(super) fn start(&mut self, record: &TaskRecord, line: Option<Vec<u8>>) -> io::Result<()> {
         let TaskEnd { task, attempt, state, .. } = record.end;
+        if state == Lifecycle::Cancelled && self.cursors.is_cancelled(task) {
+            return Ok(());
+        }
         let mut source = match attempt.and_then(|attempt| self.followed.remove(&attempt)) {
             Some(source) => source,
             None => {
@@ -135,8 +138,18 @@ impl Printer {
         Ok(())
     }
 
-    /// Forgets a task whose report is in the journal.
-    pub(super) fn release(&mut self, task: TaskId) {
+    /// Notes that a task has been printed and reported.
+    pub(super) fn finish(&mut self, end: &TaskEnd) -> io::Result<()> {
+        if end.state != Lifecycle::Cancelled {
+            self.forget(end.task);
+        } else if self.printing.json_tasks && end.reason.is_some() {
+            self.cursors.mark_cancelled(end.task)?;
+        }
+        Ok(())
+    }
+
+    /// Forgets what was printed of a task.
+    pub(super) fn forget(&mut self, task: TaskId) {
         self.cursors.release(task);
     }
 

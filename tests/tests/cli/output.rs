@@ -1,0 +1,253 @@
+//! Output arrives exactly once across interruptions, and a slow reader slows the batch down.
+
+use std::fs;
+use std::io::{self, PipeReader, Read};
+
+use rustix::process::Signal;
+use serde_json::Value;
+use titan_tests::budget::Permit;
+use titan_tests::cli::batches::{begun, id, line, newest, start, stdout};
+use titan_tests::cli::hosts::{
+    THREE_HOSTS, kill_leader, task_script, unblock_only, wait_for_counts, wait_for_status, write_cluster,
+};
+use titan_tests::cli::{Desk, PATIENCE, Running};
+use titan_tests::rig::wait_until;
+
+const WARNING: &str = "may be repeated";
+
+/// A titan process whose reader has stopped after a few bytes.
+struct Stalled {
+    running: Running,
+    reader: PipeReader,
+    printed: Vec<u8>,
+}
+
+impl Stalled {
+    fn start(desk: &Desk, command: &str) -> Self {
+        let (mut reader, writer) = io::pipe().unwrap();
+        let (running, mut printed) = (Running::start_with_stdout(&mut line(desk, command), writer), vec![0; 5_001]);
+        reader.read_exact(&mut printed).unwrap_or_else(|_| panic!("{command}: {}", running.stderr()));
+        Self { running, reader, printed }
+    }
+
+    fn stop(mut self, signal: Signal) -> String {
+        self.running.signal(signal);
+        self.read_after_exit(128 + signal.as_raw())
+    }
+
+    fn read_after_exit(mut self, code: i32) -> String {
+        self.running.wait().expect(code);
+        self.reader.read_to_end(&mut self.printed).unwrap();
+        String::from_utf8(self.printed).unwrap()
+    }
+
+    /// Reads on until the batch has completed, and returns the length of all output.
+    fn drain(mut self) -> u64 {
+        let bytes = io::copy(&mut self.reader, &mut io::sink()).unwrap();
+        self.running.wait().expect(0);
+        bytes + self.printed.len() as u64
+    }
+}
+
+fn numbers(count: u32) -> String {
+    (1..=count).map(|number| format!("{number}\n")).collect()
+}
+
+#[track_caller]
+fn assert_same(actual: &str, expected: &str) {
+    let common = actual.bytes().zip(expected.bytes()).take_while(|(one, other)| one == other).count();
+    assert!(actual == expected, "{} bytes instead of {}, equal up to {common}", actual.len(), expected.len());
+}
+
+fn wait_until_held_back(desk: &Desk, reason: &str, running: u32) {
+    wait_for_status(desk, reason, |status| {
+        status.to_string().contains(reason) && status["tasks"]["running"] == running
+    });
+}
+
+#[test]
+fn resume_continues_after_the_last_printed_byte() {
+    let cases = [("--pipepart -a big --block 300k cat", 0), ("--tag -s 'cat big; exit {}' ::: 3 0", 1)];
+    for (arguments, code) in cases {
+        let desk = Desk::new();
+        desk.write("big", numbers(100_000));
+        let command = format!("$titan map -j2 -k --kill-after 1s {arguments}");
+        let expected = desk.sh(&command).expect(code).text();
+        let first = Stalled::start(&desk, &command).stop(Signal::TERM);
+        let second = Stalled::start(&desk, "$titan resume").stop(Signal::INT);
+        let rest = desk.run("resume").expect(code);
+        assert_same(&(first + &second + &rest.never_says(WARNING).text()), &expected);
+        desk.wait_until_tidy();
+    }
+}
+
+#[test]
+fn a_torn_json_line_is_completed_first_and_its_task_is_logged_once() {
+    let desk = Desk::new();
+    let script = format!("{}; seq 50000", task_script(&desk, 0));
+    unblock_only(&desk, "2");
+    let stalled =
+        Stalled::start(&desk, &format!("$titan map -j2 --json --joblog log --results r -s '{script}' ::: 1 2"));
+    desk.unblock();
+    wait_for_counts(&desk, 2, 0);
+    let output = stalled.stop(Signal::TERM) + &desk.run("resume").expect(0).text();
+    let objects = output.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
+    assert_eq!(objects.filter_map(|object| object["seq"].as_u64()).collect::<Vec<_>>(), [2, 1]);
+    assert_eq!(["log", "r/results.csv"].map(|name| desk.text(name).lines().count()), [3, 3]);
+}
+
+#[test]
+fn a_cancelled_task_gets_one_json_line() {
+    let desk = Desk::new();
+    let mut running = start(&desk, &format!("$titan map -j1 --json -s '{}' ::: 1 2", task_script(&desk, 0)));
+    wait_for_counts(&desk, 0, 1);
+    desk.run(&format!("cancel {} 2", id(&desk))).expect(0);
+    running.signal(Signal::TERM);
+    running.wait().expect(143);
+    desk.unblock();
+    start(&desk, "$titan resume").wait().expect(1);
+    assert_eq!(stdout(&desk).matches("\"seq\":2").count(), 1, "{}", stdout(&desk));
+}
+
+#[test]
+fn ordered_output_does_not_skip_an_interrupted_task() {
+    let desk = Desk::new();
+    unblock_only(&desk, "3");
+    let mut running = start(&desk, &format!("$titan map -j3 -k -s '{}' ::: 1 2 3", task_script(&desk, 1)));
+    wait_for_counts(&desk, 2, 1);
+    running.signal(Signal::INT);
+    running.wait().expect(130);
+    desk.unblock();
+    assert_eq!([stdout(&desk), desk.run("resume").expect(0).text()], ["1\n", "2\n3\n"]);
+    assert_eq!(begun(&desk)["3"], 1);
+}
+
+#[test]
+fn after_a_kill_at_most_one_write_is_repeated_and_resume_warns() {
+    let (desk, expected) = (Desk::new(), numbers(200_000));
+    let mut stalled = Stalled::start(&desk, "$titan map seq ::: 200000");
+    (&stalled.reader).take(500_000).read_to_end(&mut stalled.printed).unwrap();
+    let (first, rest) = (stalled.stop(Signal::KILL), desk.run("resume").expect(0).says(WARNING).text());
+    assert!(expected.starts_with(&first) && expected.ends_with(&rest));
+    assert!((expected.len()..=expected.len() + (64 << 10)).contains(&(first.len() + rest.len())));
+}
+
+#[test]
+fn output_continues_across_a_detach_and_a_stopped_attach() {
+    let (_permit, desk) = (Permit::acquire(1), Desk::new());
+    write_cluster(&desk, &["alpha"], 2);
+    let script = format!("seq 90000; {}", task_script(&desk, 1));
+    let stalled = Stalled::start(&desk, &format!("$titan map -k --cluster c.toml -s '{script}' ::: 1 2"));
+    desk.run("detach").expect(0);
+    let first = stalled.read_after_exit(1);
+    let second = Stalled::start(&desk, "$titan attach").stop(Signal::INT);
+    desk.unblock();
+    let attached = second + &desk.run("attach").expect(0).says("continuing after").never_says(WARNING).text();
+    assert_same(&(first + &attached), &format!("{0}1\n{0}2\n", numbers(90_000)));
+    assert_same(&desk.run("attach").expect(0).text(), &attached);
+    desk.wait_until_tidy();
+}
+
+#[test]
+fn attach_starts_again_if_its_earlier_output_was_overwritten() {
+    let desk = Desk::new();
+    desk.sh(&format!("$titan map --detach -k -s '{}' ::: 1 2", task_script(&desk, 1))).expect(0);
+    let mut viewer = start(&desk, "$titan attach");
+    wait_until(PATIENCE, "a result is printed", || stdout(&desk) == "1\n");
+    viewer.signal(Signal::INT);
+    viewer.wait().expect(130);
+    desk.unblock();
+    desk.sh("$titan attach > stdout").expect(0);
+    assert_eq!(stdout(&desk), "1\n2\n");
+}
+
+#[test]
+fn the_lines_of_a_running_attempt_are_printed_once_across_a_detach_and_a_failover() {
+    let (_permit, desk) = (Permit::acquire(3), Desk::new());
+    write_cluster(&desk, &THREE_HOSTS, 1);
+    let script = format!("seq 50000; {}; echo 50001", desk.blocking_script());
+    let stalled = Stalled::start(&desk, &format!("$titan map --line-buffer --cluster c.toml -n0 -s '{script}' ::: 1"));
+    desk.run("detach").expect(0);
+    let first = stalled.read_after_exit(1);
+    let viewer = start(&desk, "$titan attach");
+    wait_until(PATIENCE, "the lines so far are printed", || stdout(&desk).ends_with("\n50000\n"));
+    kill_leader(&desk);
+    wait_for_counts(&desk, 0, 1);
+    desk.unblock();
+    viewer.wait().expect(0);
+    assert_same(&(first + &stdout(&desk)), &numbers(50_001));
+    desk.wait_until_tidy();
+}
+
+#[test]
+fn no_task_starts_while_the_reader_is_far_behind() {
+    for command in [
+        "map -j2 -n0 cat block ::: $(seq 40)",
+        "map -j2 -n0 --line-buffer cat block ::: $(seq 40)",
+        "map -j2 -k --pipe -N1 cat block < lines",
+        "map -j2 --pipepart -a lines -N1 cat block",
+        "batch -j2 b.toml",
+    ] {
+        let desk = Desk::new();
+        desk.write("block", vec![b'\n'; 4 << 20]);
+        desk.write("lines", numbers(40));
+        desk.write("b.toml", "[[job]]\nname = 'a'\nshell = 'cat block; : {n}'\narray = { n = { range = [1, 40] } }\n");
+        let stalled = Stalled::start(&desk, &format!("$titan {command}"));
+        let status = wait_for_status(&desk, command, |status| status.to_string().contains("waiting for the reader"));
+        assert!(status["tasks"]["completed"].as_u64().unwrap() < 40, "{status}");
+        assert_eq!(stalled.drain(), 160 << 20, "{command}");
+    }
+}
+
+#[test]
+fn a_running_attempt_is_received_slowly_while_its_lines_wait() {
+    let desk = Desk::new();
+    let stalled = Stalled::start(&desk, "$titan map --line-buffer -s 'yes | head -c {}; touch written' ::: 300M");
+    wait_until(PATIENCE, "the agent has buffered the output", || desk.path("written").exists());
+    let spool = fs::read_dir(newest(&desk).join("spool")).unwrap();
+    let bytes: u64 = spool.map(|file| file.unwrap().metadata().unwrap().len()).sum();
+    assert!(bytes < 200 << 20, "{bytes}");
+    assert_eq!(stalled.drain(), 300 << 20);
+}
+
+#[test]
+fn ordered_output_larger_than_the_state_disk_waits_for_a_retry_of_the_first_task() {
+    let desk = Desk::new();
+    let first = "until $titan status | grep -q \"waiting for an earlier task\"; do sleep 0.1; done; exit 1";
+    let script = format!(
+        "export XDG_STATE_HOME=$PWD/small; $titan map -j2 -k --retries 1 \
+         -s 'if test {{}} = 1 && mkdir once; then {first}; fi; head -c 8M /dev/zero' ::: $(seq 30) | wc -c"
+    );
+    let Some(outcome) = desk.sh_with_small_disk("small", 150 << 20, &script) else { return };
+    assert_eq!(outcome.text().trim(), (240 << 20).to_string(), "{}", outcome.stderr);
+}
+
+#[test]
+fn a_download_waits_for_the_reader_of_attach() {
+    let (_permit, desk) = (Permit::acquire(1), Desk::new());
+    write_cluster(&desk, &["alpha"], 2);
+    desk.sh("$titan map --detach --cluster c.toml -n0 head -c 4M /dev/zero ::: $(seq 12)").expect(0);
+    let stalled = Stalled::start(&desk, "$titan attach");
+    let saved_mib = || fs::metadata(newest(&desk).join("printed")).unwrap().len() >> 20;
+    wait_until(PATIENCE, "the download has reached its limit", || saved_mib() >= 16);
+    wait_for_counts(&desk, 12, 0);
+    assert_eq!(saved_mib(), 16);
+    assert_eq!(stalled.drain(), 48 << 20);
+    desk.wait_until_tidy();
+}
+
+#[test]
+fn an_image_on_stdout_continues_after_a_stopped_attach() {
+    let (_permit, desk) = (Permit::acquire(1), Desk::new());
+    write_cluster(&desk, &["alpha"], 1);
+    let render = "run mandelbrot --size 2048x2048 --tiles 1x8 -o -";
+    desk.run_faulty(&desk.block("7"), &format!("{render} --detach --cluster c.toml")).expect(0);
+    let mut viewer = start(&desk, "$titan attach");
+    wait_until(PATIENCE, "a part is printed", || !desk.read("stdout").is_empty());
+    viewer.signal(Signal::INT);
+    viewer.wait().expect(130);
+    desk.unblock();
+    start(&desk, "$titan attach").wait().expect(0);
+    assert!(desk.read("stdout") == desk.run(render).expect(0).stdout);
+    desk.wait_until_tidy();
+}
