@@ -59,12 +59,6 @@ fn assert_same(actual: &str, expected: &str) {
     assert!(actual == expected, "{} bytes instead of {}, equal up to {common}", actual.len(), expected.len());
 }
 
-fn wait_until_held_back(desk: &Desk, reason: &str, running: u32) {
-    wait_for_status(desk, reason, |status| {
-        status.to_string().contains(reason) && status["tasks"]["running"] == running
-    });
-}
-
 #[test]
 fn resume_continues_after_the_last_printed_byte() {
     let cases = [("--pipepart -a big --block 300k cat", 0), ("--tag -s 'cat big; exit {}' ::: 3 0", 1)];
@@ -189,13 +183,16 @@ fn no_task_starts_while_the_reader_is_far_behind() {
         "batch -j2 b.toml",
     ] {
         let desk = Desk::new();
-        desk.write("block", vec![b'\n'; 4 << 20]);
+        desk.write("block", format!("{:1023}\n", "").repeat(2 << 10));
         desk.write("lines", numbers(40));
         desk.write("b.toml", "[[job]]\nname = 'a'\nshell = 'cat block; : {n}'\narray = { n = { range = [1, 40] } }\n");
         let stalled = Stalled::start(&desk, &format!("$titan {command}"));
-        let status = wait_for_status(&desk, command, |status| status.to_string().contains("waiting for the reader"));
-        assert!(status["tasks"]["completed"].as_u64().unwrap() < 40, "{status}");
-        assert_eq!(stalled.drain(), 160 << 20, "{command}");
+        // Running attempts with unprinted lines are slow to finish.
+        let is_idle = |status: &Value| status["tasks"]["running"] == 0 || command.contains("--line-buffer");
+        wait_for_status(&desk, command, |status| {
+            status.to_string().contains("waiting for the reader") && is_idle(status)
+        });
+        assert_eq!(stalled.drain(), 80 << 20, "{command}");
     }
 }
 

@@ -49,7 +49,7 @@ impl Client {
         spool.prepare()?;
         // The log has all bytes of unfinished results, including those that this machine received before the handover.
         spool.remove_parts();
-        let assembler = Assembler::new(&spool, ready.past());
+        let assembler = Assembler { is_live: ready.batch().printing.is_live, ..Assembler::new(&spool, ready.past()) };
         // Each queued item may stand for large results in the spool.
         let (sender, downloaded) = mpsc::channel(1);
         let has_checkpoints = ready.batch().has_checkpoints();
@@ -149,6 +149,8 @@ pub(super) struct Assembler {
     failed: VecDeque<(AttemptId, u32)>,
     /// Entries before this position were applied by an earlier download.
     applied: u64,
+    /// True if unfinished results are printed, so that even small ones must be in the spool.
+    is_live: bool,
     pub(super) next: u64,
 }
 
@@ -160,6 +162,7 @@ impl Assembler {
             unfinished: SortedMap::new(),
             failed: VecDeque::new(),
             applied,
+            is_live: false,
             next,
         }
     }
@@ -203,7 +206,11 @@ impl Assembler {
             Record::Entries(entries) => entries,
             Record::Output { attempt, offset } => {
                 self.unfinished.entry(attempt).or_insert(position);
-                return self.writer.add_part(attempt, offset, body).map(|()| None);
+                self.writer.add_part(attempt, offset, body)?;
+                if self.is_live {
+                    self.writer.settle();
+                }
+                return Ok(None);
             }
         };
         for entry in &entries {

@@ -122,6 +122,9 @@ impl<'a> Follower<'a> {
                     if let Record::Kept(Kept { task, .. }) | Record::Ended { end: TaskEnd { task, .. }, .. } = &record {
                         self.ended_at_ms.insert(*task, at_ms);
                     }
+                    if let Record::Given { task, attempt, .. } = record {
+                        self.recorder.sink.begun(attempt, task);
+                    }
                     self.record_at_ms = Some(at_ms);
                     self.handle(Event::Noted(record));
                     self.record_at_ms = None;

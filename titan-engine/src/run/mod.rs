@@ -255,8 +255,9 @@ impl<'a> Ready<'a> {
     {
         Box::pin(async move {
             let committed = Committed::of_past(&self.past);
-            let (sink, outputs) = self.delivering_sinks(&committed, reporter)?;
+            let (mut sink, outputs) = self.delivering_sinks(&committed, reporter)?;
             self.restore_tasks();
+            self.past.open_attempts().for_each(|(attempt, task)| sink.begun(attempt, task));
             let config = Config { follows: true, ..self.manager_config() };
             let sources = self.jobs.iter().map(|job| job.tasks.for_driver()).collect();
             let manager = Manager::resumed(config, self.past);

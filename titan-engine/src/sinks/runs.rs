@@ -139,7 +139,7 @@ impl RunsSink {
     fn count_down(&mut self, number: u32, run: &mut Run) -> io::Result<()> {
         run.left -= 1;
         match run.open.take_if(|_| run.left == 0) {
-            Some(open) => self.put(number, open),
+            Some(open) => self.put(number, open).inspect_err(|_| run.spoil()),
             None => Ok(()),
         }
     }

@@ -328,6 +328,11 @@ impl Past {
         self.jobs.get(&job).is_some_and(|job| job.is_closed)
     }
 
+    /// Returns the attempts that may still be running.
+    pub fn open_attempts(&self) -> impl Iterator<Item = (AttemptId, TaskId)> {
+        self.given.iter().map(|(attempt, (task, _))| (*attempt, *task)).filter(|(_, task)| !self.has_ended(*task))
+    }
+
     /// Returns true if a task has ended.
     pub fn has_ended(&self, task: TaskId) -> bool {
         self.tasks.get(&task).is_some_and(|past| matches!(past.state, PastState::Ended(_) | PastState::Settled))

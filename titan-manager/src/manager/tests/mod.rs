@@ -17,6 +17,7 @@ use crate::worker::Health;
 
 mod commits;
 mod controls;
+mod delivery;
 mod dependencies;
 mod drains;
 mod fuzz;
