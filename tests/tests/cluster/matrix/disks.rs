@@ -146,6 +146,5 @@ fn fill_the_laptop(stage: &mut Stage) {
     shell(stage, "rm \"$1/ballast\"");
     stage.strike_unfinished_tasks();
     stage.restart_clock();
-    // Tasks whose results couldn't be kept here have FAILED.
-    stage.retry();
+    stage.resume();
 }
