@@ -82,8 +82,6 @@ impl Scenario {
             task.barrier = Some(if now { Barrier::Forever } else { Barrier::Recorded(trigger) });
         }
         let (why, failures) = match why {
-            // A task completes only when its files are in place, and meanwhile another one may take its slot.
-            _ if job.files.has_output() => (HaltWhy::Failed(1), 1),
             HaltWhy::Completed(_) => (HaltWhy::Completed(completed as u64 + 1), 0),
             HaltWhy::Ended(_) => (HaltWhy::Ended(completed as u64 + 1), random.pick(&[0, 1])),
             HaltWhy::Failed(_) | HaltWhy::FailedPercent(_) => (HaltWhy::Failed(1), 1),
