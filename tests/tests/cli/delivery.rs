@@ -91,3 +91,14 @@ fn a_job_runs_on_resume_once_the_files_that_it_needs_are_delivered() {
     assert_eq!(desk.sh("rmdir f; $titan resume").expect(0).text(), "text\n");
     assert_eq!(begun(&desk)["a"], 1);
 }
+
+#[test]
+fn a_service_restarts_for_a_task_whose_result_had_no_room() {
+    let desk = Desk::new();
+    let job = "[[job]]\nname = 'a'\nafter = ['db']\nshell = 'head -c 3M /dev/zero'\n";
+    desk.write("b.toml", format!("[[service]]\nname = 'db'\nshell = 'sleep 600'\n{job}"));
+    let script = "export XDG_STATE_HOME=$PWD/small; $titan batch -j2 b.toml
+                  test $? = 4 && mount -o remount,size=20m small && $titan resume";
+    let Some(outcome) = desk.sh_with_small_disk("small", 1 << 20, script) else { return };
+    assert_eq!(outcome.expect(0).stdout.len(), 3 << 20);
+}

@@ -32,7 +32,7 @@ impl Manager {
     /// Gives a task up for this run only. Nothing is recorded, so the log still has its result as waiting to be committed.
     pub(super) fn on_undelivered(&mut self, task: TaskId) {
         if self.commits.remove(&task).is_some() {
-            self.halt_for_dependents(task);
+            self.halt_other_jobs();
             self.cancel_task(task, None);
             self.effects
                 .retain(|effect| !matches!(effect, Effect::Record(Record::Ended { end, .. }) if end.task == task));
@@ -44,14 +44,14 @@ impl Manager {
         if let Some(held) = self.attempts.get(&attempt).filter(|it| it.phase.is_live() && !self.is_service(it.task.job))
         {
             let task = held.task;
-            self.halt_for_dependents(task);
+            self.halt_other_jobs();
             self.on_cancel_task(task);
         }
     }
 
-    /// Jobs that wait for a task must not take its interruption for its end.
-    fn halt_for_dependents(&mut self, task: TaskId) {
-        if !self.job(task.job).dependents.is_empty() {
+    /// Other jobs must not take a task's interruption for its end: dependents would start, and services would shut down.
+    fn halt_other_jobs(&mut self) {
+        if self.jobs.len() > 1 {
             self.on_halt();
         }
     }
