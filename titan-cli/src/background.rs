@@ -113,7 +113,7 @@ pub(crate) fn is_ahead_of_viewer(channel: Channel, file: &File) -> bool {
 /// Reads the viewer's reports from stdin, and stops this process as a signal would when the viewer exits.
 pub(crate) fn follow_viewer() -> io::Result<()> {
     let set = |bytes: [u64; 2]| {
-        VIEWED_BYTES.iter().zip(bytes).for_each(|(viewed, bytes)| viewed.store(bytes, Ordering::Relaxed))
+        VIEWED_BYTES.iter().zip(bytes).for_each(|(viewed, bytes)| viewed.store(bytes, Ordering::Relaxed));
     };
     set([0; 2]);
     let end = move || {

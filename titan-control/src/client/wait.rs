@@ -85,7 +85,7 @@ impl<'c> Wait<'c> {
         {
             return;
         }
-        std::future::pending().await
+        std::future::pending::<()>().await;
     }
 
     async fn timed_out(&self) -> Error {

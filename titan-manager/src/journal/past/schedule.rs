@@ -102,7 +102,7 @@ impl PastSchedule {
             }
             Saved::Outdated { job, last } => self.service(job).update.last_before_move = Some(last),
             Saved::Suspended { task, reason } => {
-                drop(self.service(task.job).update.suspended.insert(task.index, reason))
+                self.service(task.job).update.suspended.insert(task.index, reason);
             }
             Saved::Updated { job } => self.service(job).update.is_unfinished = false,
             Saved::ShutDown { job, is_retired } => self.service(job).is_retired = Some(is_retired),
