@@ -4,6 +4,7 @@ use titan_config::{Error, ErrorKind};
 use titan_control::client::{Client, Delivery};
 use titan_engine::request::Action;
 
+use crate::project::input_path;
 use crate::scenario::{Control, Hold};
 use crate::workload;
 use crate::world::World;
@@ -45,7 +46,10 @@ pub(crate) async fn send(world: &World, client: &Client, control: Control) -> Re
         Control::Slots(machine, slots) => request(Action::Slots { hosts: vec![machine.name()], slots }).await?,
         Control::AddHost(machine) => client.add_host(&workload::host(scenario, machine), None).await?,
         Control::AddValues => {
-            let delivery = request(Action::AddValues(workload::added_values(&scenario.jobs[0]))).await?;
+            let job = &scenario.jobs[0];
+            let added = (job.tasks.len() - job.added..job.tasks.len()).filter(|_| job.files.has_input);
+            let inputs = added.map(|index| world.project.path().join(input_path(index as u32))).collect();
+            let delivery = client.request(&Action::AddValues(workload::added_values(job)).into(), &inputs).await?;
             if delivery == Delivery::Committed {
                 oracle.addition_acknowledged();
             }

@@ -24,7 +24,7 @@ impl Oracle {
             history.delivered.get(&task).is_some_and(|it| (it.state, it.attempt) == (end.state, end.attempt));
         let expected = if self.scenario.tags { &tagged(values, output) } else { output };
         let is_exact = printed == if is_repeated { &[] } else { expected };
-        if !is_exact && !(history.may_reprint && is_reprint(&printed, expected, is_repeated)) {
+        if !(is_exact || (history.may_reprint && is_reprint(&printed, expected, is_repeated))) {
             let (printed, expected) = (printed.len(), expected.len());
             self.fail(Rule::Stdout, format!("{printed} bytes were printed for the {expected} of task {task}"));
         }
