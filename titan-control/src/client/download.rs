@@ -5,7 +5,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 use std::{fs, io};
 
-use titan_collections::SortedMap;
+use titan_collections::{SortedMap, SortedSet};
 use titan_config::Error;
 use titan_engine::driver::follower::{Cursor, Downloaded};
 use titan_engine::driver::notification::Notification;
@@ -149,6 +149,8 @@ pub(super) struct Assembler {
     failed: VecDeque<(AttemptId, u32)>,
     /// Entries before this position were applied by an earlier download.
     applied: u64,
+    /// Failures that the user has retried. Their tasks are open again, and must not get these results.
+    retried: SortedSet<AttemptId>,
     /// True if unfinished results are printed, so that even small ones must be in the spool.
     is_live: bool,
     pub(super) next: u64,
@@ -160,6 +162,7 @@ impl Assembler {
         Self {
             writer: spool.writer(u64::MAX, usize::MAX),
             unfinished: SortedMap::new(),
+            retried: past.retried_attempts.clone(),
             failed: VecDeque::new(),
             applied,
             is_live: false,
@@ -223,7 +226,8 @@ impl Assembler {
         if position < self.applied {
             // The end of a task is ignored unless its result was lost locally, and the task reopened.
             entries.retain(|entry| {
-                matches!(entry, Entry::Manager { record: ManagerRecord::Kept(_) | ManagerRecord::Ended { .. }, .. })
+                result_of(entry).is_some()
+                    && ended_attempt(entry).is_some_and(|attempt| !self.retried.contains(&attempt))
             });
         }
         let from = self.unfinished.values().copied().min().unwrap_or(self.next);
@@ -292,6 +296,15 @@ mod tests {
         let (added, [_, second]) = download(&interleaved(), 2, 4);
         assert_eq!(added[0], (vec![kept(1)], Cursor { from: 2, until: 4 }));
         assert_eq!(second.unwrap(), "two");
+    }
+
+    #[test]
+    fn a_resumed_download_does_not_repeat_a_result_that_the_user_has_retried() {
+        let (directory, mut past) = (tempfile::tempdir().unwrap(), Past::default());
+        past.add(Entry::Downloaded { from: 0, until: 1 }, true);
+        past.retried_attempts.insert(attempt(1));
+        let mut assembler = Assembler::new(&spool_of(directory.path()), &past);
+        assert_eq!(assembler.add(entries(&[kept(1), kept(2)]).0, b"").unwrap().unwrap().0, [kept(2)]);
     }
 
     #[test]

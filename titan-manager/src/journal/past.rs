@@ -61,6 +61,8 @@ pub struct Past {
     pub added_hosts: Vec<AddedHost>,
     /// Tasks that the user has retried. The result of their failure may still be in the spool.
     retried: SortedSet<TaskId>,
+    /// The attempts with which those tasks had failed.
+    pub retried_attempts: SortedSet<AttemptId>,
     /// When the user last started or resumed it, in Unix milliseconds.
     pub resumed_ms: u64,
     /// The warnings of its hosts.
@@ -287,7 +289,11 @@ impl Past {
     }
 
     fn retry(&mut self, task: TaskId) {
-        if matches!(&self.task(task).state, PastState::Ended(past) if past.end.state == Lifecycle::Failed) {
+        if let PastState::Ended(past) = &self.task(task).state
+            && past.end.state == Lifecycle::Failed
+        {
+            let attempt = past.end.attempt;
+            self.retried_attempts.extend(attempt);
             self.reopen(task);
             self.task(task).failures = 0;
             self.retried.insert(task);
