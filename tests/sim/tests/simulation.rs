@@ -72,3 +72,8 @@ fn a_seed_always_gives_the_same_trace() {
         assert_eq!(difference, None, "seed {seed}");
     }
 }
+
+#[test]
+fn a_killed_batch_with_local_tasks_is_not_detached() {
+    assert!(simulate(&["seed", "1862"]).contains("its tasks on this machine may still be running"));
+}

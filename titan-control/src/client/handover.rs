@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use titan_collections::SortedMap;
 use titan_config::Error;
+use titan_config::cluster::Reach;
 use titan_config::text::{counted, printable};
 use titan_config::units::human_size;
 use titan_engine::batch::Values;
@@ -74,6 +75,9 @@ impl Client {
         if !self.is_directory_in_use() {
             let Opened { directory, specification, past } = store.open_shared(&self.batch, convert)?;
             self.check_unfinished()?;
+            if past.boot == directory.boot() {
+                self.check_no_local_tasks(&specification, &past)?;
+            }
             reopen_pipe(&specification, &directory)?;
             let ready = Ready::new(&specification.batch, &directory, past, Options::default())?;
             let handover =
@@ -158,6 +162,17 @@ impl Client {
             Some(_) => Err(Error::asked(format!("cannot detach batch {}: it has finished", self.batch.id))),
             None => Ok(()),
         }
+    }
+
+    /// Only a local manager can collect the tasks that a killed one has left on this machine. A leader would run them again.
+    fn check_no_local_tasks(&self, specification: &Specification, past: &Past) -> Result<(), Error> {
+        let mut local = specification.batch.cluster.hosts.iter().filter(|host| host.reach == Reach::Local);
+        if lease_of(specification).is_zero() || !local.any(|host| past.has_orphans_on(&host.name)) {
+            return Ok(());
+        }
+        let problem = format!("cannot detach batch {}: its tasks on this machine may still be running", self.batch.id);
+        let hint = format!("run '{}' first, then detach the batch", self.batch.command("resume --detach"));
+        Err(Error::asked(problem).with_remedy(hint))
     }
 
     async fn start_daemons(

@@ -270,7 +270,7 @@ impl BatchDir {
     }
 
     /// Returns what a later manager must know to tell whether entries that were flushed but not committed can be missing.
-    pub(crate) fn boot(&self) -> Boot {
+    pub fn boot(&self) -> Boot {
         match self.journal.recovery() {
             Recovery::SameMachine => self.system.boot_id().into(),
             Recovery::AnyReplica { .. } => Boot::Replicated,

@@ -339,6 +339,12 @@ impl Past {
         self.given.iter().map(|(attempt, (task, _))| (*attempt, *task)).filter(|(_, task)| !self.has_ended(*task))
     }
 
+    /// Returns true if the last manager was killed while it had tasks on this host.
+    pub fn has_orphans_on(&self, name: &str) -> bool {
+        let is_there = |attempt| self.hosts.get(self.given[&attempt].1.0 as usize).is_some_and(|host| host == name);
+        self.ended.is_none() && self.open_attempts().any(|(attempt, _)| is_there(attempt))
+    }
+
     /// Returns true if a task has ended.
     pub fn has_ended(&self, task: TaskId) -> bool {
         self.tasks.get(&task).is_some_and(|past| matches!(past.state, PastState::Ended(_) | PastState::Settled))

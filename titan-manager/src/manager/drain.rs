@@ -20,10 +20,12 @@ pub(super) struct Drain {
 }
 
 impl Manager {
-    /// Returns the number of attempts that HEALTHY workers still hold on the hosts that a handover drains.
+    /// Returns the number of attempts that HEALTHY workers still hold, or that await adoption, on the hosts that a handover drains.
     pub fn draining_attempts(&self) -> usize {
         let left_out = self.draining_workers().filter(|worker| self.drain.hosts.contains(&worker.host));
-        left_out.map(|worker| worker.attempts.len()).sum()
+        let is_awaited = |host| self.is_adopting() && self.adoption.awaits(host) && self.drain.hosts.contains(&host);
+        let awaited = self.held.values().filter(|hold| is_awaited(hold.host)).map(|hold| hold.tasks.len());
+        left_out.map(|worker| worker.attempts.len()).chain(awaited).sum()
     }
 
     /// Returns the name of a stateful service that has a replica on one of these hosts. Such a replica cannot move without losing data.

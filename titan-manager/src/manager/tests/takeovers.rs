@@ -206,3 +206,11 @@ fn a_quarantine_and_excluded_hosts_survive_a_failover_but_not_a_resume() {
     assert_eq!(is_avoided(cluster.fails_over()), (true, true));
     assert_eq!(is_avoided(cluster.dies(false).submit(3)), (false, false));
 }
+
+#[test]
+fn a_handover_waits_for_a_task_whose_drained_host_has_not_reported_yet() {
+    let mut cluster = Cluster::new();
+    cluster.submit(2).join(1, 1).begins(1, 1).fails_over().on(Event::Drain { hosts: [HostId(1)].into() });
+    assert!(cluster.manager.draining_attempts() > 0);
+    assert_eq!(cluster.reports(1, &[]).manager.draining_attempts(), 0);
+}
