@@ -11,6 +11,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use titan_wal::Storage;
+use tokio::time::Instant;
 
 use crate::random::Random;
 use crate::sync::lock;
@@ -30,6 +31,7 @@ pub fn refuses_write(descriptor: RawFd) -> bool {
         let is_full =
             fs::read_link(format!("/proc/self/fd/{descriptor}")).is_ok_and(|path| path.starts_with(directory));
         state.failed_writes += u32::from(is_full);
+        state.refusals.extend((is_full && *directory == disk.root).then(Instant::now));
         is_full
     };
     FULL.try_with(|full| full.borrow().iter().any(refuses)).unwrap_or(false)
@@ -47,6 +49,8 @@ struct State {
     /// Number of faults that currently fill the disk.
     full: u32,
     failed_writes: u32,
+    /// When writes to files other than logs have failed while the whole disk was full.
+    refusals: Vec<Instant>,
     is_hidden: bool,
     /// Logs by inode, which survives a rename. The open file keeps the inode from being reused.
     logs: BTreeMap<u64, Tracked>,
@@ -62,7 +66,14 @@ impl Disk {
     pub(crate) fn new(root: PathBuf, random: Random) -> Self {
         Self {
             root,
-            state: Mutex::new(State { random, full: 0, failed_writes: 0, is_hidden: false, logs: BTreeMap::new() }),
+            state: Mutex::new(State {
+                random,
+                full: 0,
+                failed_writes: 0,
+                refusals: Vec::new(),
+                is_hidden: false,
+                logs: BTreeMap::new(),
+            }),
         }
     }
 
@@ -107,6 +118,10 @@ impl Disk {
         FULL.with_borrow_mut(|full| full.push((directory.to_owned(), self)));
         tokio::time::sleep(duration).await;
         FULL.with_borrow_mut(|full| full.retain(|(path, _)| path != directory));
+    }
+
+    pub(crate) fn first_refusal_since(&self, since: Instant) -> Option<Instant> {
+        lock(&self.state).refusals.iter().copied().find(|at| *at >= since)
     }
 
     pub(crate) fn failed_writes(&self) -> u32 {

@@ -305,7 +305,7 @@ impl User {
     fn guard(&self, stake: Stake) -> ExitGuard<'_> {
         let failed_writes = self.world.disk(MachineId::LOCAL).failed_writes();
         let batch = self.batch().map(|batch| batch.path).unwrap_or_default();
-        ExitGuard { user: self, stake, failed_writes, batch, has_exited: false }
+        ExitGuard { user: self, stake, started: Instant::now(), failed_writes, batch, has_exited: false }
     }
 }
 
@@ -359,6 +359,7 @@ enum Stake {
 struct ExitGuard<'a> {
     user: &'a User,
     stake: Stake,
+    started: Instant,
     failed_writes: u32,
     batch: std::path::PathBuf,
     has_exited: bool,
@@ -386,6 +387,9 @@ impl Drop for ExitGuard<'_> {
             oracle.allow_redelivery();
         }
         if self.stake == Stake::Tasks {
+            // A result that cannot be stored stops the batch, but the process exits only after its other tasks.
+            let refused = self.user.world.disk(MachineId::LOCAL).first_refusal_since(self.started);
+            let interrupted = interrupted.into_iter().chain(refused).min();
             interrupted.or(self.has_disk_failed().then(Instant::now)).inspect(|since| oracle.interrupted(*since));
             if !self.has_exited {
                 oracle.disturbed(Duration::ZERO);
