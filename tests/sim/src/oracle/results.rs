@@ -48,6 +48,11 @@ impl Oracle {
         if job.kind == JobKind::Service && report.state != Lifecycle::Failed {
             return Ok(());
         }
+        // A replica fails if a fault takes its host away before its outputs are downloaded.
+        let may_lose_host = self.scenario.changes.is_empty() && history.disturbed_until.is_some();
+        if job.kind == JobKind::Service && job.files.has_output() && report.attempt.is_none() && may_lose_host {
+            return Ok(());
+        }
         // A download also delivers the failure of a task that was retried, and then cancelled.
         let may_be_earlier = report.state == Lifecycle::Failed && history.controls.retries > 0;
         if history.controls.is_cancelled(task) && report.state != Lifecycle::Cancelled && !may_be_earlier {
