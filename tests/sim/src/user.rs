@@ -244,9 +244,10 @@ impl User {
         if EndMark::read(&batch.path).is_none() {
             let (mut endings, mut guard) = (self.take_foreground(), self.guard(Stake::Results));
             let opened = (Ready::for_download(&specification.batch, &directory, past)?, &directory);
-            let ended = client
+            let mut ended = client
                 .download(&detached, opened, &mut self.terminal(), Box::new(self.terminal()), &mut endings)
                 .await?;
+            ended.is_left |= ended.ending.is_some();
             if ended.is_lost {
                 self.world.oracle.fail(Rule::LostTask, "the hosts have lost the batch");
             }
