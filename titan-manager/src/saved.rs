@@ -28,6 +28,8 @@ pub enum Saved {
     Faults { host: HostId, state: SavedFaults },
     /// The halt policy has triggered. A percentage may fall below its threshold again.
     Halted,
+    /// A signal or the user has stopped the batch.
+    Interrupted,
     /// A replica has become ready.
     Ready { task: TaskId, attempt: AttemptId, endpoint: Endpoint },
     /// The replicas of a service up to attempt `last` were given an address that has changed.

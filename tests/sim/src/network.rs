@@ -232,7 +232,9 @@ impl AsyncRead for Reader {
             return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
         }
         pipe.reader = Some(context.waker().clone());
-        let Some((arrival, bytes)) = pipe.segments.front_mut().filter(|_| !pipe.is_blocked) else {
+        // A half-open connection has lost bytes, so nothing that follows them arrives.
+        let is_open = pipe.health == Health::Open && !pipe.is_blocked;
+        let Some((arrival, bytes)) = pipe.segments.front_mut().filter(|_| is_open) else {
             return Poll::Pending;
         };
         if *arrival > Instant::now() {

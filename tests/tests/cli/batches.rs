@@ -236,7 +236,7 @@ fn a_cancel_ends_what_runs_here_though_the_folder_is_gone() {
     kill(running);
     std::fs::remove_dir_all(&folder).unwrap();
     let outcome = desk.sh(&format!("$titan resume {}", id(&desk))).expect(2);
-    outcome.says(&format!("restore the directory, or cancel the batch: titan cancel {}", id(&desk)));
+    outcome.says("restore the directory").says(&format!("or cancel the batch: titan cancel {}", id(&desk)));
     desk.sh(&format!("$titan cancel {}", id(&desk))).expect(0);
     desk.wait_until_tidy();
 }

@@ -1,13 +1,15 @@
 //! With healthy hosts, a resume, a detach or a failover changes no result, warning or exit code.
 
 use std::fs;
+use std::io::Read;
 
+use rustix::process::Signal;
 use serde_json::Value;
 use titan_tests::budget::Permit;
 use titan_tests::cli::batches::{begun, id, kill, start, stdout};
 use titan_tests::cli::hosts::{
-    THREE_HOSTS, kill_leader, task_script, unblock_only, wait_for_counts, wait_for_starts, wait_for_status,
-    write_cluster,
+    THREE_HOSTS, assert_each_ran_once, kill_leader, task_script, unblock_only, wait_for_counts, wait_for_starts,
+    wait_for_status, write_cluster,
 };
 use titan_tests::cli::running::Outcome;
 use titan_tests::cli::{Desk, PATIENCE, Running};
@@ -200,4 +202,69 @@ fn attach_shows_the_warnings_and_failed_attempts_from_before_it_started() {
     wait_for_counts(&desk, 1, 0);
     desk.run("attach map").expect(0).says_times(1, "left background processes").says_times(1, "(attempt 1 of");
     desk.wait_until_tidy();
+}
+
+#[test]
+fn a_task_that_runs_again_for_a_stateful_service_gets_its_other_services_back() {
+    let desk = Desk::new();
+    let file = format!(
+        "[[service]]\nname = 'cache'\nshell = 'sleep 1000'\n\
+         [[service]]\nname = 'db'\nstateful = true\nshell = 'sleep 1000'\n\
+         [[job]]\nname = 'load'\nafter = ['cache', 'db']\nshell = 'echo load'\n\
+         [[job]]\nname = 'query'\nafter = ['db', 'load']\nshell = '''{}'''\n",
+        desk.blocking_script()
+    );
+    desk.write("b.toml", file);
+    let mut running = start(&desk, "$titan batch b.toml");
+    wait_for_counts(&desk, 2, 2);
+    running.signal(Signal::INT);
+    running.wait().expect(130);
+    desk.unblock();
+    assert_eq!(desk.run("resume").expect(0).text(), "load\n");
+}
+
+#[test]
+fn a_resume_delivers_the_unwritten_outputs_of_a_service_and_of_its_last_task() {
+    let desk = Desk::new();
+    desk.write(
+        "b.toml",
+        "[[service]]\nname = 'db'\nshell = 'mkdir -p out; echo db >out/db; sleep 1000'\noutputs = ['out/db']\n\
+         ready = { shell = 'test -s out/db' }\n\
+         [[job]]\nname = 'load'\nafter = ['db']\nshell = 'mkdir -p out; echo load >out/load'\noutputs = ['out/load']\n",
+    );
+    let obstacle = desk.write("out", "not a directory");
+    desk.run("batch b.toml").expect(4);
+    fs::remove_file(obstacle).unwrap();
+    desk.run("resume").expect(0).never_says("is ready");
+    assert_eq!(desk.text("out/db") + &desk.text("out/load"), "db\nload\n");
+}
+
+#[test]
+fn running_tasks_finish_when_stdout_is_on_a_full_disk() {
+    let desk = Desk::new();
+    let mut running = start(&desk, &format!("$titan map -k -j2 -s '{}' ::: 1 2 >/dev/full", task_script(&desk, 0)));
+    wait_for_starts(&desk, 2);
+    unblock_only(&desk, "1");
+    running.wait_for("keeping the result");
+    desk.unblock();
+    running.wait().expect(4);
+    assert_each_ran_once(&desk, 2, &desk.run("resume").expect(0).text());
+}
+
+#[test]
+fn a_failure_that_was_printed_in_part_is_finished_before_its_retry() {
+    let desk = Desk::new();
+    let (mut reader, writer) = std::io::pipe().unwrap();
+    let mut titan = desk.titan("map --kill-after 1s -s");
+    titan.args(["test -e fixed || { seq 300000; exit 1; }; echo {}", ":::", "done"]);
+    let mut running = Running::start_with_stdout(&mut titan, writer);
+    drop(titan);
+    let mut printed = vec![0];
+    reader.read_exact(&mut printed).unwrap();
+    running.signal(Signal::TERM);
+    running.wait();
+    reader.read_to_end(&mut printed).unwrap();
+    desk.write("fixed", "");
+    let rest = desk.run("resume --retry-failed").expect(0).text();
+    assert!(String::from_utf8(printed).unwrap() + &rest == desk.sh("seq 300000; echo done").text());
 }

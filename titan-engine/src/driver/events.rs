@@ -35,6 +35,17 @@ impl Driver<'_> {
     }
 
     pub(super) fn on_progress(&mut self, progress: Progress) {
+        if let Progress::Sink(SinkEvent::Committed { outcome: Err(error), .. } | SinkEvent::Stalled(error)) = &progress
+            && self.recorder.sink.can_deliver_later
+            && self.recorder.undelivered.is_none()
+        {
+            // The other tasks may run for a long time yet.
+            self.notify(&Notification::Blocked { reason: format!("cannot write output: {error}; keeping the result") });
+        }
+        if let Progress::Sink(SinkEvent::Stalled(_)) = progress {
+            self.recorder.sink.lift_limits();
+            self.recorder.push(Event::Halt);
+        }
         let undelivered = match &progress {
             Progress::Sink(SinkEvent::Committed { task, outcome: Err(error) }) => {
                 Some((*task, is_disk_unwritable(error) || error.kind() == io::ErrorKind::NotFound))

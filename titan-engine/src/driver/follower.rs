@@ -75,7 +75,7 @@ impl<'a> Follower<'a> {
             let has_room =
                 self.recorder.manager.backpressure() != Backpressure::All || self.recorder.manager.has_finished();
             tokio::select! {
-                downloaded = download.recv(), if has_room && !self.has_leader_finished => match downloaded {
+                downloaded = download.recv(), if has_room && !self.has_leader_finished && !self.recorder.manager.is_reopening() => match downloaded {
                     Some(Downloaded::Entries { entries, cursor }) => self.replay(entries, cursor).await,
                     Some(Downloaded::Notification(notification)) => self.forward(&notification),
                     Some(Downloaded::Failed(error)) => self.recorder.fail(error),
@@ -164,13 +164,13 @@ impl<'a> Follower<'a> {
     /// Waits until the sinks have let go of the results of retried tasks, which the next records may replace. Returns false
     /// after a write error.
     async fn wait_for_reopened(&mut self) -> bool {
-        while self.recorder.manager.is_reopening() && self.recorder.ended.write_error.is_none() {
+        while self.recorder.manager.is_reopening() && self.recorder.ended.write_error.is_none() && !self.is_stuck() {
             self.recorder.flush();
             let progress = self.recorder.progress().await;
             self.recorder.on_progress(progress);
             self.apply_due();
         }
-        self.recorder.ended.write_error.is_none()
+        self.recorder.ended.write_error.is_none() && !self.recorder.manager.is_reopening()
     }
 
     fn forward(&mut self, notification: &Notification) {

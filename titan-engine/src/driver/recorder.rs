@@ -204,6 +204,7 @@ impl<'a> Recorder<'a> {
             }
             Progress::Sink(SinkEvent::Committed { task, outcome }) => self.on_committed(task, outcome),
             Progress::Sink(SinkEvent::BacklogChanged) => {}
+            Progress::Sink(SinkEvent::Stalled(error)) => self.note_undelivered(error),
             Progress::Sink(SinkEvent::Reopened(task)) => self.push(Event::Reopened { task }),
             Progress::Sink(SinkEvent::Ended(end)) => end.map_or_else(|error| self.fail(error), drop),
         }
@@ -220,10 +221,6 @@ impl<'a> Recorder<'a> {
         }
         if !self.sink.can_deliver_later {
             self.push(Event::Committed { task, problem: Some(format!("cannot write output {error}")) });
-        } else if self.undelivered.is_none() {
-            // The other tasks may run for a long time yet.
-            let reason = format!("cannot write output {error}; keeping the result");
-            self.observer.note(&Notification::Blocked { reason });
         }
         self.note_undelivered(error);
     }
@@ -274,7 +271,7 @@ impl<'a> Recorder<'a> {
         loop {
             tokio::select! {
                 event = self.sink.next() => match event {
-                    SinkEvent::Committed { .. } | SinkEvent::Reopened(_) | SinkEvent::BacklogChanged => {}
+                    SinkEvent::Committed { .. } | SinkEvent::Reopened(_) | SinkEvent::BacklogChanged | SinkEvent::Stalled(_) => {}
                     SinkEvent::Ended(Ok(reports)) => {
                         self.ended.written = Some(reports);
                         return false;

@@ -134,8 +134,7 @@ impl<'a> Ready<'a> {
 
     /// Prepares a detached batch for [`Ready::download`]. All of its values are in the log.
     pub fn for_download(batch: &'a Batch, directory: &'a BatchDir, mut past: Past) -> Result<Self, Error> {
-        past.reopen_stopped(false).into_iter().for_each(|task| directory.spool().remove(task));
-        directory.reopen_without_result(&mut past);
+        reopen::stopped_tasks(directory, &mut past, false);
         let mut ready = Self::restore(batch, directory, past, Options::default())?;
         for (job, id) in batch.jobs.iter().zip((0..).map(JobId)) {
             if matches!(job.values, Values::Lists(_) | Values::Given) {

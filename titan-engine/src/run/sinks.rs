@@ -38,7 +38,9 @@ impl Ready<'_> {
     fn printer(&self, console: Box<dyn Console>) -> io::Result<Printer> {
         let (past, printing) = (&self.past, &self.batch.printing);
         let is_result = |task, attempt| {
-            past.has_ended(task) && past.holders().find(|holder| holder.0 == task).map(|holder| holder.1) == attempt
+            past.superseded.get(&task).is_some_and(|end| end.attempt == attempt)
+                || (past.has_ended(task)
+                    && past.holders().find(|holder| holder.0 == task).map(|holder| holder.1) == attempt)
         };
         let is_unreported = |(task, attempt)| !past.is_told(task) && (printing.is_live || is_result(task, attempt));
         Printer::open(console, printing.clone(), (self.directory.path(), self.directory.spool()), &is_unreported)

@@ -14,8 +14,9 @@ use super::backlog::Backlog;
 use super::command::{CommandSink, Unreported};
 use super::print::{Printer, Step};
 use super::record::TaskRecord;
-use super::{Announcement, Finish, JobSink, Reporter, Shared, SinkEvent};
+use super::{Announcement, Finish, JobSink, Reporter, Shared, SinkEvent, is_disk_unwritable};
 use crate::faults::{checkpoint, lock};
+use crate::state::journal::copy_of;
 use crate::state::spool::Spool;
 
 /// Work that must wait for the output before it.
@@ -80,9 +81,15 @@ impl Delivery {
         announced: &mut mpsc::UnboundedReceiver<Vec<Announcement>>,
     ) -> io::Result<Vec<SinkReport>> {
         let aborted = || io::Error::other("the batch was aborted");
-        let mut received = VecDeque::new();
+        let (mut received, mut stalled) = (VecDeque::new(), None);
         while !self.shared.is_stopped.load(Ordering::Relaxed) {
-            let step = self.step()?;
+            let step = match if stalled.is_some() { Ok(Step::Idle) } else { self.step() } {
+                Err(error) if is_disk_unwritable(&error) && self.reporter.can_deliver_later() => {
+                    let _ = self.events.send(SinkEvent::Stalled(copy_of(stalled.insert(error))));
+                    Step::Idle
+                }
+                step => step?,
+            };
             if step == Step::Progressed && self.printer.is_none() {
                 continue;
             }
@@ -99,6 +106,7 @@ impl Delivery {
                 }
                 (_, Step::Idle, None) => announced.recv().await.ok_or_else(aborted)?.into(),
                 (_, Step::Idle, Some(Finish { is_complete, .. })) => {
+                    stalled.map_or(Ok(()), Err)?;
                     let reports = self.sinks.iter_mut().map(|sink| sink.finish(is_complete, &mut *self.reporter));
                     return reports.filter_map(Result::transpose).collect();
                 }

@@ -154,6 +154,8 @@ pub(crate) enum SinkEvent {
     Reopened(TaskId),
     /// [`SinkThread::backpressure`] may have changed.
     BacklogChanged,
+    /// Output cannot be written, and is left to the next process. Files are still committed.
+    Stalled(io::Error),
     /// The thread has ended. If nothing can be written any more, this comes early, with the error.
     Ended(io::Result<Vec<SinkReport>>),
 }

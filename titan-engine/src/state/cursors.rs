@@ -8,7 +8,7 @@ use std::io::{self, Read};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use titan_collections::SortedMap;
+use titan_collections::{SortedMap, SortedSet};
 use titan_config::paths::named;
 use titan_proto::id::{AttemptId, Epoch, JobId, TaskId};
 
@@ -104,6 +104,17 @@ fn decode(bytes: &[u8; SLOT_BYTES]) -> Option<Slot> {
 /// Identifies a result. A task that has failed without running has no attempt.
 pub(crate) type ResultId = (TaskId, Option<AttemptId>);
 
+fn result_of([job, task, attempt, ..]: Slot) -> ResultId {
+    let attempt = (attempt > 0).then_some(AttemptId { epoch: Epoch((attempt >> 32) as u32), number: attempt as u32 });
+    (TaskId { job: JobId(job as u32), index: task as u32 }, attempt)
+}
+
+/// Returns the results that have a cursor. The journal knows which of them were printed to their end.
+pub(crate) fn started_results(batch: &Path) -> SortedSet<ResultId> {
+    let bytes = std::fs::read(batch.join(DIRECTORY).join(RESULTS)).unwrap_or_default();
+    bytes.as_chunks().0.iter().skip(1).filter_map(decode).map(result_of).collect()
+}
+
 /// Takes the place of the attempt to record that a task's cancellation was printed. The journal has no entry for that.
 const CANCELLATION: Option<AttemptId> = Some(AttemptId { epoch: Epoch(u32::MAX), number: u32::MAX });
 
@@ -131,11 +142,9 @@ impl Cursors {
         let (slots, was_killed) = file.load()?;
         let (mut used, mut free) = (SortedMap::new(), Vec::new());
         for (index, slot) in (1..).zip(slots) {
-            if let Some([job, task, attempt, ended_at_ms, stdout, stderr]) = slot {
-                let attempt =
-                    (attempt > 0).then_some(AttemptId { epoch: Epoch((attempt >> 32) as u32), number: attempt as u32 });
-                let id = (TaskId { job: JobId(job as u32), index: task as u32 }, attempt);
-                if (attempt == CANCELLATION || is_needed(id)) && !used.contains_key(&id) {
+            if let Some(slot @ [.., ended_at_ms, stdout, stderr]) = slot {
+                let id = result_of(slot);
+                if (id.1 == CANCELLATION || is_needed(id)) && !used.contains_key(&id) {
                     used.insert(id, (index, Cursor { printed_bytes: [stdout, stderr], ended_at_ms }));
                     continue;
                 }

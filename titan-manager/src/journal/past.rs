@@ -63,6 +63,8 @@ pub struct Past {
     retried: SortedSet<TaskId>,
     /// The attempts with which those tasks had failed.
     pub retried_attempts: SortedSet<AttemptId>,
+    /// Failures that the user retried before they were reported. The next manager delivers those that are left here.
+    pub superseded: SortedMap<TaskId, TaskEnd>,
     /// When the user last started or resumed it, in Unix milliseconds.
     pub resumed_ms: u64,
     /// The warnings of its hosts.
@@ -179,6 +181,7 @@ impl Past {
                     // The user may have fixed the hosts before resuming the batch.
                     self.schedule.hosts = PastHosts::default();
                 }
+                self.schedule.is_interrupted = false;
                 self.previous_end = self.ended.map(|ended| ended.verdict.end);
                 // A crash loses only the tail of a journal, so one that has the manager's end is complete.
                 let is_safe = is_first || boot == Boot::Replicated || self.ended.is_some();
@@ -218,6 +221,7 @@ impl Past {
             Entry::Reopened { task } => self.reopen(task),
             Entry::Placed { task, files } => self.placed.entry(task).or_default().extend(files),
             Entry::Told { task } => {
+                self.superseded.remove(&task);
                 let of_task = self.task(task);
                 match &mut of_task.state {
                     PastState::Ended(end) if end.end.state == Lifecycle::Completed => {
@@ -268,6 +272,7 @@ impl Past {
             Record::Over { attempt } => drop(self.noted.insert(attempt)),
             Record::Kept(kept) => {
                 self.placed.remove(&kept.task);
+                self.superseded.remove(&kept.task);
                 let task = self.task(kept.task);
                 task.tried += 1;
                 (task.state, task.is_sure) = (PastState::Kept(Box::new(kept)), is_sure);
@@ -280,6 +285,9 @@ impl Past {
                 task.tried += u32::from(is_its_own);
             }
             Record::Ended { end, summary } => {
+                if end.state != Lifecycle::Cancelled {
+                    self.superseded.remove(&end.task);
+                }
                 let task = self.task(end.task);
                 let kept = if let PastState::Kept(kept) = &task.state { Some(**kept) } else { None };
                 (task.tried, task.is_sure) = (end.attempts, is_sure);
@@ -294,6 +302,7 @@ impl Past {
         {
             let attempt = past.end.attempt;
             self.retried_attempts.extend(attempt);
+            self.superseded.extend(self.tasks[&task].unreported_failure());
             self.reopen(task);
             self.task(task).failures = 0;
             self.retried.insert(task);
@@ -309,6 +318,7 @@ impl Past {
     /// again.
     pub fn reopen_stopped(&mut self, retries_failed: bool) -> Vec<TaskId> {
         if retries_failed {
+            self.superseded.extend(self.tasks.values().filter_map(PastTask::unreported_failure));
             self.controls.cancelled.clear();
             self.schedule.restart();
         }
@@ -470,6 +480,11 @@ impl Past {
         }
     }
 
+    /// Returns true if the last manager has stopped its tasks, even if it could not log its end.
+    pub fn was_stopped(&self) -> bool {
+        self.ended.is_some() || self.schedule.is_interrupted
+    }
+
     /// Returns true if a service was told to stop, and no task can need it again.
     pub fn is_shut_down(&self, service: JobId) -> bool {
         self.is_cancel_requested || self.schedule.services.get(&service).is_some_and(|past| past.is_retired.is_some())
@@ -516,6 +531,12 @@ impl PastTask {
         }
         self.state = kept.map_or(PastState::Open, |kept| PastState::Kept(Box::new(kept)));
         kept.is_none()
+    }
+
+    fn unreported_failure(&self) -> Option<(TaskId, TaskEnd)> {
+        let PastState::Ended(past) = &self.state else { return None };
+        let is_unreported = past.end.state == Lifecycle::Failed && !past.is_told && past.kept.is_none();
+        is_unreported.then(|| (past.end.task, past.end.clone()))
     }
 
     fn is_told(&self) -> bool {

@@ -109,7 +109,7 @@ impl Manager {
     pub(super) fn review_adoption(&mut self) {
         let Some(deadline) = self.adoption.deadline else { return };
         let is_incomplete = self.held.values().any(|hold| self.adoption.awaits(hold.host))
-            || self.commits.values().any(|kept| kept.attempt.epoch < self.config.epoch)
+            || self.has_recovered_commits()
             || self.attempts.values().any(|held| held.has_ended);
         if !is_incomplete || self.now >= deadline {
             self.adoption.deadline = None;

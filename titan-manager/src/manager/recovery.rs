@@ -13,7 +13,7 @@ use super::drain::Drain;
 use super::services::Services;
 use super::{Backpressure, Ended, Manager};
 use crate::config::Config;
-use crate::effect::{Effect, Record};
+use crate::effect::{Effect, Record, Report, TaskEnd};
 use crate::journal::Past;
 use crate::journal::past::schedule::PastSchedule;
 use crate::journal::past::{PastState, PastTask};
@@ -29,6 +29,7 @@ pub(super) struct Recovered {
     /// True if the manager was made from a journal.
     pub(super) is_resumed: bool,
     tasks: SortedMap<TaskId, PastTask>,
+    superseded: SortedMap<TaskId, TaskEnd>,
     pub(super) schedule: PastSchedule,
 }
 
@@ -46,7 +47,7 @@ impl Manager {
             // From the log.
             controls: past.controls,
             begun: past.previous_end.is_none() && schedule.last_start.is_some(),
-            recovered: Recovered { is_resumed: true, tasks: past.tasks, schedule },
+            recovered: Recovered { is_resumed: true, tasks: past.tasks, superseded: past.superseded, schedule },
             adoption,
             // From the log, when the jobs are submitted.
             jobs: Vec::new(),
@@ -56,6 +57,7 @@ impl Manager {
             faults: SortedMap::new(),
             held: SortedMap::new(),
             unfenced: SortedMap::new(),
+            reopening: SortedSet::new(),
             last_start: None,
             stop: None,
             followed: None,
@@ -85,7 +87,6 @@ impl Manager {
             // Valid only within one epoch or one event.
             started: 0,
             recalling: 0,
-            reopening: SortedSet::new(),
             last_tick: None,
             now: Timestamp::default(),
             effects: Vec::new(),
@@ -135,6 +136,7 @@ impl Manager {
             self.restore_task(task, past);
             if self.task(task).state == TaskState::Pending {
                 self.restore_retries(task);
+                self.restore_reopening(task);
             }
         }
         // Its dependents name this task as the reason for their cancellation.
@@ -146,6 +148,20 @@ impl Manager {
         self.cancel_again(job, tasks.clone());
         self.hold_for_adoption(job, tasks);
         true
+    }
+
+    /// Lets the sink finish the failure that a retry supersedes.
+    fn restore_reopening(&mut self, task: TaskId) {
+        if let Some(end) = self.recovered.superseded.remove(&task) {
+            self.reopening.insert(task);
+            let report = Report::Reopened { tasks: SortedSet::from([task]) };
+            self.effects.extend([Effect::Deliver(end), Effect::Reopen { task }, Effect::Report(report)]);
+        }
+    }
+
+    /// Returns true while the output files of an earlier manager's results are being written.
+    pub(super) fn has_recovered_commits(&self) -> bool {
+        self.commits.values().any(|kept| kept.attempt.epoch < self.config.epoch)
     }
 
     pub(super) fn restore_task(&mut self, task: TaskId, PastTask { state, failures, tried, .. }: PastTask) {

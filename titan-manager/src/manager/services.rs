@@ -21,7 +21,7 @@ use crate::worker::{Attempt, Health, HostState, Worker};
 /// Time for which a replica has to be ready so that its failures before that are forgotten.
 const STEADY_SPAN: Duration = Duration::from_secs(60);
 /// Reason why a replica fails that nothing needs any more, but whose files count.
-pub(super) const LOST_BEFORE_KEPT: &str = "the host was lost before the service's outputs were downloaded";
+pub(super) const LOST_BEFORE_KEPT: &str = "the service was killed or lost its host before its outputs were downloaded";
 /// Reason for a failed replica of a stateful service that tasks have used.
 pub(super) const EMPTIED: &str =
     "the service lost the data that tasks had stored in it; rerun those tasks with 'titan resume --retry-failed'";
@@ -121,7 +121,8 @@ impl Manager {
 
     /// Returns true if an earlier manager has shut a service down. All tasks that need it had finished or were cancelled by then.
     pub(super) fn was_shut_down(&self, job: JobId) -> bool {
-        self.services.all.get(&job).is_some_and(|service| service.was_retired.is_some())
+        let has_completed = self.job(job).is_over() && self.job(job).spoiled.is_none();
+        has_completed || self.services.all.get(&job).is_some_and(|service| service.was_retired.is_some())
     }
 
     /// Notes that a job has all its tasks and they are over. It needs no service any more.
@@ -318,6 +319,10 @@ impl Manager {
     /// Returns the worker that is to run a replica: the one that runs fewest of the same service, and then of all services. At the beginning a
     /// second one of the same service waits for hosts that are still being started.
     pub(super) fn find_replica_worker(&self, task: TaskId) -> Option<WorkerId> {
+        // These may be the last tasks that need the service.
+        if self.has_recovered_commits() {
+            return None;
+        }
         let request = &self.job(task.job).spec.request;
         let suits = self.suits(task);
         let able = self.workers.iter().filter(|(_, worker)| suits(worker) && worker.has_free(request));

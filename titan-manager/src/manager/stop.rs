@@ -48,6 +48,7 @@ impl Manager {
     }
 
     pub(super) fn on_cancel(&mut self) {
+        self.save(Saved::Interrupted);
         self.stop_for(Stop::Cancelled);
     }
 

@@ -21,6 +21,7 @@ pub(crate) struct PastSchedule {
     pub(crate) running_since: SortedMap<AttemptId, Timestamp>,
     pub(crate) retries: SortedMap<TaskId, (SavedRetries, Timestamp)>,
     pub(crate) is_halted: bool,
+    pub(crate) is_interrupted: bool,
     pub(crate) paces: SortedMap<JobId, Pace>,
     /// The index of the task of each job that failed first.
     pub(crate) first_failed: SortedMap<JobId, u32>,
@@ -95,6 +96,11 @@ impl PastSchedule {
             }
             Saved::Faults { host, state } => drop(self.hosts.faults.insert(host, (state, at))),
             Saved::Halted => self.is_halted = true,
+            Saved::Interrupted => {
+                self.is_interrupted = true;
+                // The user may fix the cause of a failure, and then expects the retry at once.
+                self.retries.values_mut().for_each(|(retries, _)| retries.wait = Duration::ZERO);
+            }
             Saved::Ready { task, attempt, endpoint } => {
                 let service = self.service(task.job);
                 service.endpoints.insert(task.index, endpoint);

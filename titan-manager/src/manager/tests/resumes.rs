@@ -10,6 +10,8 @@ impl Cluster {
         journal.push(began(2, retries_failed));
         let mut past = Past::of(journal.clone());
         past.epoch = Epoch(1);
+        // Nothing was printed in part.
+        past.superseded.clear();
         let manager = Manager::resumed(Config { epoch: Epoch(2), ..config() }, past);
         Self { manager, journal, ..self }
     }

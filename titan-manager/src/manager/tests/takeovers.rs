@@ -153,16 +153,17 @@ fn a_replica_keeps_its_restarts_and_its_time_in_service() {
 }
 
 #[test]
-fn a_retry_waits_for_the_rest_of_its_time_and_keeps_its_number() {
+fn a_retry_keeps_its_number_and_unless_the_batch_was_interrupted_the_rest_of_its_wait() {
     for is_interrupted in [false, true] {
         let mut cluster = Cluster::new();
         let job = JobSpec { retries: 1, retry_wait: Some(Duration::from_secs(25)), ..spec(1) };
         cluster.submit_all(vec![job]).join(1, 1).ends(1, 1, Outcome::failed("no")).later(10);
         if is_interrupted {
-            cluster.on(Event::Cancel);
+            assert_eq!(cluster.on(Event::Cancel).fails_over().reports(1, &[]).starts().len(), 1);
+        } else {
+            assert_eq!(cluster.fails_over().reports(1, &[]).later(10).starts(), []);
+            assert_eq!(cluster.later(5).starts().len(), 1);
         }
-        assert_eq!(cluster.fails_over().reports(1, &[]).later(10).starts(), []);
-        assert_eq!(cluster.later(5).starts().len(), 1);
         assert_eq!(cluster.ends_in_second_life(1, 1, Outcome::failed("no")).verdict(), verdict(End::Done, 0, 1, 0));
     }
 }
