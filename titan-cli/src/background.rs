@@ -33,6 +33,8 @@ use titan_engine::tally::HostState;
 
 /// First word of the command line of a titan that runs in the background.
 const WORD: &str = "in-background";
+/// See [`save_exit_code`].
+const EXIT_CODE: &str = "exit-code";
 /// Time between two looks whether the batch has begun.
 const LOOK_SPAN: Duration = Duration::from_millis(50);
 /// Time after which the user is told that titan waits for the end of a pipe.
@@ -86,6 +88,18 @@ pub(crate) fn is_detached(batch: &Stored) -> bool {
 pub(crate) fn leave_word(batch: &Path, words: &str) -> io::Result<()> {
     std::fs::write(batch.join(SAID), format!("{words}\n"))?;
     std::fs::write(batch.join(PRINTED), "")
+}
+
+/// Saves or clears the exit code of a run that could not log its end. It is a symlink's target, which needs no disk space.
+pub(crate) fn save_exit_code(batch: &Path, code: Option<u8>) {
+    let _ = std::fs::remove_file(batch.join(EXIT_CODE));
+    if let Some(code) = code.filter(|_| is_here()) {
+        let _ = std::os::unix::fs::symlink(code.to_string(), batch.join(EXIT_CODE));
+    }
+}
+
+pub(crate) fn saved_exit_code(batch: &Path) -> Option<u8> {
+    std::fs::read_link(batch.join(EXIT_CODE)).ok()?.to_str()?.parse().ok()
 }
 
 /// Starts a background process that downloads a batch's results until its stdin is closed.

@@ -268,3 +268,28 @@ fn a_failure_that_was_printed_in_part_is_finished_before_its_retry() {
     let rest = desk.run("resume --retry-failed").expect(0).text();
     assert!(String::from_utf8(printed).unwrap() + &rest == desk.sh("seq 300000; echo done").text());
 }
+
+#[test]
+fn cancelling_a_killed_batch_downloads_the_outputs_of_its_service() {
+    let desk = Desk::new();
+    desk.write(
+        "b.toml",
+        "[[service]]\nname = 'db'\nshell = 'echo db >dump; sleep 1000'\noutputs = ['dump']\nready = { shell = 'test -s dump' }\n",
+    );
+    let mut running = start(&desk, "$titan batch b.toml");
+    running.wait_for("db is ready");
+    kill(running);
+    assert_eq!(desk.run(&format!("cancel --json {}", id(&desk))).expect(0).one_object()["tasks"]["completed"], 1);
+    assert_eq!(desk.text("dump"), "db\n");
+    desk.wait_until_tidy();
+}
+
+#[test]
+fn attach_has_the_exit_code_of_a_local_manager_that_could_not_write() {
+    let desk = Desk::new();
+    let script = format!("{} >out/1", task_script(&desk, 0));
+    desk.sh(&format!("$titan map --detach -o out/{{}} -s 'mkdir -p out; {script}' ::: 1")).expect(0);
+    desk.write("out", "not a directory");
+    desk.unblock();
+    desk.run("attach").expect(4);
+}

@@ -86,7 +86,10 @@ impl<'a> Running<'a> {
         if !self.is_resumed && self.detached.is_none() {
             inputs::take_first(self.batch, self.directory)?;
         }
+        let path = self.directory.path();
+        background::save_exit_code(path, None);
         titan_engine::runtime::block_on(self.run_async())
+            .inspect_err(|failure| background::save_exit_code(path, Some(failure.code)))
     }
 
     async fn run_async(mut self) -> Result<u8, Failure> {

@@ -261,7 +261,8 @@ impl Watch {
                 if view.state != BatchState::Interrupted {
                     replay.rewind();
                 }
-                let code = view.end.map_or(exit::TASKS_FAILED, |end| end.exit_code);
+                let code = view.end.map(|end| end.exit_code).or_else(|| background::saved_exit_code(&batch.path));
+                let code = code.unwrap_or(exit::TASKS_FAILED);
                 if view.state == BatchState::Interrupted && view.end.is_none() {
                     let way = batch.way_on(" --detach");
                     tell::to_stderr(&format!("titan: batch {} was interrupted; resume with: {way}", batch.id));

@@ -16,6 +16,7 @@ use super::hosts::on_each_host;
 use super::status::over_line;
 use super::{legacy_format, request};
 use crate::background;
+use crate::batch::Running;
 use crate::batch::detached;
 use crate::exit::{self, Failure};
 use crate::json;
@@ -24,6 +25,7 @@ use titan_config::Error;
 use titan_config::cluster::Host;
 use titan_config::text::printable;
 use titan_control::client::{Client, Delivery};
+use titan_engine::batch::Printing;
 use titan_engine::driver::handshake::{AcceptedBuilds, read_hello, rendezvous_name, shut_down_agent};
 use titan_engine::launch::{LaunchError, Launching, launcher_for};
 use titan_engine::request::{Action, Request};
@@ -76,7 +78,7 @@ pub(super) fn run(CancelArgs { target: args, tasks }: &CancelArgs) -> Result<u8,
     };
     let end = match end.or_else(|| EndMark::read(&batch.path)) {
         Some(end) => end,
-        None => cancel_interrupted(&store, &batch)?,
+        None => cancel_interrupted(&store, &batch, args.state.batch_dir.as_deref())?,
     };
     let is_left = release_if_empty(&store, &batch, &end)?;
     match args.json {
@@ -159,7 +161,11 @@ fn keep_interrupted_output(snapshot: &Path, directory: &BatchDir) -> Result<(), 
 }
 
 /// Ends a batch that no titan process is running: unfinished tasks become CANCELLED, and what still runs on the hosts is stopped.
-fn cancel_interrupted(store: &Store, batch: &Stored) -> Result<EndMark, Failure> {
+fn cancel_interrupted(store: &Store, batch: &Stored, batch_dir: Option<&Path>) -> Result<EndMark, Failure> {
+    collect_service_outputs(store.open(batch, &legacy_format::convert_hosts)?, batch_dir)?;
+    if let Some(end) = EndMark::read(&batch.path) {
+        return Ok(end);
+    }
     let opened = store.open(batch, &legacy_format::convert_hosts)?;
     if let Err(failure) = stop_agents(batch, &opened) {
         crate::tell::to_stderr(&failure.message.unwrap_or_default());
@@ -181,6 +187,27 @@ fn cancel_interrupted(store: &Store, batch: &Stored) -> Result<EndMark, Failure>
     let cannot = |error| Failure::plain(exit::CANNOT_WRITE, format!("cannot cancel batch {}: {error}", batch.id));
     directory.conclude(conclusion).map_err(cannot)?;
     Ok(EndMark { state: conclusion.state, verdict, exit_code: conclusion.exit_code, at_ms: now_ms() })
+}
+
+/// Lets a manager cancel a killed batch whose services have outputs, because they deliver them only when they stop gracefully.
+fn collect_service_outputs(opened: Opened, batch_dir: Option<&Path>) -> Result<(), Failure> {
+    let Opened { directory, specification, mut past } = opened;
+    let mut batch = specification.batch;
+    let has_outputs = batch.jobs.iter().any(|job| job.service.is_some() && job.returns_files());
+    if !has_outputs || past.ended.is_some() || past.is_cancel_requested || !batch.root.is_dir() {
+        return Ok(());
+    }
+    batch.add_hosts(&past.added_hosts);
+    batch.printing = Printing { is_quiet: true, is_mute: true, ..Printing::default() };
+    directory.journal().append([Entry::CancelRequested], None);
+    past.add(Entry::CancelRequested, true);
+    match (Running { past, is_resumed: true, ..Running::new(&batch, &directory, batch_dir) }).run() {
+        // 'titan resume' can still deliver the outputs.
+        Err(failure) if failure.code == exit::CANNOT_WRITE => return Err(failure),
+        Err(failure) => failure.message.iter().for_each(|message| crate::tell::to_stderr(message)),
+        Ok(_) => {}
+    }
+    Ok(())
 }
 
 /// Cancels the jobs and pods of a finished batch, whose scheduler may have been unreachable at its end.
