@@ -77,3 +77,10 @@ fn a_seed_always_gives_the_same_trace() {
 fn a_killed_batch_with_local_tasks_is_not_detached() {
     assert!(simulate(&["seed", "1862"]).contains("its tasks on this machine may still be running"));
 }
+
+#[test]
+fn a_resume_finishes_what_a_retry_or_a_full_disk_has_left_undelivered() {
+    for (seed, event) in [("5239", "Retry: ok"), ("9663", "Run: stopped"), ("11371", "fault: FullProjectDisk")] {
+        assert!(simulate(&["seed", seed]).contains(event), "seed {seed} no longer covers '{event}'");
+    }
+}

@@ -180,7 +180,8 @@ impl BatchDir {
         if specification.batch.jobs.iter().any(Job::is_command) {
             directory.spool.retain_output();
         }
-        directory.spool.load(past.holders()).map_err(|error| cannot(&error))?;
+        let superseded = past.superseded.iter().filter_map(|(task, end)| Some((*task, end.attempt?)));
+        directory.spool.load(past.holders().chain(superseded)).map_err(|error| cannot(&error))?;
         directory.check_results(&mut past).map_err(|error| cannot(&error))?;
         if path.join(UNSURE).exists() {
             // The last records may be missing, so the batch is treated as if its machine had stopped.

@@ -130,9 +130,10 @@ fn titan_sigkilled_resumed_and_interrupted_before_it_has_reached_a_host() -> Row
             stage.run().wait_for("alpha is reached", |events| events.was("alpha", "healthy"));
             stage.run().signal(Signal::INT);
             stage.run().wait_for("titan stops", |events| events.text().contains("stopping"));
+            let events = stage.run().events();
+            assert!(!events.was("beta", "healthy"), "beta was reached before the signal: {events}");
             std::fs::remove_file(blocker).unwrap();
-            let done = stage.end_titan(130);
-            assert!(!done.events.was("beta", "healthy"), "beta was reached: {}", done.events);
+            drop(stage.end_titan(130));
             let left = || stage.scene.rig.hosts().iter().flat_map(Host::processes).collect::<Vec<_>>();
             assert!(holds_within(CLEAN_SPAN, || left().is_empty()), "agents wait for their lease: {:?}", left());
             stage.resume();
