@@ -154,7 +154,7 @@ impl<'scope, 'env, 'user, 'scene> Runner<'scope, 'env, 'user, 'scene> {
             Input::Values => arguments.extend([":::"].into_iter().chain(values.iter().map(String::as_str))),
             Input::FileChunks => {}
             Input::PipeChunks => {
-                stdin = File::open(self.scene.rig.laptop().work_dir().join(data::LINES)).unwrap().into()
+                stdin = File::open(self.scene.rig.laptop().work_dir().join(data::LINES)).unwrap().into();
             }
         }
         self.user.start_batch(&arguments, stdin);
