@@ -193,7 +193,7 @@ impl Oracle {
         let needless = match job.kind {
             JobKind::SideEffects => {
                 let mut retries = 0..job.retries + history.controls.retries * (job.retries + 1);
-                // Resuming gives a task that an interruption has cancelled all of its retries again.
+                // Failures before an interruption are not counted.
                 let is_reset = |epoch| history.interruptions.iter().any(|interruption| epoch <= interruption.epoch);
                 unexcused.find(|Execution { start, exit, .. }| {
                     *exit != Some(Exit::Failure) || (!is_reset(start.attempt.epoch) && retries.next().is_none())
