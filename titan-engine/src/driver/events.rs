@@ -40,7 +40,7 @@ impl Driver<'_> {
             && self.recorder.undelivered.is_none()
         {
             // The other tasks may run for a long time yet.
-            self.notify(&Notification::Blocked { reason: format!("cannot write output: {error}; keeping the result") });
+            self.notify(&Notification::Blocked { reason: format!("cannot write output {error}; keeping the result") });
         }
         if let Progress::Sink(SinkEvent::Stalled(_)) = progress {
             self.recorder.sink.lift_limits();
