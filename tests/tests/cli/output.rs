@@ -197,6 +197,25 @@ fn no_task_starts_while_the_reader_is_far_behind() {
 }
 
 #[test]
+fn results_that_wait_for_a_slow_sync_count_as_unprinted_output() {
+    let desk = Desk::new();
+    let syncs = desk.write("syncs", "");
+    desk.write("block", vec![b'x'; 2 << 20]);
+    let script = format!("{} >/dev/null; cat block", task_script(&desk, 0));
+    let mut map = line(&desk, &format!("$titan map -j2 -s '{script}' ::: $(seq 40) >/dev/null"));
+    let running = Running::start(map.env("TITAN_TEST_FAULTS", format!("block-thread:journal:{}", syncs.display())));
+    wait_until(PATIENCE, "two tasks have started", || begun(&desk).len() == 2);
+    fs::remove_file(syncs).unwrap();
+    desk.unblock();
+    wait_for_status(&desk, "no more tasks start", |status| {
+        assert!(begun(&desk).len() < 40, "all tasks have started");
+        status.to_string().contains("waiting for the reader") && status["tasks"]["running"] == 0
+    });
+    desk.write("syncs", "");
+    running.wait().expect(0);
+}
+
+#[test]
 fn a_running_attempt_is_received_slowly_while_its_lines_wait() {
     let desk = Desk::new();
     let stalled = Stalled::start(&desk, "$titan map --line-buffer -s 'yes | head -c {}; touch written' ::: 300M");

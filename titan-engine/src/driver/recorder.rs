@@ -143,6 +143,8 @@ impl<'a> Recorder<'a> {
             Effect::Send { .. } | Effect::EndSession { .. } | Effect::Keep { is_empty: true, .. } => {}
             Effect::Keep { attempt, task, .. } => {
                 self.spool.keep(attempt, task).unwrap_or_else(|error| self.fail(error));
+                // The sink hears of it only after a sync, during which any number of tasks could start.
+                self.sink.count_result(task);
             }
             Effect::Discard { attempt } => self.sink.discard(attempt),
             Effect::Commit { task } => {

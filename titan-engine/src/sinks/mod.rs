@@ -260,14 +260,20 @@ impl SinkThread {
         }
     }
 
-    /// Queues an announcement until [`SinkThread::send_out`] is called.
-    pub(crate) fn announce(&mut self, announcement: Announcement) {
-        if let Some(backlog) = &self.shared.backlog
-            && let Announcement::Commit(task) | Announcement::Ended(TaskEnd { task, has_result: true, .. }, _) =
-                announcement
-        {
+    /// Counts a result in the spool as unprinted. Counting it again changes nothing.
+    pub(crate) fn count_result(&self, task: TaskId) {
+        if let Some(backlog) = &self.shared.backlog {
             let bytes = self.spool.result_bytes(task);
             lock(backlog).add(task, bytes);
+        }
+    }
+
+    /// Queues an announcement until [`SinkThread::send_out`] is called.
+    pub(crate) fn announce(&mut self, announcement: Announcement) {
+        if let Announcement::Commit(task) | Announcement::Ended(TaskEnd { task, has_result: true, .. }, _) =
+            announcement
+        {
+            self.count_result(task);
         }
         self.outbox.push(announcement);
     }
