@@ -293,3 +293,32 @@ fn attach_has_the_exit_code_of_a_local_manager_that_could_not_write() {
     desk.unblock();
     desk.run("attach").expect(4);
 }
+
+#[test]
+fn the_summary_counts_what_the_hosts_did_under_earlier_managers() {
+    for_each_change(|desk, change| {
+        let running =
+            start(desk, &format!("$titan map --json --cluster c.toml -s '{}' ::: 1 2 3", task_script(desk, 2)));
+        wait_for_counts(desk, 2, 1);
+        change.finish(desk, running, 1).expect(0);
+        let summary: Value = serde_json::from_str(stdout(desk).lines().last().unwrap()).unwrap();
+        let hosts = summary["hosts"].as_array().unwrap();
+        assert_eq!(hosts.iter().filter_map(|host| host["completed"].as_u64()).sum::<u64>(), 3, "{summary}");
+    });
+}
+
+#[test]
+fn a_service_gets_no_extra_restarts_from_an_interruption() {
+    let desk = Desk::new();
+    let script = format!("echo db >>{0}; test $(wc -l <{0}) -eq 2 && sleep 1000", desk.path("begun").display());
+    desk.write(
+        "b.toml",
+        format!("[[service]]\nname = 'db'\nshell = '{script}'\nrestart = {{ max = 1, wait = '10ms' }}\n"),
+    );
+    let mut running = start(&desk, "$titan batch b.toml");
+    wait_until(PATIENCE, "the service has restarted", || begun(&desk).get("db") == Some(&2));
+    running.signal(Signal::INT);
+    running.wait().expect(130);
+    desk.run("resume").expect(1);
+    assert_eq!(begun(&desk)["db"], 3);
+}

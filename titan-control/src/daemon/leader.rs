@@ -177,7 +177,7 @@ fn summary(batch: &str, name: &str, status: &Live) -> String {
 async fn manage(
     daemon: &Arc<Daemon>,
     leadership: &Leadership,
-    Recovered { batch, directory, past, completed_by }: Recovered,
+    Recovered { batch, directory, past }: Recovered,
     requests: mpsc::Receiver<Call>,
 ) -> io::Result<Verdict> {
     let transport = Arc::new(ThroughDaemons::new(daemon, leadership.clone(), &batch.cluster));
@@ -196,9 +196,6 @@ async fn manage(
     };
     let mut tally = Tally::new(ready.hosts().iter().cloned());
     tally.leave_out(|name| batch.cluster.find_host(name).is_none());
-    for (host, id) in tally.hosts.iter_mut().zip((0..).map(HostId)) {
-        host.done = completed_by.get(&id).copied().unwrap_or(0);
-    }
     tally.restore(ready.past());
     let elapsed = Duration::from_millis(now_ms().saturating_sub(ready.past().resumed_ms));
     tally.begun = tally.begun.checked_sub(elapsed).unwrap_or(tally.begun);

@@ -18,7 +18,6 @@ use titan_engine::state::specification::{self, Specification};
 use titan_engine::state::spool::Spool;
 use titan_engine::state::view;
 use titan_manager::journal::{Boot, Entry, Past};
-use titan_manager::{HostId, Lifecycle, Record as ManagerRecord};
 use titan_proto::id::{AttemptId, BatchId, TaskId};
 use titan_raft::{Raft, Stored};
 
@@ -39,8 +38,6 @@ pub(super) struct Recovered {
     pub(super) batch: Batch,
     pub(super) directory: BatchDir,
     pub(super) past: Past,
-    /// The number of tasks that each host has completed.
-    pub(super) completed_by: SortedMap<HostId, u64>,
 }
 
 /// Passes every committed entry of the batch to `take`. Returns the length of each result whose attempt has not ended.
@@ -98,15 +95,8 @@ pub(super) async fn recover(
     work: &Path,
 ) -> io::Result<Option<Recovered>> {
     let base = daemon.directory.base();
-    let (mut past, mut completed_by) = (Past::default(), SortedMap::new());
-    let mut unfinished = replay(&base, raft, |entry| {
-        if let Entry::Manager { record: ManagerRecord::Ended { end, .. }, .. } = &entry
-            && let (Lifecycle::Completed, Some(host)) = (end.state, end.host)
-        {
-            *completed_by.entry(host).or_default() += 1;
-        }
-        past.add(entry, true);
-    })?;
+    let mut past = Past::default();
+    let mut unfinished = replay(&base, raft, |entry| past.add(entry, true))?;
     additions::restore(daemon, &past.added_hosts)?;
     let membership = daemon.membership()?;
     if past.ended.is_some_and(|ended| ended.is_final) {
@@ -135,7 +125,7 @@ pub(super) async fn recover(
     let results: SortedMap<AttemptId, TaskId> =
         past.holders().filter(|(task, _)| !past.is_told(*task)).map(|(task, attempt)| (attempt, task)).collect();
     restore_results(raft, &directory.spool(), &results, &unfinished)?;
-    Ok(Some(Recovered { batch: relocate(batch, &membership, work), directory, past, completed_by }))
+    Ok(Some(Recovered { batch: relocate(batch, &membership, work), directory, past }))
 }
 
 /// Lists the results that the previous manager had received but not delivered when it handed the batch over.

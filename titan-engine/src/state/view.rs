@@ -7,7 +7,7 @@ use std::path::Path;
 use titan_collections::SortedMap;
 use titan_manager::journal::past::PastEnd;
 use titan_manager::journal::{self, Entry, JobName, Past, Traffic};
-use titan_manager::{Control, Lifecycle, Record, TaskEnd};
+use titan_manager::{Control, HostId, Lifecycle, Record, TaskEnd};
 use titan_proto::id::{JobId, TaskId};
 
 use super::Stored;
@@ -209,10 +209,6 @@ pub fn find_task(jobs: &[JobName], tasks_of: impl Fn(JobId) -> u32, word: &str) 
 #[derive(Default)]
 pub struct History {
     past: Past,
-    /// Number of tasks that each host has completed.
-    done: SortedMap<u32, u64>,
-    /// Number of times that something went wrong on each host that was no task's own fault.
-    faults: SortedMap<u32, u64>,
     traffics: Traffics,
     /// Number of tries of each task that failed by themselves.
     failures: SortedMap<TaskId, u64>,
@@ -232,12 +228,7 @@ impl History {
         match &entry {
             Entry::Began { retries_failed: true, .. } => self.failed.clear(),
             Entry::Manager { record: Record::Ended { end, .. }, .. } => match end.state {
-                Lifecycle::Completed => {
-                    if let Some(host) = end.host {
-                        *self.done.entry(host.0).or_default() += 1;
-                    }
-                    self.failed.remove(&end.task);
-                }
+                Lifecycle::Completed => drop(self.failed.remove(&end.task)),
                 Lifecycle::Failed => drop(self.failed.insert(end.task, end.clone())),
                 _ => {}
             },
@@ -246,9 +237,6 @@ impl History {
             }
             Entry::Manager { record: Record::Control { control: Control::Retry(tasks), .. }, .. } => {
                 tasks.iter().for_each(|task| drop(self.failed.remove(task)));
-            }
-            Entry::Manager { record: Record::HostFault { host }, .. } => {
-                *self.faults.entry(host.0).or_default() += 1;
             }
             _ => {}
         }
@@ -279,8 +267,8 @@ impl History {
         let workers = self.past.hosts.iter().zip(0_u32..).map(|(host, number)| LiveWorker {
             host: host.clone(),
             state: "ended".to_owned(),
-            completed: self.done.get(&number).copied().unwrap_or(0),
-            faults: self.faults.get(&number).copied().unwrap_or(0),
+            completed: self.past.host_counts(HostId(number)).completed,
+            faults: self.past.host_counts(HostId(number)).faults,
             traffic: Traffic {
                 sent_bytes: self.traffics.sent_bytes(number).unwrap_or(0),
                 received_bytes: self.traffics.received_bytes(number),

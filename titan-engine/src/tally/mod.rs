@@ -89,10 +89,14 @@ impl Tally {
         }
     }
 
-    /// Counts the failures and retries under earlier managers.
+    /// Counts what has happened under earlier managers.
     pub fn restore(&mut self, past: &Past) {
         past.failed().for_each(|end| self.add_missed(end));
         self.retries = past.retries();
+        for (host, id) in self.hosts.iter_mut().zip((0..).map(HostId)) {
+            let counts = past.host_counts(id);
+            (host.done, host.failed_attempts, host.faults) = (counts.completed, counts.failed_attempts, counts.faults);
+        }
     }
 
     /// Marks hosts that the batch had before, and has no more.

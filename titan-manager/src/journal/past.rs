@@ -71,6 +71,7 @@ pub struct Past {
     pub warnings: Warnings,
     /// Outputs that were saved under other names.
     pub renamed: SortedSet<RenamedOutput>,
+    host_counts: SortedMap<HostId, HostCounts>,
     /// Number of attempts that failed by themselves or were lost while they ran.
     wasted_attempts: u64,
     /// How the manager before the last one ended; `None` if it crashed or handed the batch over.
@@ -87,6 +88,17 @@ pub struct Past {
     values: SortedMap<TaskId, Values>,
     taken: SortedMap<JobId, Taken>,
     placed: SortedMap<TaskId, Vec<PlacedFile>>,
+}
+
+/// What has happened on one host, under all managers.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct HostCounts {
+    /// Tasks that it has completed.
+    pub completed: u64,
+    /// Attempts that failed by themselves.
+    pub failed_attempts: u64,
+    /// Failures that were no task's fault.
+    pub faults: u64,
 }
 
 /// End of a manager.
@@ -259,7 +271,8 @@ impl Past {
                 let task = self.task(task);
                 (task.tried, task.failures) = (state.finished_attempts, state.failures);
             }
-            Record::HostFault { .. } | Record::Saved(_) => {}
+            Record::Saved(_) => {}
+            Record::HostFault { host } => self.host_counts.entry(host).or_default().faults += 1,
             Record::Control { request, control } => {
                 self.controls.apply(request, &control);
                 match control {
@@ -277,7 +290,8 @@ impl Past {
                 task.tried += 1;
                 (task.state, task.is_sure) = (PastState::Kept(Box::new(kept)), is_sure);
             }
-            Record::AttemptFailed { task, attempt, is_its_own, .. } => {
+            Record::AttemptFailed { task, attempt, host, is_its_own, .. } => {
+                self.host_counts.entry(host).or_default().failed_attempts += u64::from(is_its_own);
                 self.wasted_attempts += u64::from(is_its_own);
                 self.noted.insert(attempt);
                 let task = self.task(task);
@@ -285,6 +299,9 @@ impl Past {
                 task.tried += u32::from(is_its_own);
             }
             Record::Ended { end, summary } => {
+                if let (Lifecycle::Completed, Some(host)) = (end.state, end.host) {
+                    self.host_counts.entry(host).or_default().completed += 1;
+                }
                 if end.state != Lifecycle::Cancelled {
                     self.superseded.remove(&end.task);
                 }
@@ -426,6 +443,11 @@ impl Past {
             counts.cancelled = counts.total.saturating_sub(counts.completed + counts.failed);
         }
         counts
+    }
+
+    /// Returns the counts of one host.
+    pub fn host_counts(&self, host: HostId) -> HostCounts {
+        self.host_counts.get(&host).copied().unwrap_or_default()
     }
 
     /// Returns the results that have to be in the spool for the batch to be resumed.

@@ -103,7 +103,7 @@ impl Manager {
     }
 
     fn restore_service(&mut self, job: JobId) -> Service {
-        let PastService { endpoints, mut ready_since, failures, update, is_retired } =
+        let PastService { endpoints, mut ready_since, update, is_retired } =
             self.recovered.schedule.services.remove(&job).unwrap_or_default();
         ready_since.values_mut().for_each(|(_, since)| *since = self.restore_time(*since));
         let unreached = self.adoption.started_by(job, update.last_before_change);
@@ -112,7 +112,7 @@ impl Manager {
             may_have_unlogged_endpoints: self.config.epoch > Epoch(1) && endpoints.is_empty(),
             update,
             last: endpoints,
-            failures,
+            failures: self.recovered.schedule.last_failures.remove(&job).unwrap_or_default(),
             ready_since,
             was_retired: is_retired,
             ..Service::default()

@@ -20,6 +20,8 @@ pub(crate) struct PastSchedule {
     pub(crate) last_start: Option<(AttemptId, Timestamp)>,
     pub(crate) running_since: SortedMap<AttemptId, Timestamp>,
     pub(crate) retries: SortedMap<TaskId, (SavedRetries, Timestamp)>,
+    /// The last failure of each task that has not completed, by job and index. The log does not say which jobs are services.
+    pub(crate) last_failures: SortedMap<JobId, SortedMap<u32, String>>,
     pub(crate) is_halted: bool,
     pub(crate) is_interrupted: bool,
     pub(crate) paces: SortedMap<JobId, Pace>,
@@ -42,7 +44,6 @@ pub(crate) struct PastHosts {
 pub(crate) struct PastService {
     pub(crate) endpoints: SortedMap<u32, Endpoint>,
     pub(crate) ready_since: SortedMap<u32, (AttemptId, Timestamp)>,
-    pub(crate) failures: SortedMap<u32, String>,
     pub(crate) update: PastUpdate,
     /// Set once it is shutting down permanently; true if its replicas complete.
     pub(crate) is_retired: Option<bool>,
@@ -73,8 +74,8 @@ impl PastSchedule {
                 }
             }
             Record::AttemptFailed { task, attempt, reason, .. } => {
-                let Some(PastService { failures, update, .. }) = self.services.get_mut(&task.job) else { return };
-                failures.insert(task.index, reason.clone());
+                self.last_failures.entry(task.job).or_default().insert(task.index, reason.clone());
+                let Some(PastService { update, .. }) = self.services.get_mut(&task.job) else { return };
                 if update.last_before_change.is_some_and(|last| *attempt > last) {
                     update.failures.insert(task.index, reason.clone());
                 }
@@ -120,6 +121,9 @@ impl PastSchedule {
         if state != Lifecycle::Cancelled {
             self.retries.remove(&task);
             self.hosts.excluded_by_task.remove(&task);
+        }
+        if let (Lifecycle::Completed, Some(failures)) = (state, self.last_failures.get_mut(&task.job)) {
+            failures.remove(&task.index);
         }
         if state == Lifecycle::Failed {
             self.first_failed.entry(task.job).or_insert_with(|| task.index);

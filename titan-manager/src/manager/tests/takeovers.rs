@@ -153,6 +153,14 @@ fn a_replica_keeps_its_restarts_and_its_time_in_service() {
 }
 
 #[test]
+fn a_replica_that_was_never_ready_keeps_its_last_failure() {
+    let mut cluster = Cluster::new();
+    let db = JobSpec { retries: 1, ..service("db", 1, 1, vec![]) };
+    cluster.join(1, 1).submit_all(vec![db]).ends(1, 1, Outcome::failed("no")).fails_over();
+    assert_eq!(cluster.manager.replicas()[0].failure.as_deref(), Some("no"));
+}
+
+#[test]
 fn a_retry_keeps_its_number_and_unless_the_batch_was_interrupted_the_rest_of_its_wait() {
     for is_interrupted in [false, true] {
         let mut cluster = Cluster::new();
