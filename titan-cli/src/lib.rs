@@ -6,6 +6,7 @@ mod background;
 mod batch;
 mod batch_file;
 mod bug;
+mod client;
 mod commands;
 mod exit;
 mod explore;

@@ -1,15 +1,16 @@
 //! Read-only snapshots of a detached batch's state, downloaded from its hosts.
 
-use titan_control::client::{Client, Snapshot};
+use titan_control::client::Snapshot;
 use titan_engine::state::Stored;
 use titan_engine::state::detached::Detached;
 
+use crate::client;
 use crate::exit::Failure;
 
 /// Downloads a snapshot of the batch's state. Returns `None` if the state is local.
 pub(crate) fn snapshot_of(batch: &Stored) -> Result<Option<Snapshot>, Failure> {
     match Detached::of(&batch.path) {
-        Some(_) => Ok(titan_engine::runtime::block_on(Client::new(batch).snapshot())?),
+        Some(_) => Ok(titan_engine::runtime::block_on(client::for_queries(batch).snapshot())?),
         None => Ok(None),
     }
 }

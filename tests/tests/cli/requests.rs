@@ -115,6 +115,12 @@ fn requests_to_frozen_hosts_take_effect_only_if_their_client_still_waits() {
     wait_for_starts(&desk, 1);
     let frozen = daemon_pids(&desk, &leader(&desk), "serve");
     frozen.iter().for_each(|pid| send_signal(*pid, Signal::STOP));
+    for query in ["status", "status -f", "logs map", "batches"] {
+        let mut query = Running::start(&mut desk.titan(query));
+        query.wait_for("no response from its hosts yet");
+        query.signal(Signal::KILL);
+        query.wait();
+    }
     abandon_requests(&desk, &["add map 7", "cancel map", "host add map beta"]);
     let waiting = unanswered(&desk, "add map 2");
     frozen.iter().for_each(|pid| send_signal(*pid, Signal::CONT));

@@ -59,7 +59,7 @@ pub(super) fn run(args: &DetachArgs) -> Result<u8, Failure> {
     detached::report_left_out(&specification.batch, &mut report);
     request::run(&batch, "detach", async |client| client.check_local_manager().await)?;
     titan_engine::runtime::block_on(async {
-        let ((client, _), mut signals) = (request::client(&batch), Signals::listen()?);
+        let ((client, _), mut signals) = (crate::client::interruptible(&batch), Signals::listen()?);
         let handover = tokio::select! {
             prepared = client.prepare_detach(&store, &legacy_format::convert, &placement, &mut report) => prepared?,
             ending = signals.next() => {

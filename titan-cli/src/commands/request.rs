@@ -4,21 +4,13 @@ use std::pin::pin;
 use std::time::Duration;
 
 use titan_config::Error;
-use titan_control::client::{Client, User};
+use titan_control::client::Client;
 use titan_engine::state::Stored;
-use tokio::sync::watch;
 use tokio::time::timeout;
 
+use crate::client;
 use crate::exit::Failure;
 use crate::signals::{self, Signals};
-use crate::tell;
-
-/// Returns a client that reports silence on stderr, and the sender that interrupts its requests.
-pub(super) fn client(batch: &Stored) -> (Client, watch::Sender<bool>) {
-    let (interrupt, is_interrupted) = watch::channel(false);
-    let user = User { notify: |notice| tell::to_stderr(&format!("titan: {notice}")), is_interrupted };
-    (Client::new(batch).with_user(user), interrupt)
-}
 
 /// `attempt` completes "cannot … batch k3f9".
 pub(super) fn run<T>(
@@ -30,7 +22,7 @@ pub(super) fn run<T>(
         Failure::from(Error { problem: format!("cannot {attempt} batch {}: {}", batch.id, error.problem), ..error })
     };
     let result = titan_engine::runtime::block_on(async {
-        let ((client, interrupt), mut signals) = (client(batch), Signals::listen()?);
+        let ((client, interrupt), mut signals) = (client::interruptible(batch), Signals::listen()?);
         let mut requests = pin!(requests(client));
         let ending = tokio::select! {
             result = &mut requests => return result.map_err(failure),

@@ -8,6 +8,7 @@ use clap::Args;
 use rustix::termios::tcgetwinsize;
 use serde_json::{Value, json};
 
+use crate::client;
 use crate::exit::{self, Failure};
 use crate::json::line;
 use crate::options::StateArgs;
@@ -74,7 +75,7 @@ pub(super) fn run(args: &StatusArgs) -> Result<u8, Failure> {
     if args.follow {
         return titan_engine::runtime::block_on(follow(args, &batch));
     }
-    let view = titan_engine::runtime::block_on(Client::new(&batch).status())?;
+    let view = titan_engine::runtime::block_on(client::for_queries(&batch).status())?;
     print(shown(args, &batch, &view))?;
     Ok(code(args, &view))
 }
@@ -88,7 +89,7 @@ pub(super) fn ask_all(batches: &[Stored]) -> Result<(), Failure> {
     }
     titan_engine::runtime::block_on(async {
         let ask = |batch: Stored| async move {
-            let view = Client::new(&batch)
+            let view = client::for_queries(&batch)
                 .status()
                 .await
                 .ok()
@@ -119,8 +120,10 @@ fn shown(args: &StatusArgs, batch: &Stored, view: &View) -> String {
 async fn follow(args: &StatusArgs, batch: &Stored) -> Result<u8, Failure> {
     let mut signals = Signals::listen()?;
     let redraws = io::stdout().is_terminal() && !args.json;
-    let (client, mut last) = (Client::new(batch), String::new());
+    let mut last = String::new();
     loop {
+        // A later notice would shift the lines that are redrawn.
+        let client = if last.is_empty() { client::for_queries(batch) } else { Client::new(batch) };
         let view = client.status().await?;
         let next = shown(args, batch, &view);
         if next != last {

@@ -87,6 +87,10 @@ impl Client {
 
     /// Returns the state of the batch. If its hosts cannot be asked, the status says so, and is the last one known.
     pub async fn status(&self) -> Result<View, Error> {
+        self.reporting_silence(self.query_status()).await
+    }
+
+    async fn query_status(&self) -> Result<View, Error> {
         let Owner::Hosts(detached) = self.owner() else { return View::of(&self.batch) };
         let replicas = self.replicas(&detached)?;
         let status = Deadline::after(STATUS_TIMEOUT.max(detached.ssh.start_timeout)).run(replicas.status()).await;
@@ -154,7 +158,7 @@ impl Client {
 
     /// Returns the diagnostic log of each manager replica, or why it cannot be fetched.
     pub async fn diagnostics(&self, detached: &Detached) -> Result<Vec<ManagerLog>, Error> {
-        Ok(self.replicas(detached)?.diagnostics().await)
+        Ok(self.reporting_silence(self.replicas(detached)?.diagnostics()).await)
     }
 
     /// Removes a batch from its hosts, and makes it local again. Returns the hosts that may still have a copy.

@@ -41,7 +41,7 @@ impl Client {
 
     /// Returns the number of tasks, for a request that depends on it.
     pub async fn count_tasks(&self) -> Result<u64, Error> {
-        Ok(Wait::new(self).run(self.status()).await?.live.total)
+        Ok(Wait::new(self).run(self.query_status()).await?.live.total)
     }
 
     /// Fails if a local process runs the batch and does not respond.

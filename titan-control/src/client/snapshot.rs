@@ -45,6 +45,7 @@ impl Client {
             Error::of_hosts(format!("cannot query the batch's manager replicas: {problem}"))
         };
         let replicas = self.replicas(detached)?;
+        let live = self.reporting_silence(replicas.status()).await.map_err(|problem| cannot(&problem))?;
         let snapshot = Snapshot { path: self.batch.path.join(format!("snapshot-{}", std::process::id())) };
         let (spool, mut past) = (spool_of(&snapshot.path), Past::default());
         spool.prepare()?;
@@ -53,7 +54,7 @@ impl Client {
         let system: Arc<dyn System> = Arc::new(Os);
         let journal =
             Journal::open(&system, &snapshot.path, |entry, is_sure| past.add(entry, is_sure)).map_err(Error::here)?;
-        replicas.status().await.map_err(|problem| cannot(&problem))?.write(&snapshot.path)?;
+        live.write(&snapshot.path)?;
         let (mut assembler, applied) = (Assembler::new(&spool, &past), past.downloaded.1);
         loop {
             let (sender, mut items) = mpsc::channel(MAX_QUEUED);

@@ -120,6 +120,20 @@ impl<'c> Wait<'c> {
     }
 }
 
+impl Client {
+    /// Runs a query, which changes nothing and has its own timeout, and notifies the user if the hosts are slow to respond.
+    pub(super) async fn reporting_silence<T>(&self, query: impl Future<Output = T>) -> T {
+        let mut query = std::pin::pin!(query);
+        if let Some(user) = &self.user {
+            match Deadline::after(NOTICE_DELAY).run(&mut query).await {
+                Ok(response) => return response,
+                Err(_) => (user.notify)(&format!("batch {}: no response from its hosts yet", self.batch.id)),
+            }
+        }
+        query.await
+    }
+}
+
 /// A user who has raised `start_timeout` has hosts whose logins take that much longer.
 fn response_timeout(owner: &Owner) -> Duration {
     let Owner::Hosts(detached) = owner else { return RESPONSE_TIMEOUT };

@@ -2,7 +2,6 @@
 
 use serde_json::json;
 use titan_config::text::printable;
-use titan_control::client::Client;
 use titan_engine::state::Stored;
 use titan_engine::state::detached::Detached;
 
@@ -19,7 +18,7 @@ pub(super) async fn show(batch: &Stored, as_json: bool) -> Result<u8, Failure> {
         Failure::hinted(exit::USAGE, problem, hint)
     })?;
     let mut code = exit::NO_WORKERS;
-    for (host, log) in Client::new(batch).diagnostics(&detached).await? {
+    for (host, log) in crate::client::for_queries(batch).diagnostics(&detached).await? {
         let log = log.map(|log| String::from_utf8_lossy(&log).into_owned());
         code = if log.is_ok() { exit::SUCCESS } else { code };
         match &log {
