@@ -9,7 +9,7 @@ use serde_json::json;
 use titan_collections::SortedSet;
 use titan_manager::journal::{Aside, Entry};
 use titan_manager::{End, Verdict};
-use titan_proto::id::Epoch;
+use titan_proto::id::{Epoch, TaskId};
 
 use super::control::{Target, Wording};
 use super::hosts::on_each_host;
@@ -23,7 +23,7 @@ use crate::json;
 use crate::snapshot::snapshot_of;
 use titan_config::Error;
 use titan_config::cluster::Host;
-use titan_config::text::printable;
+use titan_config::text::{counted, printable};
 use titan_control::client::{Client, Delivery};
 use titan_engine::batch::Printing;
 use titan_engine::driver::handshake::{AcceptedBuilds, read_hello, rendezvous_name, shut_down_agent};
@@ -170,6 +170,7 @@ fn cancel_interrupted(store: &Store, batch: &Stored, batch_dir: Option<&Path>) -
     if let Err(failure) = stop_agents(batch, &opened) {
         crate::tell::to_stderr(&failure.message.unwrap_or_default());
     }
+    report_unprinted(batch, &opened);
     let (directory, counts) = (opened.directory, opened.past.counts());
     let verdict = Verdict {
         end: End::Cancelled,
@@ -187,6 +188,19 @@ fn cancel_interrupted(store: &Store, batch: &Stored, batch_dir: Option<&Path>) -
     let cannot = |error| Failure::plain(exit::CANNOT_WRITE, format!("cannot cancel batch {}: {error}", batch.id));
     directory.conclude(conclusion).map_err(cannot)?;
     Ok(EndMark { state: conclusion.state, verdict, exit_code: conclusion.exit_code, at_ms: now_ms() })
+}
+
+/// Says where the output is that was waiting for a resume.
+fn report_unprinted(batch: &Stored, Opened { directory, specification, past }: &Opened) {
+    let is_command = |task: &TaskId| specification.batch.jobs[task.job.0 as usize].is_command();
+    let mut unprinted = past.untold().filter(is_command).filter(|task| directory.spool().has(*task));
+    let Some(first) = unprinted.next() else { return };
+    crate::tell::to_stderr(&format!(
+        "titan: the output of {} was not printed in full, starting with task {}; show it with: {} TASK",
+        counted(1 + unprinted.count() as u64, "finished task"),
+        printable(&view::label(&past.names, first)),
+        batch.command("logs")
+    ));
 }
 
 /// Lets a manager cancel a killed batch whose services have outputs, because they deliver them only when they stop gracefully.

@@ -11,7 +11,7 @@ use std::time::SystemTime;
 
 use titan_manager::journal::{Boot, Entry, Past};
 use titan_manager::{End, Verdict};
-use titan_proto::id::{BatchId, TaskId};
+use titan_proto::id::{BatchId, JobId, TaskId};
 
 use super::ended::{BatchState, EndMark};
 use super::journal::{Journal, Recovery, UNSURE};
@@ -20,7 +20,6 @@ use super::lock::{Lock, take_lock};
 use super::specification::{self, Convert, Heading, Specification};
 use super::temporaries::{Temporaries, remove_left};
 use super::{Stored, mailbox, make_folders};
-use crate::batch::Job;
 use crate::ending;
 use crate::intake::Intake;
 use crate::state::spool::{Damaged, Spool};
@@ -177,8 +176,8 @@ impl BatchDir {
         let directory = Self::new(system, id.clone(), path, specification.secret, journal, lock);
         let directory = directory.map_err(|error| cannot(&error))?;
         directory.stays.store(true, Ordering::Relaxed);
-        if specification.batch.jobs.iter().any(Job::is_command) {
-            directory.spool.retain_output();
+        for (_, number) in specification.batch.jobs.iter().zip(0..).filter(|(job, _)| job.is_command()) {
+            directory.spool.retain_output_of(JobId(number));
         }
         let superseded = past.superseded.iter().filter_map(|(task, end)| Some((*task, end.attempt?)));
         directory.spool.load(past.holders().chain(superseded)).map_err(|error| cannot(&error))?;
