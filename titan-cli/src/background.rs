@@ -4,7 +4,8 @@
 
 use std::ffi::{OsStr, OsString};
 use std::fs::{File, OpenOptions};
-use std::io::{self, IsTerminal, Read, Write};
+use std::io::{self, BufRead, BufReader, IsTerminal, Read, Write};
+use std::os::fd::AsFd;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::process::ExitStatusExt;
@@ -26,7 +27,7 @@ use titan_proto::capture::Channel;
 use crate::exit::{self, Failure};
 use crate::host_selection::{HostSelection, Surroundings};
 use crate::options::{CommonOptions, Managers};
-use crate::output_files::{ELSEWHERE, FileTail, PRINTED, SAID};
+use crate::output_files::{ELSEWHERE, PRINTED, SAID};
 use crate::signals::{self, Signals};
 use crate::tell;
 use titan_engine::tally::HostState;
@@ -198,7 +199,20 @@ struct Front {
     titan: Child,
 }
 
-/// Starts titan in the background. Its stdout says where the batch is.
+/// The messages of the background process. Its stderr also has the output of tasks, which is left to `titan attach`.
+struct Messages(BufReader<ChildStdout>);
+
+impl Messages {
+    /// Shows those that have arrived.
+    fn show(&mut self) {
+        let mut text = Vec::new();
+        // The pipe is nonblocking, so this fails once it is empty.
+        let _ = self.0.read_to_end(&mut text);
+        let _ = io::stderr().write_all(&text);
+    }
+}
+
+/// Starts titan in the background. Its stdout has the path of the batch, a zero byte, and then its messages.
 fn spawn() -> io::Result<(Child, ChildStdout)> {
     let mut words = words();
     let name = words.next().unwrap_or_else(|| "titan".into());
@@ -217,33 +231,31 @@ fn spawn() -> io::Result<(Child, ChildStdout)> {
 
 impl Front {
     /// Waits until a host works on the batch or is queued for it, and all values from a pipe are read. Shows messages meanwhile.
-    async fn begun(&mut self, mut stdout: ChildStdout) -> Result<Begun, Failure> {
+    async fn begun(&mut self, stdout: ChildStdout) -> Result<Begun, Failure> {
         let mut reading = tokio::task::spawn_blocking(move || {
-            let mut place = Vec::new();
-            stdout.read_to_end(&mut place).map(|_| place)
+            let (mut path, mut stdout) = (Vec::new(), BufReader::new(stdout));
+            stdout.read_until(0, &mut path)?;
+            rustix::io::ioctl_fionbio(stdout.get_ref(), true)?;
+            Ok((path, Messages(stdout)))
         });
-        let place = loop {
+        let (mut path, mut messages) = loop {
             tokio::select! {
-                place = &mut reading => break place.map_err(io::Error::other).flatten().map_err(|error| cannot(&error))?,
+                read = &mut reading => break read.map_err(io::Error::other).flatten().map_err(|error| cannot(&error))?,
                 ending = self.signals.next() => self.pass_on(ending),
             }
         };
-        let place = place.iter().position(|byte| *byte == b' ').map(|end| place.split_at(end));
-        let Some((said_before, path)) = place else { return self.ended().await };
-        let path = PathBuf::from(OsString::from_vec(path[1..].to_vec()));
-        let said_before = String::from_utf8_lossy(said_before).parse().unwrap_or(0);
-        let (mut said, since, mut is_told) = (FileTail::from(&path.join(SAID), said_before), Instant::now(), false);
-        said.pass_on(&mut io::stderr())?;
+        if path.pop() != Some(0) {
+            return self.ended(messages).await;
+        }
+        let (path, since, mut is_told) = (PathBuf::from(OsString::from_vec(path)), Instant::now(), false);
         let name = path.file_name().unwrap_or_default().to_string_lossy();
+        // A batch that cannot start leaves no directory.
         let Ok(batch) = Store::at(path.parent().unwrap_or(&path)).named(&name) else {
-            // A batch that can't begin leaves no directory.
-            let ended = self.ended().await;
-            said.pass_on(&mut io::stderr())?;
-            return ended;
+            return self.ended(messages).await;
         };
         loop {
             let ended = self.titan.try_wait().map_err(|error| cannot(&error))?;
-            said.pass_on(&mut io::stderr())?;
+            messages.show();
             match ended.map(code) {
                 // A batch may be over that soon. Its exit code is for titan attach.
                 Some(exit::SUCCESS | exit::TASKS_FAILED) => return Ok(Begun::GoesOn(batch)),
@@ -276,9 +288,11 @@ impl Front {
         }
     }
 
-    async fn ended(&mut self) -> Result<Begun, Failure> {
+    async fn ended(&mut self, mut messages: Messages) -> Result<Begun, Failure> {
         loop {
-            match self.titan.try_wait().map_err(|error| cannot(&error))? {
+            let ended = self.titan.try_wait().map_err(|error| cannot(&error))?;
+            messages.show();
+            match ended {
                 Some(status) => return Ok(Begun::Ended(code(status))),
                 None => tokio::time::sleep(LOOK_SPAN).await,
             }
@@ -301,18 +315,15 @@ pub(crate) fn leave_terminal(batch: &Path, has_printed: bool) -> Result<(), Fail
         Live::forget(batch);
         let open = |name| OpenOptions::new().append(true).create(true).mode(0o600).open(batch.join(name));
         let (printed, said) = (open(PRINTED)?, open(SAID)?);
-        let said_before = said.metadata()?.len();
         // Fails if this process leads a session already, which is as good.
         let _ = rustix::process::setsid();
         if io::stdin().is_terminal() {
             rustix::stdio::dup2_stdin(File::open("/dev/null")?)?;
         }
         rustix::stdio::dup2_stderr(said)?;
-        // The titan that was typed waits for this, and for the end of the stream.
-        let mut stdout = io::stdout().lock();
-        write!(stdout, "{said_before} ")?;
-        stdout.write_all(OsStr::as_bytes(batch.as_os_str()))?;
-        stdout.flush()?;
+        let mut parent = File::from(io::stdout().as_fd().try_clone_to_owned()?);
+        parent.write_all(&[batch.as_os_str().as_bytes(), b"\0"].concat())?;
+        tell::copy_messages_to(parent);
         Ok(rustix::stdio::dup2_stdout(printed)?)
     };
     leave().map_err(|error| cannot(&error))

@@ -21,6 +21,7 @@ pub(crate) fn watch() {
     let tell = panic::take_hook();
     panic::set_hook(Box::new(move |panic| {
         tell(panic);
+        crate::tell::copy_message(&panic.to_string());
         if !NOTICED.send_replace(true) {
             end_soon();
         }

@@ -4,11 +4,14 @@ use std::fs::File;
 use std::io::{self, IsTerminal, Write};
 use std::os::fd::AsFd;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use titan_config::values::Warn;
 
 use crate::exit::{self, Failure};
+
+/// A pipe that gets a copy of each message.
+static MESSAGE_COPY: OnceLock<File> = OnceLock::new();
 
 /// Writes to stdout. If the reader has left, there is no message about it.
 pub(crate) fn print(text: impl AsRef<[u8]>) -> Result<u8, Failure> {
@@ -29,6 +32,17 @@ pub(crate) fn failure(error: &io::Error) -> Failure {
 pub(crate) fn to_stderr(line: &str) {
     // A single write, so that the output of a task doesn't come between a line and its end.
     let _ = io::stderr().write_all(format!("{line}\n").as_bytes());
+    copy_message(line);
+}
+
+/// Sends all further messages to this pipe too, for as long as it is read.
+pub(crate) fn copy_messages_to(pipe: File) {
+    let _ = MESSAGE_COPY.set(pipe);
+}
+
+/// Copies a message that was written to stderr.
+pub(crate) fn copy_message(line: &str) {
+    let _ = MESSAGE_COPY.get().map(|mut pipe| pipe.write_all(format!("{line}\n").as_bytes()));
 }
 
 /// Returns a receiver of warnings about lists of values. It shows them if `is_shown` is true.
