@@ -17,7 +17,6 @@ use titan_proto::capture::Channel;
 use tokio::time::{Instant, sleep};
 
 use crate::random::Random;
-use crate::scenario::MachineId;
 use crate::world::World;
 
 /// Limits that the output of a few tasks exceeds, and limits that no batch reaches.
@@ -88,10 +87,6 @@ struct Stdout {
 
 impl Console for Stdout {
     fn write(&mut self, _: Channel, mut bytes: &[u8]) -> io::Result<usize> {
-        // A cancelled foreground batch exits in bounded time, and discards what has not been read. So the reader keeps up.
-        if self.world.oracle.is_cancel_requested() && self.world.oracle.manager_machine() == MachineId::LOCAL {
-            (self.slow_reader, self.full_until) = (None, Instant::now());
-        }
         if Instant::now() < self.full_until {
             return Err(io::ErrorKind::WouldBlock.into());
         }

@@ -193,11 +193,7 @@ impl Oracle {
         let needless = match job.kind {
             JobKind::SideEffects => {
                 let mut retries = 0..job.retries + history.controls.retries * (job.retries + 1);
-                // Failures before an interruption are not counted.
-                let is_reset = |epoch| history.interruptions.iter().any(|interruption| epoch <= interruption.epoch);
-                unexcused.find(|Execution { start, exit, .. }| {
-                    *exit != Some(Exit::Failure) || (!is_reset(start.attempt.epoch) && retries.next().is_none())
-                })
+                unexcused.find(|earlier| earlier.exit != Some(Exit::Failure) || retries.next().is_none())
             }
             // Titan may replace these as soon as a host is silent, or speculatively.
             JobKind::Idempotent => None,
