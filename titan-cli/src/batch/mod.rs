@@ -125,7 +125,7 @@ impl<'a> Running<'a> {
         // Output of hosts is printed here from where the batch was detached on.
         let has_printed = prints && self.detached.is_none() && ready.past().counts().completed > 0;
         background::leave_terminal(directory.path(), has_printed)?;
-        let reporter = TaskReporter::new(batch, directory, logs, &progress)?;
+        let reporter = TaskReporter::new(batch, directory, logs, &progress, self.retries_failed)?;
         progress.tally.restore(ready.past());
         let (is_new, smaller_tasks) = (ready.is_new(), smaller_tasks_hint(&ready));
         let had_kept_files = ready.past().has_kept_files;

@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use titan_config::paths::named;
 use titan_engine::state::cursors::CursorFile;
 
+use super::kernel_stream;
 use super::streams::{REPETITION_WARNING, Stream};
 use crate::output_files::{PRINTED, SAID};
 
@@ -52,7 +53,9 @@ impl Replay {
         };
         let [printed, said, device, inode, ..] = slots.first().copied().flatten().unwrap_or_default();
         let is_overwritten = stdout.is_file() && stdout.len() == 0 && [device, inode] == destination;
-        if !is_overwritten {
+        if let Some(written) = kernel_stream::written_bytes(batch, &stdout) {
+            replay.offsets = [written, said];
+        } else if !is_overwritten {
             (replay.start, replay.offsets) = ([printed, said], [printed, said]);
             messages.extend((printed > 0).then(|| {
                 format!(

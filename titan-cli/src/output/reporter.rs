@@ -4,7 +4,7 @@ use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::OpenOptionsExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use kernels::Piece;
 use titan_config::paths::named;
@@ -13,17 +13,16 @@ use titan_engine::sinks::Reporter;
 use titan_engine::sinks::backlog::BacklogLimits;
 use titan_engine::sinks::print::Console;
 use titan_engine::sinks::record::TaskRecord;
-use titan_engine::state::detached::Detached;
 use titan_engine::state::dir::BatchDir;
 use titan_engine::state::spool::Spool;
 use titan_manager::Lifecycle;
 use titan_proto::capture::Channel;
 
 use super::joblog::JobLog;
+use super::kernel_stream::KernelStream;
 use super::record::json_line;
 use super::results::ResultsFolder;
 use super::streams::Streams;
-use crate::output_files::PRINTED;
 use crate::progress::examples::Examples;
 use crate::progress::{Progress, Room, Stage};
 
@@ -42,8 +41,8 @@ pub(crate) struct TaskReporter {
     results: Option<ResultsFolder>,
     joblog: Option<JobLog>,
     console: Option<(Streams, BacklogLimits)>,
-    /// How much of a kernel's stream earlier downloads have saved.
-    downloaded_bytes: u64,
+    directory: PathBuf,
+    retries_failed: bool,
     examples: Examples,
     /// Place for a small picture of what a kernel makes.
     canvas: Option<(Stage, Room)>,
@@ -56,13 +55,12 @@ impl TaskReporter {
         directory: &BatchDir,
         (results, joblog): (Option<ResultsFolder>, Option<JobLog>),
         progress: &Progress,
+        retries_failed: bool,
     ) -> Result<Self, titan_config::Error> {
         let (printing, examples) = (batch.printing.clone(), progress.examples.clone());
         let prints = batch.kind != Kind::Kernel && (printing.json_tasks || !printing.is_mute);
         let streams = prints.then(|| Streams::new(progress.stage.clone())).transpose()?;
         let console = streams.map(|streams| (streams, backlog_limits(directory.path())));
-        let saved = Detached::of(directory.path()).and_then(|_| fs::metadata(directory.path().join(PRINTED)).ok());
-        let downloaded_bytes = saved.map_or(0, |saved| saved.len());
         let canvas = progress.room.map(|room| (progress.stage.clone(), room));
         Ok(Self {
             printing,
@@ -70,7 +68,8 @@ impl TaskReporter {
             results,
             joblog,
             console,
-            downloaded_bytes,
+            directory: directory.path().to_owned(),
+            retries_failed,
             examples,
             canvas,
         })
@@ -108,7 +107,7 @@ impl Reporter for TaskReporter {
     }
 
     fn stdout(&self) -> io::Result<Box<dyn Write + Send>> {
-        Ok(Box::new(RestOfStdout { skip_bytes: self.downloaded_bytes }))
+        Ok(Box::new(KernelStream::open(&self.directory, self.retries_failed)?))
     }
 
     fn room_for_picture(&self) -> Option<(u32, u32)> {
@@ -119,23 +118,6 @@ impl Reporter for TaskReporter {
         if let Some((stage, _)) = &self.canvas {
             stage.show(piece);
         }
-    }
-}
-
-/// Stdout for a kernel, which writes the same stream from its start in each download.
-struct RestOfStdout {
-    skip_bytes: u64,
-}
-
-impl Write for RestOfStdout {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let skipped = self.skip_bytes.min(bytes.len() as u64);
-        self.skip_bytes -= skipped;
-        if skipped > 0 { Ok(skipped as usize) } else { io::stdout().write(bytes) }
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        io::stdout().flush()
     }
 }
 

@@ -107,7 +107,7 @@ impl Ready<'_> {
             }
             ReadyTasks::Kernel(plan) => {
                 let outputs = outputs.cloned().ok_or_else(|| io::Error::other("the kernel has no outputs"))?;
-                Box::new(KernelSink { sink: Some(plan.sink(Box::new(outputs))?), results: spool.reader(job) })
+                Box::new(KernelSink::new(plan.sink(Box::new(outputs))?, spool.reader(job)))
             }
         })
     }

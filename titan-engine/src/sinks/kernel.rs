@@ -10,8 +10,16 @@ use crate::state::spool::Reader;
 
 /// Hands results to the kernel's own sink.
 pub(crate) struct KernelSink {
-    pub(crate) sink: Option<Box<dyn kernels::Sink>>,
-    pub(crate) results: Reader,
+    sink: Option<Box<dyn kernels::Sink>>,
+    results: Reader,
+    /// Tasks that were cancelled with the whole batch. A resume runs them, so a stream must not get placeholders for them.
+    gaps: Vec<u32>,
+}
+
+impl KernelSink {
+    pub(crate) fn new(sink: Box<dyn kernels::Sink>, results: Reader) -> Self {
+        Self { sink: Some(sink), results, gaps: Vec::new() }
+    }
 }
 
 impl JobSink for KernelSink {
@@ -25,14 +33,17 @@ impl JobSink for KernelSink {
         }
         match end.state {
             Lifecycle::Completed => sink.completed(end.task.index, &self.results),
+            Lifecycle::Cancelled if end.reason.is_none() => {
+                self.gaps.push(end.task.index);
+                Ok(())
+            }
             _ => sink.missing(end.task.index, &self.results),
         }
     }
 
     fn finish(&mut self, complete: bool, _reporter: &mut dyn Reporter) -> io::Result<Option<SinkReport>> {
-        match self.sink.take() {
-            Some(sink) if complete => sink.finish().map(Some),
-            _ => Ok(None),
-        }
+        let Some(mut sink) = self.sink.take().filter(|_| complete) else { return Ok(None) };
+        self.gaps.iter().try_for_each(|task| sink.missing(*task, &self.results))?;
+        sink.finish().map(Some)
     }
 }

@@ -88,6 +88,12 @@ impl CursorFile {
     }
 }
 
+/// Returns the used slots of a batch's cursor file, from 1 on, without creating it.
+pub fn read(batch: &Path, name: &str) -> Vec<Slot> {
+    let bytes = std::fs::read(batch.join(DIRECTORY).join(name)).unwrap_or_default();
+    bytes.as_chunks().0.iter().skip(1).filter_map(decode).collect()
+}
+
 fn encode(slot: Slot) -> [u8; SLOT_BYTES] {
     let mut bytes = [0; SLOT_BYTES];
     let (numbers, checksum) = bytes.split_at_mut(size_of::<Slot>());
@@ -111,8 +117,7 @@ fn result_of([job, task, attempt, ..]: Slot) -> ResultId {
 
 /// Returns the results that have a cursor. The journal knows which of them were printed to their end.
 pub(crate) fn started_results(batch: &Path) -> SortedSet<ResultId> {
-    let bytes = std::fs::read(batch.join(DIRECTORY).join(RESULTS)).unwrap_or_default();
-    bytes.as_chunks().0.iter().skip(1).filter_map(decode).map(result_of).collect()
+    read(batch, RESULTS).into_iter().map(result_of).collect()
 }
 
 /// Takes the place of the attempt to record that a task's cancellation was printed. The journal has no entry for that.
