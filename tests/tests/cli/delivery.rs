@@ -42,10 +42,11 @@ fn output_is_exact_after_the_disk_of_stdout_or_of_the_batch_was_full() {
         write_cluster(&desk, &["alpha"], 1);
         let script = format!(
             "out=out counts='100000 300000 5'; {first} > $out
-             test $? = 4 && mount -o remount,size=20m small && $titan {second} >> $out && for n in $counts; do seq $n; done | cmp - $out"
+             test $? = 4 && mount -o remount,size=20m small && $titan {second} >> $out 2> second && for n in $counts; do seq $n; done | cmp - $out"
         );
         let Some(outcome) = desk.sh_with_small_disk("small", 1 << 20, &script) else { return };
         outcome.expect(0).says("No space left");
+        assert!(!desk.text("second").contains("No space left"), "{}", desk.text("second"));
         desk.wait_until_tidy();
     }
 }

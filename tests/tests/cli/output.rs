@@ -267,3 +267,75 @@ fn an_image_on_stdout_continues_after_a_stopped_attach() {
     assert!(desk.read("stdout") == desk.run(render).expect(0).stdout);
     desk.wait_until_tidy();
 }
+
+#[test]
+fn an_image_on_stdout_continues_in_the_file_that_has_its_beginning_and_is_whole_in_any_other() {
+    let render = "run mandelbrot --size 2048x2048 --tiles 1x8 -o -";
+    let image = Desk::new().run(render).expect(0).stdout;
+    for (rest, file, prefix) in [
+        ("$titan resume >>out", "out", "first"),
+        ("printf another >out; $titan resume >>out", "out", "another"),
+        ("$titan resume >>other", "other", "second"),
+        ("$titan resume | cat >other", "other", ""),
+        ("$titan detach mandelbrot && $titan attach >>out", "out", "first"),
+    ] {
+        let (_permit, desk) = (Permit::acquire(1), Desk::new());
+        write_cluster(&desk, &["alpha"], 1);
+        desk.write("out", "first");
+        desk.write("other", "second");
+        let mut command = line(&desk, &format!("$titan {render} --cluster c.toml >>out"));
+        let mut running = Running::start(command.env("TITAN_TEST_FAULTS", desk.block("7")));
+        wait_until(PATIENCE, "a part is printed", || desk.read("out") != b"first");
+        running.signal(Signal::INT);
+        running.wait().expect(130);
+        desk.unblock();
+        desk.sh(rest).expect(0);
+        assert!(desk.read(file) == [prefix.as_bytes(), &image].concat(), "{rest}");
+        desk.wait_until_tidy();
+    }
+}
+
+#[test]
+fn a_cancelled_batch_waits_for_its_reader() {
+    let desk = Desk::new();
+    let script = format!("seq 90000; {}", task_script(&desk, 2));
+    let mut stalled = Stalled::start(&desk, &format!("$titan map -j3 -k --kill-after 1s -s '{script}' ::: 1 2 3"));
+    wait_for_counts(&desk, 2, 1);
+    let mut cancel = Running::start(&mut desk.titan("cancel map"));
+    cancel.wait_for("to cancel the batch");
+    stalled.reader.read_to_end(&mut stalled.printed).unwrap();
+    assert_same(&stalled.read_after_exit(1), &format!("{0}1\n{0}2\n", numbers(90_000)));
+    cancel.wait().expect(0);
+}
+
+#[test]
+fn cancelling_keeps_the_unprinted_output_whole() {
+    for is_cancelled_first in [false, true] {
+        let desk = Desk::new();
+        let script = format!("test {{}} != 0 || {{ {}; }}; seq {{}}", desk.blocking_script());
+        let stalled =
+            Stalled::start(&desk, &format!("$titan map -j4 -k --kill-after 1s -s '{script}' ::: 90000 0 3 400000"));
+        wait_for_counts(&desk, 3, 1);
+        let early = is_cancelled_first.then(|| Running::start(&mut desk.titan("cancel map")));
+        wait_for_counts(&desk, 3, usize::from(!is_cancelled_first));
+        stalled.stop(Signal::TERM);
+        if let Some(cancel) = early {
+            cancel.wait().expect(0);
+        } else {
+            desk.run("cancel map").expect(0).says("3 finished tasks was not printed").says("titan logs");
+        }
+        for (task, lines) in [(1, 90_000), (3, 3), (4, 400_000)] {
+            assert_same(&desk.run(&format!("logs map {task}")).expect(0).text(), &numbers(lines));
+        }
+    }
+}
+
+#[test]
+fn only_attach_prints_the_stderr_of_a_task_that_finishes_before_the_batch_is_in_the_background() {
+    let desk = Desk::new();
+    let values = "echo 21; until grep -qs ^21$ batches/*/said; do sleep 0.05; done";
+    let map = format!("({values}) | $titan map --batch-dir batches --detach -s 'echo {{}} >&2'");
+    let count = |stderr: &str| stderr.lines().filter(|line| *line == "21").count();
+    assert_eq!(count(&desk.sh(&map).expect(0).stderr), 0);
+    assert_eq!(count(&desk.run("attach --batch-dir batches").expect(0).stderr), 1);
+}
