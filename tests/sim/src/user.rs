@@ -110,7 +110,7 @@ impl User {
     }
 
     pub(crate) fn is_finished(&self) -> bool {
-        self.batch().is_some_and(|batch| EndMark::read(&batch.path).is_some() && Detached::of(&batch.path).is_none())
+        self.batch().is_some_and(|batch| is_concluded(&batch) && Detached::of(&batch.path).is_none())
     }
 
     pub(crate) fn is_cancelled(&self) -> bool {
@@ -197,7 +197,7 @@ impl User {
     }
 
     async fn resume(&self, store: &Store, batch: &Stored) -> Result<&'static str, Error> {
-        if EndMark::read(&batch.path).is_some() {
+        if is_concluded(batch) {
             return Ok("already finished");
         }
         let Opened { directory, specification, past } = store.open(batch, &refuse)?;
@@ -308,6 +308,10 @@ impl User {
         let batch = self.batch().map(|batch| batch.path).unwrap_or_default();
         ExitGuard { user: self, stake, started: Instant::now(), failed_writes, batch, has_exited: false }
     }
+}
+
+fn is_concluded(batch: &Stored) -> bool {
+    EndMark::read(&batch.path).is_some() && !batch.has_unprinted_results()
 }
 
 fn report(message: &str) {

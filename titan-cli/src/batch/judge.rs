@@ -90,6 +90,7 @@ impl Judged {
             outputs: &self.outputs,
             exit_code: self.code,
             has_phases: !is_command && running.detached.is_none(),
+            is_resumed: running.is_resumed,
             is_download: running.detached.is_some(),
             kept_files: misplaced.kept_json(),
             conflicts: misplaced.conflicts_json(),
@@ -168,7 +169,9 @@ fn judge(
         if let Some(Missing { problem, remedy }) = missing(running).filter(|_| !ended.is_cancelled) {
             progress.say(&format!("titan: {problem}; {remedy}"));
         }
-        let hint = if ended.is_cancelled {
+        let hint = if running.directory.stored().has_unprinted_results() {
+            format!("the batch was cancelled; print its remaining output with: {}", to_batch(running, "resume"))
+        } else if ended.is_cancelled {
             "the batch was cancelled and cannot be resumed".to_owned()
         } else {
             continue_with(running, ended)

@@ -202,7 +202,11 @@ async fn show(watch: Watch) -> Result<u8, Failure> {
             if let Some(Ok(progress)) = progress.as_ref().map(|progress| progress.try_lock()) {
                 progress.leave(ending);
             }
-            tell_that_it_runs(&batch);
+            if View::of(&batch).is_ok_and(|view| view.end.is_some()) {
+                tell::to_stderr(&format!("titan: batch {} has finished; get its remaining output with: {}", batch.id, batch.command("attach")));
+            } else {
+                tell_that_it_runs(&batch);
+            }
             Ok(signals::exit_code(ending))
         }
     }

@@ -9,7 +9,7 @@ use serde_json::json;
 use titan_collections::SortedSet;
 use titan_manager::journal::{Aside, Entry};
 use titan_manager::{End, Verdict};
-use titan_proto::id::{Epoch, TaskId};
+use titan_proto::id::Epoch;
 
 use super::control::{Target, Wording};
 use super::hosts::on_each_host;
@@ -23,7 +23,7 @@ use crate::json;
 use crate::snapshot::snapshot_of;
 use titan_config::Error;
 use titan_config::cluster::Host;
-use titan_config::text::{counted, printable};
+use titan_config::text::printable;
 use titan_control::client::{Client, Delivery};
 use titan_engine::batch::Printing;
 use titan_engine::driver::handshake::{AcceptedBuilds, read_hello, rendezvous_name, shut_down_agent};
@@ -78,7 +78,7 @@ pub(super) fn run(CancelArgs { target: args, tasks }: &CancelArgs) -> Result<u8,
     };
     let end = match end.or_else(|| EndMark::read(&batch.path)) {
         Some(end) => end,
-        None => cancel_interrupted(&store, &batch, args.state.batch_dir.as_deref())?,
+        None => cancel_interrupted(&store, &batch, args)?,
     };
     let is_left = release_if_empty(&store, &batch, &end)?;
     match args.json {
@@ -161,8 +161,8 @@ fn keep_interrupted_output(snapshot: &Path, directory: &BatchDir) -> Result<(), 
 }
 
 /// Ends a batch that no titan process is running: unfinished tasks become CANCELLED, and what still runs on the hosts is stopped.
-fn cancel_interrupted(store: &Store, batch: &Stored, batch_dir: Option<&Path>) -> Result<EndMark, Failure> {
-    collect_service_outputs(store.open(batch, &legacy_format::convert_hosts)?, batch_dir)?;
+fn cancel_interrupted(store: &Store, batch: &Stored, args: &Target) -> Result<EndMark, Failure> {
+    collect_service_outputs(store.open(batch, &legacy_format::convert_hosts)?, args)?;
     if let Some(end) = EndMark::read(&batch.path) {
         return Ok(end);
     }
@@ -170,7 +170,6 @@ fn cancel_interrupted(store: &Store, batch: &Stored, batch_dir: Option<&Path>) -
     if let Err(failure) = stop_agents(batch, &opened) {
         crate::tell::to_stderr(&failure.message.unwrap_or_default());
     }
-    report_unprinted(batch, &opened);
     let (directory, counts) = (opened.directory, opened.past.counts());
     let verdict = Verdict {
         end: End::Cancelled,
@@ -186,25 +185,16 @@ fn cancel_interrupted(store: &Store, batch: &Stored, batch_dir: Option<&Path>) -
         ended_at_ms: None,
     };
     let cannot = |error| Failure::plain(exit::CANNOT_WRITE, format!("cannot cancel batch {}: {error}", batch.id));
+    if opened.past.unreported().any(|end| opened.specification.batch.jobs[end.task.job.0 as usize].is_command()) {
+        directory.journal().append([Entry::CancelRequested], None);
+        directory.keep_unprinted().map_err(cannot)?;
+    }
     directory.conclude(conclusion).map_err(cannot)?;
     Ok(EndMark { state: conclusion.state, verdict, exit_code: conclusion.exit_code, at_ms: now_ms() })
 }
 
-/// Says where the output is that was waiting for a resume.
-fn report_unprinted(batch: &Stored, Opened { directory, specification, past }: &Opened) {
-    let is_command = |task: &TaskId| specification.batch.jobs[task.job.0 as usize].is_command();
-    let mut unprinted = past.untold().filter(is_command).filter(|task| directory.spool().has(*task));
-    let Some(first) = unprinted.next() else { return };
-    crate::tell::to_stderr(&format!(
-        "titan: the output of {} was not printed in full, starting with task {}; show it with: {} TASK",
-        counted(1 + unprinted.count() as u64, "finished task"),
-        printable(&view::label(&past.names, first)),
-        batch.command("logs")
-    ));
-}
-
 /// Lets a manager cancel a killed batch whose services have outputs, because they deliver them only when they stop gracefully.
-fn collect_service_outputs(opened: Opened, batch_dir: Option<&Path>) -> Result<(), Failure> {
+fn collect_service_outputs(opened: Opened, args: &Target) -> Result<(), Failure> {
     let Opened { directory, specification, mut past } = opened;
     let mut batch = specification.batch;
     let has_outputs = batch.jobs.iter().any(|job| job.service.is_some() && job.returns_files());
@@ -212,10 +202,14 @@ fn collect_service_outputs(opened: Opened, batch_dir: Option<&Path>) -> Result<(
         return Ok(());
     }
     batch.add_hosts(&past.added_hosts);
-    batch.printing = Printing { is_quiet: true, is_mute: true, ..Printing::default() };
+    // The manager also delivers the results that were not printed yet.
+    let (is_mute, tags) = (batch.printing.is_mute || batch.printing.json || args.json, batch.printing.tags);
+    batch.printing = Printing { is_quiet: true, is_mute, tags, ..Printing::default() };
     directory.journal().append([Entry::CancelRequested], None);
     past.add(Entry::CancelRequested, true);
-    match (Running { past, is_resumed: true, ..Running::new(&batch, &directory, batch_dir) }).run() {
+    match (Running { past, is_resumed: true, ..Running::new(&batch, &directory, args.state.batch_dir.as_deref()) })
+        .run()
+    {
         // 'titan resume' can still deliver the outputs.
         Err(failure) if failure.code == exit::CANNOT_WRITE => return Err(failure),
         Err(failure) => failure.message.iter().for_each(|message| crate::tell::to_stderr(message)),

@@ -71,7 +71,7 @@ The batch runs in its original directory with its original options. The cluster 
 Use 'titan batches' to list batch IDs and 'titan status BATCH' to see why tasks failed.
 
 A batch that was cancelled with 'titan cancel' cannot be resumed, even with --retry-failed:
-titan resume runs nothing, prints the final state and exits with the batch's exit code.
+titan resume runs nothing, prints any remaining output and exits with the batch's exit code.
 
 Exit codes are the same as for the command that started the batch.";
 
@@ -99,7 +99,7 @@ pub(super) fn run(args: &ResumeArgs) -> Result<u8, Failure> {
     let counts = past.counts();
     let may_go_on =
         |end: &EndMark| end.state != BatchState::Cancelled && args.retry_failed && counts.completed < counts.total;
-    if let Some(end) = EndMark::read(&stored.path).filter(|end| !may_go_on(end)) {
+    if let Some(end) = EndMark::read(&stored.path).filter(|end| !may_go_on(end) && !stored.has_unprinted_results()) {
         return over(&stored, &end);
     }
     if more.is_some() && !Intake::is_part(directory.path()) {
@@ -120,6 +120,7 @@ pub(super) fn run(args: &ResumeArgs) -> Result<u8, Failure> {
         None => HostSelection::again(&batch, args.place.jobs, args.noise.quiet)?,
     };
     adapt(&mut batch, place, args);
+    batch.printing.on_finish.take_if(|_| stored.has_unprinted_results());
     if !args.place.selects_hosts() {
         batch.add_hosts(&past.added_hosts);
     }
@@ -135,13 +136,9 @@ pub(super) fn run(args: &ResumeArgs) -> Result<u8, Failure> {
     )?;
     super::batch::earlier::warn(&batch, batch_dir, Some(directory.id()))?;
     let reuse = super::batch::earlier::reuse(&batch, batch_dir, false)?.resumed();
-    let running = Running {
-        past,
-        is_resumed: true,
-        retries_failed: args.retry_failed,
-        reuse,
-        ..Running::new(&batch, &directory, batch_dir)
-    };
+    let retries_failed = args.retry_failed && !past.is_cancel_requested;
+    let running =
+        Running { past, is_resumed: true, retries_failed, reuse, ..Running::new(&batch, &directory, batch_dir) };
     running.run()
 }
 

@@ -178,6 +178,9 @@ pub(super) fn over_line(batch: &Stored, end: &EndMark) -> String {
     } else if cancelled > 0 && end.state == BatchState::Failed {
         let _ = write!(line, " (run the remaining tasks with: {})", batch.way_on(" --retry-failed"));
     }
+    if batch.has_unprinted_results() {
+        let _ = write!(line, "\n  some of its results were not printed; print them with: {}", batch.command("resume"));
+    }
     line
 }
 

@@ -37,6 +37,8 @@ pub(crate) struct Summary<'a> {
     pub(crate) exit_code: u8,
     /// True if it tells how the time divides.
     pub(crate) has_phases: bool,
+    /// True if another process has done some of the work, so that its rate is unknown.
+    pub(crate) is_resumed: bool,
     /// True if the batch ran detached, so that the elapsed time is only that of the download.
     pub(crate) is_download: bool,
     /// The JSON of the files that hosts have kept, and of those that were saved under other names.
@@ -103,7 +105,7 @@ impl Summary<'_> {
         if self.progress.tally.retries > 0 {
             text.push_str(&format!(", {} retried", self.progress.tally.retries));
         }
-        for (name, total) in self.written.filter(|_| !self.is_download).map(|of| &of.totals[..]).unwrap_or_default() {
+        for (name, total) in self.written.filter(|_| !self.is_resumed).map(|of| &of.totals[..]).unwrap_or_default() {
             text.push_str(&format!(", {}{name}/s", metric(*total as f64 / seconds.max(1e-9))));
         }
         text

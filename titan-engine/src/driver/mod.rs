@@ -333,6 +333,9 @@ impl<'a> Driver<'a> {
             };
         }
         self.recorder.stop_sinks().await;
+        if self.recorder.ended.is_cancelled && self.recorder.ended.written.is_none() && self.recorder.sink.prints() {
+            self.directory.keep_unprinted().unwrap_or_else(|error| self.recorder.fail(error));
+        }
         self.wait_for_disconnect(tasks, deadline, is_aborted, endings).await;
         self.recorder.ended
     }

@@ -102,7 +102,7 @@ impl CommandSink {
         let job = JobId(number as u32);
         let placed = outlet.past.placed_of(job);
         let (told_before, spool) = (outlet.past.told(job), outlet.directory.spool());
-        let mut kept = KeptOutput::new(outlet.directory.path(), spool.clone(), job)?;
+        let mut kept = KeptOutput::new(outlet.directory.path(), spool.clone())?;
         // The titan process that reported these tasks ended before it could remove their results.
         let left = if told_before.is_empty() { Vec::new() } else { spool.long_results() };
         for task in left.into_iter().filter(|task| task.job == job && told_before.contains(&task.index)) {

@@ -223,6 +223,11 @@ impl SinkThread {
         })
     }
 
+    /// Returns true if the output of tasks is printed.
+    pub(crate) fn prints(&self) -> bool {
+        self.shared.backlog.is_some()
+    }
+
     /// Returns the tasks that must wait for unprinted output. `slots` counts the slots of all workers.
     pub(crate) fn backpressure(&self, slots: &dyn Fn() -> usize) -> Backpressure {
         self.shared.backlog.as_ref().map_or(Backpressure::Off, |backlog| lock(backlog).backpressure(slots))
@@ -297,7 +302,7 @@ impl SinkThread {
 
     /// Stops printing, so that the cursors are exact. Returns false if that was in the middle of some output.
     pub(crate) async fn stop_printing(&mut self) -> bool {
-        if self.shared.backlog.is_none() {
+        if !self.prints() {
             return true;
         }
         self.shared.is_stopped.store(true, Ordering::Relaxed);

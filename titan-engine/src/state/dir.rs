@@ -11,7 +11,7 @@ use std::time::SystemTime;
 
 use titan_manager::journal::{Boot, Entry, Past};
 use titan_manager::{End, Verdict};
-use titan_proto::id::{BatchId, JobId, TaskId};
+use titan_proto::id::{BatchId, TaskId};
 
 use super::ended::{BatchState, EndMark};
 use super::journal::{Journal, Recovery, UNSURE};
@@ -20,6 +20,7 @@ use super::lock::{Lock, take_lock};
 use super::specification::{self, Convert, Heading, Specification};
 use super::temporaries::{Temporaries, remove_left};
 use super::{Stored, mailbox, make_folders};
+use crate::batch::Job;
 use crate::ending;
 use crate::intake::Intake;
 use crate::state::spool::{Damaged, Spool};
@@ -40,6 +41,8 @@ pub const UNDELIVERED: &str = "undelivered";
 pub const REPLACED: &str = "replaced";
 /// Subdirectory with a file for each directory that `titan fetch` has created, which lists the attempts in it.
 pub const FETCHED: &str = "fetched";
+/// Marker file of a cancelled batch whose spool has results that were not printed.
+pub(super) const UNPRINTED: &str = "unprinted";
 
 /// A batch's directory, whose lock is held until it is dropped.
 #[derive(Debug)]
@@ -176,8 +179,8 @@ impl BatchDir {
         let directory = Self::new(system, id.clone(), path, specification.secret, journal, lock);
         let directory = directory.map_err(|error| cannot(&error))?;
         directory.stays.store(true, Ordering::Relaxed);
-        for (_, number) in specification.batch.jobs.iter().zip(0..).filter(|(job, _)| job.is_command()) {
-            directory.spool.retain_output_of(JobId(number));
+        if specification.batch.jobs.iter().any(Job::is_command) {
+            directory.spool.retain_output();
         }
         let superseded = past.superseded.iter().filter_map(|(task, end)| Some((*task, end.attempt?)));
         directory.spool.load(past.holders().chain(superseded)).map_err(|error| cannot(&error))?;
@@ -296,6 +299,7 @@ impl BatchDir {
     /// Commits the entry with which a manager starts. From then on, a directory that can be resumed is kept.
     pub async fn begin(&self, began: Entry) -> io::Result<()> {
         super::ended::remove(&self.path);
+        let _ = fs::remove_file(self.path.join(UNPRINTED));
         self.spool.prepare()?;
         self.journal.append([began], None);
         self.journal.commit().await?;
@@ -306,6 +310,11 @@ impl BatchDir {
     /// Makes the directory go when this value is dropped. For a new batch that was rejected before any task started.
     pub fn discard(&self) {
         self.stays.store(false, Ordering::Relaxed);
+    }
+
+    /// Makes [`BatchDir::conclude`] keep what a resume needs to print the remaining results. The log has a request to cancel.
+    pub fn keep_unprinted(&self) -> io::Result<()> {
+        super::make_file(&self.path.join(UNPRINTED)).map(drop)
     }
 
     /// Notes that the manager's work has ended. If the batch is over for good, its outcome is kept, and what it would
@@ -321,6 +330,8 @@ impl BatchDir {
         super::live::remove(&self.path);
         if is_final {
             EndMark { state, verdict, exit_code, at_ms }.write(&self.path)?;
+        }
+        if is_final && !self.path.join(UNPRINTED).exists() {
             self.spool.conclude();
             // Failed tasks may still be retried.
             if state != BatchState::Failed {

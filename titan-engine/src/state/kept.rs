@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use titan_proto::capture::header;
-use titan_proto::id::{AttemptId, JobId, TaskId};
+use titan_proto::id::{AttemptId, TaskId};
 
 use super::dir::{KEPT, spool_of};
 use super::packs::{self, MAX_SMALL_BYTES};
@@ -32,10 +32,10 @@ pub struct KeptOutput {
 
 impl KeptOutput {
     /// Prepares to keep the output of a job, in the directory of its batch.
-    pub fn new(batch: &Path, spool: Spool, job: JobId) -> io::Result<Self> {
+    pub fn new(batch: &Path, spool: Spool) -> io::Result<Self> {
         let folder = batch.join(KEPT);
         make_folders(&folder)?;
-        spool.retain_output_of(job);
+        spool.retain_output();
         Ok(Self { folder, spool, bytes: 0 })
     }
 

@@ -269,6 +269,11 @@ impl Stored {
         Ok(specification)
     }
 
+    /// Returns true if the batch was cancelled before all of its results were printed. A resume prints them, and runs nothing.
+    pub fn has_unprinted_results(&self) -> bool {
+        self.path.join(dir::UNPRINTED).exists()
+    }
+
     /// Returns the command that resumes the batch, with these options.
     pub fn way_on(&self, options: &str) -> String {
         self.command(&format!("resume{options}"))

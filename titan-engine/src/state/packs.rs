@@ -8,8 +8,8 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use titan_collections::{SortedMap, SortedSet};
-use titan_proto::id::{AttemptId, Epoch, JobId, TaskId};
+use titan_collections::SortedMap;
+use titan_proto::id::{AttemptId, Epoch, TaskId};
 
 use super::make_folders;
 use titan_config::paths::named;
@@ -39,8 +39,6 @@ pub(super) struct Packs {
     tasks: HashMap<TaskId, Location>,
     /// True if task output is retained after its sink has read it.
     pub(super) retains_output: bool,
-    /// The jobs whose results are retained even if no sink has read them.
-    pub(super) printing_jobs: SortedSet<JobId>,
 }
 
 #[derive(Debug, Default)]
@@ -81,7 +79,6 @@ impl Packs {
             attempts: HashMap::new(),
             tasks: HashMap::new(),
             retains_output: false,
-            printing_jobs: SortedSet::new(),
         }
     }
 
@@ -197,10 +194,7 @@ impl Packs {
     /// Releases all results, since the batch is over for good.
     pub(super) fn conclude(&mut self) {
         let retains_output = self.retains_output;
-        (self.open, self.attempts) = (None, HashMap::new());
-        for (task, location) in std::mem::take(&mut self.tasks) {
-            self.release(Some(location), self.printing_jobs.contains(&task.job));
-        }
+        (self.open, self.attempts, self.tasks) = (None, HashMap::new(), HashMap::new());
         for pack in self.packs.values_mut() {
             (pack.needed, pack.keeps) = (0, pack.keeps && retains_output);
         }
@@ -331,6 +325,8 @@ fn each(bytes: &[u8], mut take: impl FnMut(AttemptId, usize, &[u8])) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use titan_proto::id::JobId;
+
     use super::*;
 
     fn attempt(number: u32) -> AttemptId {

@@ -91,12 +91,6 @@ impl Spool {
         self.packs().retains_output = true;
     }
 
-    /// Like [`Spool::retain_output`], and keeps this job's results whole if the batch ends before they are printed.
-    pub(super) fn retain_output_of(&self, job: JobId) {
-        self.retain_output();
-        self.packs().printing_jobs.insert(job);
-    }
-
     /// Retains the printed part of a result that is about to be deleted. A failure is ignored, since the result does not count.
     pub(super) fn retain_discarded(&self, attempt: AttemptId, result: StoredResult) {
         if self.packs().retains_output {
@@ -238,9 +232,6 @@ impl Spool {
     /// Deletes all that isn't to be kept, since the batch is over for good.
     pub(super) fn conclude(&self) {
         self.remove_parts();
-        for task in self.long_results().into_iter().filter(|task| self.packs().printing_jobs.contains(&task.job)) {
-            let _ = fs::rename(self.result(task), self.retained.0.join(task.to_string()));
-        }
         self.packs().conclude();
         let _ = fs::remove_dir_all(&self.folder);
     }

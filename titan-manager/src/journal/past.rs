@@ -388,6 +388,14 @@ impl Past {
         self.tasks.iter().filter(move |(_, past)| is_untold(past)).map(|(task, _)| *task)
     }
 
+    /// Returns the ends of the COMPLETED and FAILED tasks that have not been reported.
+    pub fn unreported(&self) -> impl Iterator<Item = &TaskEnd> {
+        self.tasks.values().filter_map(|task| match &task.state {
+            PastState::Ended(past) if !past.is_told && past.end.state != Lifecycle::Cancelled => Some(&past.end),
+            _ => None,
+        })
+    }
+
     /// Returns the COMPLETED tasks whose results have not been delivered.
     pub fn completed(&self) -> impl Iterator<Item = TaskId> {
         let is_completed =
