@@ -289,7 +289,7 @@ fn an_image_on_stdout_continues_in_the_file_that_has_its_beginning_and_is_whole_
         running.signal(Signal::INT);
         running.wait().expect(130);
         desk.unblock();
-        desk.sh(rest).expect(0);
+        desk.sh(rest).expect(0).never_says("pixels/s");
         assert!(desk.read(file) == [prefix.as_bytes(), &image].concat(), "{rest}");
         desk.wait_until_tidy();
     }
@@ -309,25 +309,57 @@ fn a_cancelled_batch_waits_for_its_reader() {
 }
 
 #[test]
-fn cancelling_keeps_the_unprinted_output_whole() {
+fn resuming_a_cancelled_batch_delivers_its_unprinted_results_and_runs_nothing() {
     for is_cancelled_first in [false, true] {
         let desk = Desk::new();
-        let script = format!("test {{}} != 0 || {{ {}; }}; seq {{}}", desk.blocking_script());
-        let stalled =
-            Stalled::start(&desk, &format!("$titan map -j4 -k --kill-after 1s -s '{script}' ::: 90000 0 3 400000"));
+        let script = format!("echo {{}} >>begun; test {{}} != 0 || {{ {}; }}; seq {{}}", desk.blocking_script());
+        let map =
+            format!("$titan map -j4 -k --joblog log --results r --kill-after 1s -s '{script}' ::: 90000 0 3 400000");
+        let stalled = Stalled::start(&desk, &map);
         wait_for_counts(&desk, 3, 1);
         let early = is_cancelled_first.then(|| Running::start(&mut desk.titan("cancel map")));
         wait_for_counts(&desk, 3, usize::from(!is_cancelled_first));
-        stalled.stop(Signal::TERM);
-        if let Some(cancel) = early {
-            cancel.wait().expect(0);
-        } else {
-            desk.run("cancel map").expect(0).says("3 finished tasks was not printed").says("titan logs");
-        }
-        for (task, lines) in [(1, 90_000), (3, 3), (4, 400_000)] {
-            assert_same(&desk.run(&format!("logs map {task}")).expect(0).text(), &numbers(lines));
-        }
+        let first = stalled.stop(Signal::TERM);
+        early.map_or_else(|| desk.run("cancel map"), Running::wait).expect(0).says("print them with: titan resume");
+        assert_same(&desk.run("logs map 4").expect(0).text(), &numbers(400_000));
+        let rest = desk.run("resume --retry-failed map").expect(1).text();
+        assert_same(&(first + &rest), &[90_000, 3, 400_000].map(numbers).concat());
+        assert_eq!(["log", "r/results.csv", "begun"].map(|name| desk.text(name).lines().count()), [4; 3]);
+        assert_eq!(desk.run("resume map").expect(1).says("CANCELLED, 3 of 4").never_says("not printed").text(), "");
+        desk.wait_until_tidy();
     }
+}
+
+#[test]
+fn continuing_a_job_log_takes_over_the_results_that_waited_for_their_turn() {
+    for (before, after, printed, runs) in [
+        (":", "", "2\n3\n4\n", 1),
+        ("$titan cancel map", "", "2\n3\n4\n", 1),
+        (":", "--detach", "2\n3\n4\n", 1),
+        ("rm log", "", "1\n2\n3\n4\n", 2),
+    ] {
+        let (_permit, desk) = (Permit::acquire(1), Desk::new());
+        write_cluster(&desk, &["alpha"], 3);
+        unblock_only(&desk, "3");
+        let arguments = format!("-k --cluster c.toml --resume --joblog log -s '{}' ::: 1 2 3", task_script(&desk, 1));
+        let mut running = start(&desk, &format!("$titan map {arguments}"));
+        wait_for_counts(&desk, 2, 1);
+        running.signal(Signal::INT);
+        running.wait().expect(130);
+        desk.unblock();
+        let second = desk.sh(&format!("{before}; $titan map {after} {arguments} 4")).expect(0);
+        assert_eq!(if after.is_empty() { second } else { desk.run("attach").expect(0) }.text(), printed);
+        assert_eq!((begun(&desk)["3"], desk.text("log").matches("\talpha\t").count()), (runs, 4), "{before} {after}");
+    }
+}
+
+#[test]
+fn a_stopped_attach_says_that_its_batch_has_finished() {
+    let desk = Desk::new();
+    desk.sh("$titan map --detach seq ::: 90000 && $titan attach >/dev/null").expect(0);
+    let mut stalled = Stalled::start(&desk, "$titan attach");
+    stalled.running.signal(Signal::INT);
+    stalled.running.wait().expect(130).says("get its remaining output").never_says("still running");
 }
 
 #[test]

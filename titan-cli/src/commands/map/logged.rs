@@ -7,6 +7,7 @@ use titan_manager::{Lifecycle, Record, TaskEnd};
 use titan_proto::id::{JobId, TaskId};
 
 use super::args::PrintingOptions;
+use super::unlogged::Unlogged;
 use crate::exit::{self, Failure};
 use crate::output::joblog;
 use crate::tell::warnings;
@@ -44,11 +45,17 @@ pub(super) fn done(options: &PrintingOptions) -> Result<Done, Failure> {
     Ok(done)
 }
 
-/// Records in a new batch that the tasks in `done` are COMPLETED, as if an earlier titan process had run them.
-pub(super) fn leave_out(done: &Done, batch: &Batch, directory: &BatchDir, past: &mut Past) -> Result<(), Failure> {
-    let (Some((&last, _)), Some(Job { values: Values::Lists(lists), .. })) =
-        (done.last_key_value(), batch.jobs.first())
-    else {
+/// Records in a new batch that the tasks in `done` are COMPLETED, as if an earlier titan process had run them. The
+/// `unlogged` ones have ended too, but are still to be printed.
+pub(super) fn leave_out(
+    done: &Done,
+    unlogged: Option<&Unlogged>,
+    batch: &Batch,
+    directory: &BatchDir,
+    past: &mut Past,
+) -> Result<(), Failure> {
+    let last = done.last_key_value().map(|(index, _)| *index).max(unlogged.and_then(Unlogged::last_index));
+    let (Some(last), Some(Job { values: Values::Lists(lists), .. })) = (last, batch.jobs.first()) else {
         return Ok(());
     };
     let values = lists.open(&batch.folder, directory.intake(), &warnings(false))?.values;
@@ -56,15 +63,15 @@ pub(super) fn leave_out(done: &Done, batch: &Batch, directory: &BatchDir, past: 
     for (index, of_task) in (0..=last).zip(values) {
         let of_task = of_task.map_err(|reason| Failure::plain(exit::USAGE, reason))?;
         let task = TaskId { job: JOB, index };
-        if let Some(before) = done.get(&index) {
-            let now = command_line(&batch.jobs[0], &of_task, u64::from(index) + 1);
-            if !is_alike(before, &now) {
-                others.push((index, before, now));
-            }
-        }
+        let now = command_line(&batch.jobs[0], &of_task, u64::from(index) + 1);
         entries.push(Entry::Taken { task, values: of_task });
-        if done.contains_key(&index) {
+        if let Some(before) = done.get(&index) {
+            others.extend((!is_alike(before, &now)).then_some((index, before, now)));
             entries.extend([Entry::Manager { record: over(task), at_ms: now_ms() }, Entry::Told { task }]);
+        } else if let Some(unlogged) = unlogged
+            && let Some(end) = unlogged.copy(index, &now, directory).map_err(titan_config::Error::from)?
+        {
+            entries.push(Entry::Manager { record: Record::Ended { end, summary: None }, at_ms: now_ms() });
         }
         taken = index + 1;
     }

@@ -6,7 +6,7 @@
 //! - [`split`]: chunks of a stream instead of values.
 //! - [`job`]: what is run for each of them; [`packing`]: for many at once.
 //! - [`staged`]: looks for files that were forgotten. [`collisions`]: for outputs that several tasks would write.
-//! - [`logged`]: skips tasks that a job log has already.
+//! - [`logged`]: skips tasks that a job log has already. [`unlogged`]: and those that have finished without reaching it.
 //! - [`gnu`]: options of GNU parallel that are refused, or change nothing.
 //! - [`checks`], [`dry_run`]: checks and output before anything starts.
 
@@ -22,6 +22,7 @@ mod packing;
 pub(crate) mod sources;
 mod split;
 mod staged;
+mod unlogged;
 
 use std::io::{self, IsTerminal};
 use std::os::unix::ffi::OsStrExt;
@@ -43,6 +44,7 @@ use crate::batch_file::KnownHost;
 use crate::exit::{self, Failure};
 use crate::tell::warnings;
 use args::MapArgs;
+use unlogged::Unlogged;
 
 pub(crate) fn run(args: &MapArgs) -> Result<u8, Failure> {
     let mut batch = with_options(args, args.common.new_batch("map", Kind::Command)?);
@@ -92,6 +94,8 @@ pub(crate) fn run(args: &MapArgs) -> Result<u8, Failure> {
         return dry_run::dry_run(&batch, tasks.values, &done);
     }
     let batch_dir = args.common.state.batch_dir.as_deref();
+    let adds_to_logs = args.printing.resume || args.printing.resume_failed;
+    let unlogged = adds_to_logs.then(|| Unlogged::find(&batch, batch_dir, args.printing.resume_failed)).flatten();
     let (batch, directory) = begin(batch, batch_dir)?;
     if let Some(intake) = intake {
         let cannot =
@@ -102,8 +106,8 @@ pub(crate) fn run(args: &MapArgs) -> Result<u8, Failure> {
         keep_stdin(&directory)?;
     }
     let mut past = Past::default();
-    logged::leave_out(&done, &batch, &directory, &mut past)?;
-    let adds_to_logs = args.printing.resume || args.printing.resume_failed;
+    logged::leave_out(&done, unlogged.as_ref(), &batch, &directory, &mut past)?;
+    drop(unlogged);
     Running { past, adds_to_logs, ..Running::new(&batch, &directory, batch_dir) }.run()
 }
 
