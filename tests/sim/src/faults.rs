@@ -84,7 +84,10 @@ async fn inject_at(world: Arc<World>, fault: Fault, machine: MachineId, duration
             world.disk(machine).fill_directory(disk.root(), duration).await;
             disk.free();
         }
-        Fault::FullProjectDisk => world.disk(machine).fill_directory(world.project.path(), duration).await,
+        Fault::FullProjectDisk => {
+            world.oracle.project_disk_filled();
+            world.disk(machine).fill_directory(world.project.path(), duration).await;
+        }
         Fault::ResetConnections => world.network.reset(machine),
         Fault::Isolate => partition(&world, &all, duration).await,
         Fault::DropIncoming => partition(&world, &incoming, duration).await,

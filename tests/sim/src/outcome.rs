@@ -41,7 +41,8 @@ pub enum Rule {
     Difference,
     /// A task with side effects never runs twice at once.
     Overlap,
-    /// A task starts again only if its agent failed, its lease expired, it has a retry left, or the user interrupted it.
+    /// A task starts again only if its agent failed, its lease expired, it has a retry left, or Ctrl-C or a full local
+    /// disk interrupted it.
     Rerun,
     /// A task starts only after the job that it waits for has succeeded.
     Dependency,

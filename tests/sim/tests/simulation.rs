@@ -84,3 +84,9 @@ fn a_resume_finishes_what_a_retry_or_a_full_disk_has_left_undelivered() {
         assert!(simulate(&["seed", seed]).contains(event), "seed {seed} no longer covers '{event}'");
     }
 }
+
+#[test]
+fn a_resume_prints_the_rest_of_a_batch_that_was_cancelled_and_interrupted() {
+    let trace = simulate(&["seed", "5496"]);
+    assert!(["Cancel: ok", "Ctrl-C", "Resume: ok"].iter().all(|event| trace.contains(event)), "{trace}");
+}

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use titan_manager::Lifecycle;
 use titan_proto::id::{AttemptId, Epoch, JobId, TaskId};
 use tokio::time::Instant;
 use tracing::info;
@@ -206,12 +207,27 @@ impl Oracle {
                     (history.is_detach_requested || is_drained) && last.exit == Some(Exit::Success)
                 };
                 last.filter(|last| last.start.version == start.version && !history.is_excused(last) && !is_moved(last))
+                    .filter(|last| !self.was_stopped_early(history, last))
             }
         };
         needless.map_or(Ok(()), |Execution { start, exit, .. }| {
             let machine = history.agents[start.agent.0].machine;
             Err((Rule::Rerun, format!("attempt {} on {machine:?} ({exit:?}) was not lost", start.attempt)))
         })
+    }
+
+    /// True if a full project disk has interrupted the batch, which stopped this replica before all tasks had run. Unlike other
+    /// interruptions, that one lets the running tasks finish, so it excuses none of them.
+    fn was_stopped_early(&self, history: &History, replica: &Execution) -> bool {
+        let is_unfinished = |task: TaskId| {
+            self.scenario.job(task).kind != JobKind::Service
+                && history.delivered.get(&task).is_some_and(|report| report.state == Lifecycle::Cancelled)
+                && history.executions_of(task).all(|it| it.exit != Some(Exit::Success) || history.is_excused(it))
+        };
+        replica.exit == Some(Exit::Success)
+            && history.project_disk_filled.is_some_and(|at| Some(at) <= replica.exited)
+            && history.interruptions.last().is_some_and(|it| Some(it.since) >= replica.exited)
+            && self.tasks().any(is_unfinished)
     }
 
     pub(crate) fn task_exited(&self, attempt: AttemptId, exit: Exit) {

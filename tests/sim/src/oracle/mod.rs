@@ -60,6 +60,7 @@ struct History {
     /// When the last fault so far is repaired.
     disturbed_until: Option<Instant>,
     interruptions: Vec<Interruption>,
+    project_disk_filled: Option<Instant>,
     /// True if a process that delivers results ended abruptly, so that it may not have recorded a delivery.
     may_redeliver: bool,
     is_detach_requested: bool,
@@ -145,6 +146,10 @@ impl Oracle {
         let mut history = lock(&self.history);
         let epoch = history.epoch;
         history.interruptions.push(Interruption { since, epoch });
+    }
+
+    pub(crate) fn project_disk_filled(&self) {
+        lock(&self.history).project_disk_filled.get_or_insert_with(Instant::now);
     }
 
     pub(crate) fn allow_redelivery(&self) {
