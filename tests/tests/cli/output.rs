@@ -176,23 +176,23 @@ fn the_lines_of_a_running_attempt_are_printed_once_across_a_detach_and_a_failove
 #[test]
 fn no_task_starts_while_the_reader_is_far_behind() {
     for command in [
-        "map -j2 -n0 cat block ::: $(seq 40)",
-        "map -j2 -n0 --line-buffer cat block ::: $(seq 40)",
+        "map -j2 -n0 cat block ::: $(seq 60)",
+        "map -j2 -n0 --line-buffer cat block ::: $(seq 60)",
         "map -j2 -k --pipe -N1 cat block < lines",
         "map -j2 --pipepart -a lines -N1 cat block",
         "batch -j2 b.toml",
     ] {
         let desk = Desk::new();
         desk.write("block", format!("{:1023}\n", "").repeat(2 << 10));
-        desk.write("lines", numbers(40));
-        desk.write("b.toml", "[[job]]\nname = 'a'\nshell = 'cat block; : {n}'\narray = { n = { range = [1, 40] } }\n");
+        desk.write("lines", numbers(60));
+        desk.write("b.toml", "[[job]]\nname = 'a'\nshell = 'cat block; : {n}'\narray = { n = { range = [1, 60] } }\n");
         let stalled = Stalled::start(&desk, &format!("$titan {command}"));
         // Running attempts with unprinted lines are slow to finish.
         let is_idle = |status: &Value| status["tasks"]["running"] == 0 || command.contains("--line-buffer");
         wait_for_status(&desk, command, |status| {
             status.to_string().contains("waiting for the reader") && is_idle(status)
         });
-        assert_eq!(stalled.drain(), 80 << 20, "{command}");
+        assert_eq!(stalled.drain(), 120 << 20, "{command}");
     }
 }
 
@@ -202,13 +202,13 @@ fn results_that_wait_for_a_slow_sync_count_as_unprinted_output() {
     let syncs = desk.write("syncs", "");
     desk.write("block", vec![b'x'; 2 << 20]);
     let script = format!("{} >/dev/null; cat block", task_script(&desk, 0));
-    let mut map = line(&desk, &format!("$titan map -j2 -s '{script}' ::: $(seq 40) >/dev/null"));
+    let mut map = line(&desk, &format!("$titan map -j2 -s '{script}' ::: $(seq 60) >/dev/null"));
     let running = Running::start(map.env("TITAN_TEST_FAULTS", format!("block-thread:journal:{}", syncs.display())));
     wait_until(PATIENCE, "two tasks have started", || begun(&desk).len() == 2);
     fs::remove_file(syncs).unwrap();
     desk.unblock();
     wait_for_status(&desk, "no more tasks start", |status| {
-        assert!(begun(&desk).len() < 40, "all tasks have started");
+        assert!(begun(&desk).len() < 60, "all tasks have started");
         status.to_string().contains("waiting for the reader") && status["tasks"]["running"] == 0
     });
     desk.write("syncs", "");

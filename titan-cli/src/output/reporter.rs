@@ -26,12 +26,12 @@ use super::streams::Streams;
 use crate::progress::examples::Examples;
 use crate::progress::{Progress, Room, Stage};
 
-/// Maximum output that waits for the reader.
-const MAX_DUE_BYTES: u64 = 8 << 20;
+/// Maximum output that waits for the reader. It includes the results that arrive during a sync of the log.
+const MAX_DUE_BYTES: u64 = 32 << 20;
 /// Maximum output that waits for an earlier task. It is generous, because reaching it leaves slots idle.
 const MAX_HELD_BYTES: u64 = 1 << 30;
-/// Such output takes at most one part in this many of the free disk space.
-const HELD_SPACE_DIVISOR: u64 = 16;
+/// Each takes at most one part in this many of the free disk space.
+const FREE_SPACE_DIVISOR: u64 = 16;
 
 /// Reports the tasks of a batch.
 pub(crate) struct TaskReporter {
@@ -78,7 +78,8 @@ impl TaskReporter {
 
 fn backlog_limits(batch: &Path) -> BacklogLimits {
     let free_bytes = rustix::fs::statvfs(batch).map_or(u64::MAX, |disk| disk.f_bavail.saturating_mul(disk.f_frsize));
-    BacklogLimits { due_bytes: MAX_DUE_BYTES, held_bytes: (free_bytes / HELD_SPACE_DIVISOR).min(MAX_HELD_BYTES) }
+    let max_bytes = free_bytes / FREE_SPACE_DIVISOR;
+    BacklogLimits { due_bytes: MAX_DUE_BYTES.min(max_bytes), held_bytes: MAX_HELD_BYTES.min(max_bytes) }
 }
 
 impl Reporter for TaskReporter {
