@@ -17,7 +17,7 @@ const ARRAY: &[&str] = &["run", "noop", "--local", "--tasks", "1000000"];
 /// A batch that shows how much memory titan itself takes.
 const ONE: &[&str] = &["run", "noop", "--local", "--tasks", "1"];
 /// Length of the journal at which about half of the tasks are done, in bytes.
-const HALF_JOURNAL_BYTES: u64 = 14_000_000;
+const HALF_JOURNAL_BYTES: u64 = 22_500_000;
 /// Budget for memory per task, in bytes.
 const MEMORY_BYTES: f64 = 300.0;
 /// Promised length of the journal per task, in bytes.
