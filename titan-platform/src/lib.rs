@@ -5,7 +5,7 @@
 //!
 //! # Layout
 //! - Per implementation: [`cgroup`], [`cores`], [`executable`], [`fs`], [`machine`], [`tree`], and parts of [`spawn`] and [`network`].
-//! - Shared: [`descriptors`], [`directories`], [`exits`], [`signals`].
+//! - Shared: [`descriptors`], [`directories`], [`exits`], [`signals`], [`timestamps`].
 
 #[cfg_attr(all(target_os = "linux", not(feature = "portable")), path = "linux/mod.rs")]
 #[cfg_attr(any(not(target_os = "linux"), feature = "portable"), path = "posix/mod.rs")]
@@ -19,6 +19,7 @@ pub mod signals;
 pub mod spawn;
 #[cfg(test)]
 mod tests;
+pub mod timestamps;
 
 pub use os::{cgroup, cores, executable, fs, machine, tree};
 
