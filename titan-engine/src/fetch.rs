@@ -1,6 +1,6 @@
 //! Downloads the files that tasks have written and that were not delivered: `titan fetch`.
 //!
-//! They are in the caches of the hosts, or in the batch directory if they could not be written to their destination. Each task gets
+//! They are in the caches of the hosts, or in the batch directory if some of them are not at their paths. Each task gets
 //! a directory with the files of its last attempt, and a subdirectory for each earlier one.
 
 use std::fs::{self, File};
@@ -22,7 +22,11 @@ use crate::launch::Launching;
 use crate::launch::helper::{Helper, HelperError, STALL_TIMEOUT, without_allocation};
 use crate::state::dir::{FETCHED, UNDELIVERED};
 use crate::state::leftovers::{Leftovers, file_label, kept_key};
+use crate::state::specification::Specification;
 use crate::state::{Stored, checkpoints, make_folders, write_file};
+
+/// The subdirectory for the outputs of a task that completed after its directory was fetched, and their line in its record.
+const OUTPUTS: &str = "attempt-last";
 
 /// What to download, and where to.
 #[derive(Debug)]
@@ -30,7 +34,7 @@ pub struct Fetch<'a> {
     pub batch: &'a Stored,
     /// The directory with the batch's journal. For a detached batch, it is a snapshot.
     pub journal: &'a Path,
-    pub secret: u64,
+    pub specification: &'a Specification,
     pub cluster: &'a Cluster,
     /// `None` selects all tasks, without the failed attempts of those that have completed.
     pub tasks: Option<SortedSet<TaskId>>,
@@ -79,7 +83,7 @@ struct Found {
 
 impl Fetch<'_> {
     pub async fn run(self) -> Result<FetchOutcome, Error> {
-        let leftovers = Leftovers::read(self.journal)?;
+        let leftovers = Leftovers::read(self.journal)?.of(&self.specification.batch);
         let launching = Launching::new(self.cluster, &format!("fetch-{}", std::process::id()), None)?;
         let mut found = self.find(&leftovers, &launching).await;
         let mut outcome = FetchOutcome { problems: self.missing(&leftovers, &found), ..FetchOutcome::default() };
@@ -93,13 +97,15 @@ impl Fetch<'_> {
                     continue;
                 };
                 sources.attempts.retain(|attempt, _| !earlier.lines().any(|line| line == attempt.to_string()));
-                (sources.checkpoint, sources.undelivered, fetched) = (None, None, earlier);
-                if sources.attempts.is_empty() {
+                sources.undelivered.take_if(|_| earlier.lines().any(|line| line == OUTPUTS));
+                (sources.checkpoint, fetched) = (None, earlier);
+                if sources.attempts.is_empty() && sources.undelivered.is_none() {
                     outcome.existing.push(directory);
                     continue;
                 }
             }
             fetched.extend(sources.attempts.keys().map(|attempt| format!("{attempt}\n")));
+            fetched.extend(sources.undelivered.as_ref().map(|_| format!("{OUTPUTS}\n")));
             match self.download(task, &sources, &mut found.hosts, &directory).await {
                 Ok(task) => {
                     let _ = make_folders(folder_of(&record)).and_then(|()| write_file(&record, fetched.as_bytes()));
@@ -154,7 +160,8 @@ impl Fetch<'_> {
     async fn list(&self, hosts: Vec<Host>, leftovers: &Leftovers, launching: &Launching, found: &mut Found) {
         let list = async |host: &Host| {
             let mut helper = Helper::connect(host, launching).await.map_err(|error| error.reason)?;
-            let attempts = list_kept(&mut helper, kept_key(self.secret)).await.map_err(|error| error.to_string())?;
+            let attempts =
+                list_kept(&mut helper, kept_key(self.specification.secret)).await.map_err(|error| error.to_string())?;
             Ok((helper, attempts))
         };
         for (host, listed) in hosts.iter().zip(join_all(hosts.iter().map(list)).await) {
@@ -203,15 +210,14 @@ impl Fetch<'_> {
         // What a host has kept includes its checkpoint.
         let checkpoint = sources.checkpoint.as_ref().filter(|_| sources.attempts.is_empty());
         if let Some(archive) = sources.undelivered.as_ref().or(checkpoint) {
-            fetched.push(
-                create(task, directory.to_owned(), async |unpacker| unpacker.read_all(File::open(archive)?)).await?,
-            );
+            let to = if directory.exists() { directory.join(OUTPUTS) } else { directory.to_owned() };
+            fetched.push(create(task, to, async |unpacker| unpacker.read_all(File::open(archive)?)).await?);
         }
         for (&attempt, &index) in sources.attempts.iter().rev() {
             let to =
                 if directory.exists() { directory.join(format!("attempt-{attempt}")) } else { directory.to_owned() };
             let ((name, helper), request) =
-                (&mut hosts[index], Request::SendKept { key: kept_key(self.secret), task, attempt });
+                (&mut hosts[index], Request::SendKept { key: kept_key(self.specification.secret), task, attempt });
             let receive = async |unpacker: &mut Unpacker| {
                 receive_archive(helper, &request, unpacker)
                     .await

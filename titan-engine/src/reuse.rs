@@ -11,18 +11,26 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use titan_collections::{SortedMap, SortedSet};
-use titan_manager::journal::{Entry, Identity, JobName, PlacedContent, PlacedFile};
+use titan_manager::journal::{Entry, Identity, JobName, NoteKind, PlacedContent, PlacedFile};
 use titan_manager::{Lifecycle, Record};
+use titan_proto::files::{BlobId, parents};
 use titan_proto::id::{JobId, TaskId};
 
+use crate::batch::Batch;
 use crate::faults::lock;
-use crate::files::contents::hash_of;
+use crate::files::contents::{content_at, hash_of};
+use crate::files::path_of;
+use crate::files::store::VersionStore;
+use crate::snapshot::Snapshot;
 use crate::state::Stored;
 use crate::state::view;
 use titan_config::paths::folder_of;
 
 /// Most earlier batches that are looked at.
 const MAX_BATCHES: usize = 20;
+
+/// The files of a task that is not run. One that a later task has replaced comes with the stored copy to restore.
+pub(crate) type ReusedFiles = Vec<(PlacedFile, Option<PathBuf>)>;
 
 /// Files that earlier batches have made. Clones share them.
 #[derive(Debug, Clone, Default)]
@@ -34,7 +42,11 @@ struct Inner {
     /// Files that earlier tasks have left, by the identity of the task.
     known: SortedMap<Identity, Vec<Arc<Vec<PlacedFile>>>>,
     /// Tasks that weren't run, until their sink has been told.
-    taken: SortedMap<TaskId, Arc<Vec<PlacedFile>>>,
+    taken: SortedMap<TaskId, ReusedFiles>,
+    /// The directories of the earlier batches, and then that of this one.
+    directories: Vec<PathBuf>,
+    /// All versions that the earlier batches have written. The directories above them have no hash.
+    outputs: SortedSet<(Vec<u8>, Option<BlobId>)>,
     count: u64,
     /// Jobs of which a task has run in this batch.
     run: SortedSet<JobId>,
@@ -48,10 +60,18 @@ impl Reuse {
         let mut known: SortedMap<Identity, Vec<Arc<Vec<PlacedFile>>>> = SortedMap::new();
         // Tasks of later batches, by the names of their jobs.
         let mut newer: SortedMap<String, SortedSet<u32>> = SortedMap::new();
+        let (mut directories, mut outputs) = (Vec::new(), SortedSet::new());
         for batch in batches.take(MAX_BATCHES) {
             let mut made = Made::default();
             // An error is ignored: what can't be read isn't reused.
             let _ = view::read(&batch.path, |entry| made.take(entry));
+            directories.push(batch.path.clone());
+            let is_written =
+                |file: &&PlacedFile| !file.content.is_unchanged() && file.content != PlacedContent::Deleted;
+            for file in made.placed.values().flatten().filter(is_written) {
+                outputs.extend(parents(&file.path).map(|above| (above.to_vec(), None)));
+                outputs.insert((file.path.clone(), file.content.blob()));
+            }
             let mut of_batch: SortedMap<Identity, Vec<Arc<Vec<PlacedFile>>>> = SortedMap::new();
             for (task, identity, files) in made.complete() {
                 let later = newer.get(made.name(task.job));
@@ -71,7 +91,7 @@ impl Reuse {
         }
         let (root, taken) = (root.to_owned(), SortedMap::new());
         let (run, is_resumed) = (SortedSet::new(), false);
-        Self(Some(Arc::new(Mutex::new(Inner { root, known, taken, count: 0, run, is_resumed }))))
+        Self(Some(Arc::new(Mutex::new(Inner { root, known, taken, directories, outputs, count: 0, run, is_resumed }))))
     }
 
     /// From now on counts all jobs as run, since an earlier titan may have run tasks of any in this batch.
@@ -82,11 +102,20 @@ impl Reuse {
         self
     }
 
+    /// Prepares for the batch in `directory`, and gives its snapshot the aliases under which earlier batches knew it.
+    pub(crate) fn start(&self, batch: &Batch, directory: &Path, snapshot: Option<&mut Snapshot>) {
+        let Some(mut inner) = self.0.as_deref().map(lock) else { return };
+        if let Some(snapshot) = snapshot {
+            inner.directories.iter().for_each(|earlier| snapshot.add_aliases(batch, earlier, &inner.outputs));
+        }
+        inner.directories.push(directory.to_owned());
+    }
+
     /// True if a task needn't run, since an earlier one of the same identity has left files that are still there. Otherwise the task runs.
     /// `follows`: jobs that the task waits for without being given their files.
-    pub(crate) fn take(&self, task: TaskId, identity: Option<Identity>, follows: &[JobId]) -> bool {
+    pub(crate) fn take(&self, task: TaskId, identities: &[BlobId], follows: &[JobId]) -> bool {
         let Some(mut inner) = self.0.as_deref().map(lock) else { return false };
-        let Some(files) = identity.and_then(|identity| inner.find(identity, follows)) else {
+        let Some(files) = identities.iter().find_map(|identity| inner.find(Identity::of(*identity), follows)) else {
             inner.run.insert(task.job);
             return false;
         };
@@ -96,7 +125,7 @@ impl Reuse {
     }
 
     /// Returns the files that stand for the result of a task that wasn't run. They are returned once.
-    pub fn files_of(&self, task: TaskId) -> Option<Arc<Vec<PlacedFile>>> {
+    pub(crate) fn files_of(&self, task: TaskId) -> Option<ReusedFiles> {
         lock(self.0.as_ref()?).taken.remove(&task)
     }
 
@@ -107,22 +136,34 @@ impl Reuse {
 }
 
 impl Inner {
-    fn find(&mut self, identity: Identity, follows: &[JobId]) -> Option<Arc<Vec<PlacedFile>>> {
+    fn find(&mut self, identity: Identity, follows: &[JobId]) -> Option<ReusedFiles> {
         if follows.iter().any(|job| self.is_resumed || self.run.contains(job)) {
             return None;
         }
         let files = self.known.get_mut(&identity)?.pop()?;
-        files.iter().all(|file| is_in_place(&self.root, file)).then_some(files)
+        files.iter().map(|file| self.locate(file)).collect()
     }
-}
 
-fn is_in_place(root: &Path, PlacedFile { path, content, .. }: &PlacedFile) -> bool {
-    use std::os::unix::ffi::OsStrExt;
-    let path = root.join(std::ffi::OsStr::from_bytes(path));
-    match content {
-        PlacedContent::File(blob) | PlacedContent::UnchangedInput(blob) => hash_of(&path).is_ok_and(|now| now == *blob),
-        PlacedContent::Link => path.is_symlink(),
-        PlacedContent::Folder => path.is_dir() || folder_of(&path) == path,
+    /// Returns `None` if a file is neither in place nor can be restored.
+    fn locate(&self, file: &PlacedFile) -> Option<(PlacedFile, Option<PathBuf>)> {
+        let path = self.root.join(path_of(&file.path));
+        let is_in_place = match file.content {
+            PlacedContent::File(blob) | PlacedContent::UnchangedInput(blob) => match hash_of(&path).ok()? {
+                now if now != blob && self.outputs.contains(&(file.path.clone(), Some(now))) && !path.is_symlink() => {
+                    let mut copies = self.directories.iter().map(|batch| VersionStore::of_batch(batch).path(blob));
+                    let copy = copies.find(|copy| hash_of(copy).is_ok_and(|stored| stored == blob))?;
+                    return Some((file.clone(), Some(copy)));
+                }
+                now => now == blob,
+            },
+            PlacedContent::Symlink(blob) | PlacedContent::UnchangedSymlink(blob) => {
+                content_at(&path).is_ok_and(|now| now == PlacedContent::Symlink(blob))
+            }
+            PlacedContent::Link => path.is_symlink(),
+            PlacedContent::Folder => path.is_dir() || folder_of(&path) == path,
+            PlacedContent::Deleted => true,
+        };
+        is_in_place.then(|| (file.clone(), None))
     }
 }
 
@@ -133,6 +174,8 @@ struct Made {
     identities: SortedMap<TaskId, Identity>,
     completed: SortedMap<TaskId, bool>,
     placed: SortedMap<TaskId, Vec<PlacedFile>>,
+    /// Tasks whose files are not all at their paths.
+    misplaced: SortedSet<TaskId>,
 }
 
 impl Made {
@@ -149,13 +192,14 @@ impl Made {
                 self.completed.remove(&task);
                 self.placed.remove(&task);
             }
+            Entry::Output(note) if !matches!(note.kind, NoteKind::Remark(_)) => drop(self.misplaced.insert(note.task)),
             Entry::Downloaded { .. }
             | Entry::Manager { .. }
             | Entry::Taken { .. }
             | Entry::Told { .. }
             | Entry::Ended { .. }
             | Entry::Jobs(_)
-            | Entry::Renamed(_)
+            | Entry::Output(_)
             | Entry::Changed { .. }
             | Entry::CancelRequested
             | Entry::HostAdded(_)
@@ -177,7 +221,8 @@ impl Made {
             groups.entry((task.job, task.index / group(task.job))).or_default().push(*task);
         }
         for ((job, _), tasks) in groups {
-            let is_completed = |task: &TaskId| self.completed.get(task) == Some(&true);
+            let is_completed =
+                |task: &TaskId| self.completed.get(task) == Some(&true) && !self.misplaced.contains(task);
             if tasks.len() as u32 == group(job) && tasks.iter().all(is_completed) {
                 let files = tasks.iter().filter_map(|task| self.placed.get(task)).flatten().cloned();
                 let files = Arc::new(files.collect::<Vec<_>>());

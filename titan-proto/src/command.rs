@@ -28,6 +28,9 @@ pub const WHOLE_GPU: u32 = 1_000;
 pub const CHECKPOINT_ARCHIVE: &[u8] = b".titan-checkpoint";
 /// Path of the entries that are not files in the task directory: their contents, in order, are the task's stdin.
 pub const STDIN_CHUNK: &[u8] = b".titan-stdin-chunk";
+/// Path of a symlink entry that is not created in the task directory. It points a local agent to the store that has the
+/// inputs whose files were replaced in the meantime.
+pub const VERSION_STORE: &[u8] = b".titan-version-store";
 
 /// Identifies a project directory across batches, so that a host can update its last copy instead of making a new one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -87,18 +87,22 @@ pub enum Content {
     },
 }
 
-/// Returns true if a file or directory of this name is neither synced nor downloaded: tools recreate it, or it is a repository.
+/// Path prefix of the entries that are removals; see [`Entry::into_removal`].
+const REMOVAL_PREFIX: &[u8] = b".titan-removed/";
+
+/// Returns true for the name of a cache that holds nobody's work, because Python's tools recreate it on every run.
+pub fn is_disposable_name(name: &[u8]) -> bool {
+    [&b"__pycache__"[..], b".pytest_cache", b".mypy_cache", b".ruff_cache"].contains(&name)
+}
+
+/// Returns true for a name that is neither synced nor downloaded by default: that of a cache or a repository.
 pub fn is_cache_name(name: &[u8]) -> bool {
-    const NAMES: [&[u8]; 7] = [
-        b".git",
-        b"__pycache__",
-        b".pytest_cache",
-        b".mypy_cache",
-        b".ruff_cache",
-        b".ipynb_checkpoints",
-        b"node_modules",
-    ];
-    NAMES.contains(&name)
+    is_disposable_name(name) || [&b".git"[..], b".ipynb_checkpoints", b"node_modules"].contains(&name)
+}
+
+/// Returns true for a path in a `.git` directory. A hook there would run on the machine that it is written to.
+pub fn is_in_repository(place: &[u8]) -> bool {
+    place.split(|byte| *byte == b'/').any(|name| name.eq_ignore_ascii_case(b".git"))
 }
 
 /// Files that mark their directory as a cache or a virtual environment.
@@ -121,6 +125,35 @@ pub fn relative_target(place: &[u8], target: &[u8]) -> Vec<u8> {
 }
 
 impl Entry {
+    /// Returns the entry of a directory with default metadata.
+    pub fn directory(place: Vec<u8>) -> Self {
+        Self { place, mode: 0o755, mtime_ns: 0, kind: EntryKind::Folder }
+    }
+
+    /// Turns the entry into a *removal*. Among a task's inputs, a removal hides a shared input. Among its outputs, it
+    /// describes an input that the task has changed or deleted, and no content follows.
+    ///
+    /// A removal is an ordinary entry with a reserved path, so an agent of release 0.3.0 is unaffected by it.
+    #[must_use]
+    pub fn into_removal(self) -> Self {
+        Self { place: [REMOVAL_PREFIX, &self.place].concat(), ..self }
+    }
+
+    /// Returns the path that this entry removes, if it is a removal.
+    pub fn removed_place(&self) -> Option<&[u8]> {
+        let has_content =
+            matches!(self.kind, EntryKind::File { content: Content::Follows | Content::FollowsUnchanged, .. });
+        self.place.strip_prefix(REMOVAL_PREFIX).filter(|place| !has_content && is_inside(place))
+    }
+
+    /// Returns the hash of a file's content, if the entry has it.
+    pub fn blob(&self) -> Option<BlobId> {
+        match self.kind {
+            EntryKind::File { content: Content::Blob(blob) | Content::LocalBlob { blob, .. }, .. } => Some(blob),
+            _ => None,
+        }
+    }
+
     /// Returns the time of its last change, or 1970 if the system can't represent that time.
     pub fn modified(&self) -> SystemTime {
         let span = Duration::from_nanos(self.mtime_ns.unsigned_abs());
@@ -231,6 +264,12 @@ impl OutputPattern {
     /// Returns true if that very path is declared.
     pub fn matches(&self, place: &[u8]) -> bool {
         if self.is_glob { fast_glob::glob_match(&self.text, place) } else { self.text == place }
+    }
+
+    /// Returns a prefix of all paths that the pattern covers.
+    pub fn literal_prefix(&self) -> &[u8] {
+        let is_special = |byte: &u8| self.is_glob && b"*?[{!\\".contains(byte);
+        self.text.split(is_special).next().unwrap_or_default()
     }
 
     /// Returns the folder of the output, as far as it is known: the path without its last name, and only up to the

@@ -227,6 +227,9 @@ impl Unpacker {
     }
 
     fn create(&mut self, entry: &Entry) -> io::Result<()> {
+        if entry.removed_place().is_some() {
+            return Ok(());
+        }
         entry.problem().map_or(Ok(()), |problem| Err(io::Error::other(problem)))?;
         if self
             .only

@@ -8,12 +8,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use titan_collections::{SortedMap, SortedSet};
-use titan_proto::command::STDIN_CHUNK;
+use titan_proto::command::{STDIN_CHUNK, VERSION_STORE};
 use titan_proto::files::{BlobId, Content, Entry, EntryKind, FileSet, MAX_PIECE_BYTES, is_inside};
 use titan_proto::id::AttemptId;
 use titan_proto::message::Outcome;
 
 use super::blobs::{Incoming, Store};
+use super::place::path;
 use super::{Order, Staged, Told};
 use crate::{cache, room};
 
@@ -182,8 +183,13 @@ impl Fetcher {
             match id {
                 FileSet::Job(_) => staged.shared = Some(Arc::clone(&set.entries)),
                 FileSet::Attempt(_) => {
-                    let (chunk, files) = set.entries.iter().cloned().partition(|entry| entry.place == STDIN_CHUNK);
-                    (staged.chunk, staged.own) = (chunk, Arc::new(files));
+                    for entry in set.entries.iter() {
+                        match (&entry.place[..], &entry.kind) {
+                            (STDIN_CHUNK, _) => staged.chunk.push(entry.clone()),
+                            (VERSION_STORE, EntryKind::Link { target }) => staged.stores.push(path(target).to_owned()),
+                            _ => Arc::make_mut(&mut staged.own).push(entry.clone()),
+                        }
+                    }
                 }
             }
         }

@@ -15,8 +15,8 @@ use titan_proto::id::{AttemptId, TaskId};
 use titan_proto::message::KeptFiles;
 
 use super::archive::inner_target;
+use super::changes::{Change, Role, walk};
 use super::place::{self, path};
-use super::workspace::{Change, walk};
 use crate::cache;
 use crate::panics::lock;
 
@@ -83,20 +83,35 @@ impl KeptStore {
         &self,
         (task, attempt): (TaskId, AttemptId),
         root: &Path,
-        changes: &[Change],
+        mut changes: Vec<Change>,
+        warn: impl FnOnce(String),
     ) -> io::Result<Option<KeptFiles>> {
-        let files: Vec<&Change> = changes.iter().filter(|change| !change.is_directory).collect();
-        let Some(largest) = files.iter().rev().max_by_key(|change| change.bytes) else { return Ok(None) };
-        let bytes = changes.iter().map(|change| change.bytes.max(MIN_BYTES)).sum::<u64>() + MIN_BYTES;
+        changes.retain(|change| change.role != Role::Disposable);
+        if changes.iter().all(|change| change.is_directory) {
+            return Ok(None);
+        }
+        let size = |changes: &[Change]| changes.iter().map(|it| it.bytes.max(MIN_BYTES)).sum::<u64>() + MIN_BYTES;
         let batch = {
             let mut usage = lock(&self.usage);
             let usage = match &mut *usage {
                 Some(usage) => usage,
                 none => none.insert(Usage::measure(cache::subdirectory(DIRECTORY)?, self.key, MAX_BYTES)),
             };
-            usage.reserve(bytes)?;
+            if let Some(cache) = changes.iter().find(|change| change.role == Role::Cache)
+                && !usage.has_room_for_caches(size(&changes))
+            {
+                let cache = path(&cache.place).display();
+                warn(format!(
+                    "no room to keep caches such as {cache}, so they are deleted; name results in them with -o"
+                ));
+                changes.retain(|change| change.role != Role::Cache);
+            }
+            usage.reserve(size(&changes))?;
             usage.directory.clone()
         };
+        let files: Vec<&Change> = changes.iter().filter(|change| !change.is_directory).collect();
+        let largest = files.iter().rev().max_by_key(|change| (change.role == Role::Result, change.bytes));
+        let Some(largest) = largest else { return Ok(None) };
         move_files(root, &batch.join(name(task, attempt)), files.iter().map(|change| &change.place[..]))?;
         Ok(Some(KeptFiles {
             task,
@@ -112,10 +127,7 @@ impl Usage {
     fn measure(kept: PathBuf, key: u64, max_bytes: u64) -> Self {
         let size = |batch: &Path| {
             let mut bytes = 0;
-            walk(batch, |_, metadata| {
-                bytes += metadata.len().max(MIN_BYTES);
-                true
-            });
+            walk(batch, |_, metadata| bytes += metadata.len().max(MIN_BYTES));
             bytes
         };
         let mut others: Vec<PathBuf> = cache::children(&kept).collect();
@@ -128,13 +140,22 @@ impl Usage {
         Self { own_bytes: size(&directory), directory, max_bytes, others }
     }
 
+    fn total_bytes(&self) -> u64 {
+        self.own_bytes + self.others.iter().map(|(_, bytes)| bytes).sum::<u64>()
+    }
+
+    /// Caches must not displace results, so they get only the first half of the space.
+    fn has_room_for_caches(&self, bytes: u64) -> bool {
+        self.total_bytes() + bytes <= self.max_bytes / 2
+    }
+
     /// Makes room by deleting older batches. Files of the same batch are never deleted, since the user was told about them.
     fn reserve(&mut self, bytes: u64) -> io::Result<()> {
         if self.own_bytes + bytes > self.max_bytes {
             return Err(io::Error::other(format!("the batch's kept files would exceed {} GiB", self.max_bytes >> 30)));
         }
         self.own_bytes += bytes;
-        while self.own_bytes + self.others.iter().map(|(_, bytes)| bytes).sum::<u64>() > self.max_bytes
+        while self.total_bytes() > self.max_bytes
             && let Some((oldest, _)) = self.others.pop()
         {
             cache::remove(&oldest);
@@ -193,6 +214,7 @@ mod tests {
         }
         let remaining = || ["old", "new"].map(|name| kept.path().join(name).exists());
         let mut usage = Usage::measure(kept.path().to_owned(), 1, 100_000);
+        assert!(!usage.has_room_for_caches(20_000));
         usage.reserve(20_000).unwrap();
         assert_eq!(remaining(), [true, true]);
         usage.reserve(1).unwrap();

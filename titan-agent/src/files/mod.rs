@@ -7,11 +7,13 @@
 //! - `blobs`: the contents that are kept on this host.
 //! - `place`: puts one entry into a task directory.
 //! - `workspace`: a task directory that knows its inputs; `pool`: reuses them within a batch; `parked`: across batches.
+//! - `changes`: what a task has written, and which of that is a cache.
 //! - `collect`: finds the outputs that a task declared; [`archive`]: directory trees as a stream.
 //! - `kept`: files that were not downloaded.
 
 pub mod archive;
 pub(crate) mod blobs;
+pub(crate) mod changes;
 pub(crate) mod collect;
 mod fetch;
 pub(crate) mod kept;

@@ -114,7 +114,13 @@ pub(super) fn put(root: &Path, entry: &Entry, stores: &[PathBuf]) -> Result<Meta
         }
         Content::Here(from) => copy(&mut open(from)?, &mut file).map_err(&cannot)?,
         Content::LocalBlob { blob, path, offset } => {
-            if !copy_verified(open(path)?, (*offset, bytes), entry, *blob, &mut file).map_err(&cannot)? {
+            // In this order, because the manager stores a version before it replaces its file.
+            let original = open(path);
+            let (from, offset) = match File::open(blobs::find(stores, *blob)) {
+                Ok(stored) => (stored, 0),
+                Err(_) => (original?, *offset),
+            };
+            if !copy_verified(from, (offset, bytes), entry, *blob, &mut file).map_err(&cannot)? {
                 return Err(PlaceError::Moved(changed(&entry.place)));
             }
         }

@@ -2,8 +2,11 @@
 //!
 //! After a task, one scan of the metadata finds what the task has created, changed or deleted. Undoing just that makes the
 //! directory ready for the next task, so the shared inputs are copied once per concurrent task and not once per task.
+//!
+//! Content is compared where metadata proves nothing: on a file system that does not record mapped writes, and for a file
+//! that was copied in the same clock tick in which the task started.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::fs::{self, DirBuilder, File, Metadata, Permissions};
 use std::io;
 use std::os::unix::ffi::OsStrExt;
@@ -11,20 +14,31 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread;
+use std::time::Duration;
 
 use titan_collections::SortedSet;
-use titan_proto::files::{BlobId, CACHE_MARKERS, Content, Entry, EntryKind, is_cache_name, parents};
+use titan_platform::timestamps;
+use titan_proto::command::CHECKPOINT_ARCHIVE;
+use titan_proto::files::{BlobId, Content, Entry, EntryKind, parents};
 
 use super::archive::join;
+use super::blobs;
+use super::changes::{Change, ChangeList, walk};
 use super::place::{self, PlaceError, path};
 use crate::{cache, machine};
 
 /// Number of files from which a copy is split between threads, and the maximum number of those.
 const MIN_PARALLEL_FILES: usize = 256;
 const MAX_COPY_THREADS: u32 = 4;
+/// Size of the inputs from which waiting for the next clock tick is faster than comparing their content.
+const MAX_COMPARED_BYTES: u64 = 1 << 20;
+/// Maximum time to wait for that tick.
+const MAX_TICK_MS: u32 = 20;
 
-/// Metadata that changes whenever a file does: inode, size, modification time and status change time.
-pub(crate) type Stamp = (u64, u64, [i64; 2], [i64; 2]);
+/// Seconds and nanoseconds on the file system's clock.
+type FileTime = [i64; 2];
+/// Metadata that changes with a file: inode, size, modification time and status change time.
+pub(crate) type Stamp = (u64, u64, FileTime, FileTime);
 
 pub(crate) fn stamp(metadata: &Metadata) -> Stamp {
     (
@@ -43,25 +57,28 @@ pub(crate) struct Workspace {
     pub(super) shared: Arc<Vec<Entry>>,
     /// The stamp of each shared input's copy; `None` if it has to be created.
     pub(super) stamps: Vec<Option<Stamp>>,
-    /// The stamps of the task's own inputs, and of directories that Titan created for it.
-    own: HashMap<Vec<u8>, Stamp>,
-}
-
-/// Something that a task has created or changed.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Change {
-    pub(crate) place: Vec<u8>,
-    pub(crate) is_directory: bool,
-    pub(crate) bytes: u64,
+    /// The task's own inputs, and the directories that Titan created for it.
+    own: HashMap<Vec<u8>, (Entry, Stamp)>,
+    /// While a task runs: the status change time from which a file can be modified without getting a new stamp.
+    untrusted_from: Option<FileTime>,
 }
 
 /// The result of a scan.
 #[derive(Debug, Default)]
 pub(crate) struct Changes {
-    /// Sorted by path. Caches are left out.
+    /// Sorted by path.
     pub(crate) written: Vec<Change>,
+    /// The inputs that were changed or deleted.
+    pub(crate) removed: Vec<Entry>,
     /// Everything that is not an intact shared input.
     foreign: Vec<Vec<u8>>,
+}
+
+impl Changes {
+    /// Returns the change at a path, unless that is an unchanged input.
+    pub(crate) fn at(&self, place: &[u8]) -> Option<&Change> {
+        self.written.binary_search_by(|change| change.place[..].cmp(place)).ok().map(|index| &self.written[index])
+    }
 }
 
 impl Workspace {
@@ -71,7 +88,7 @@ impl Workspace {
     }
 
     pub(super) fn existing(path: PathBuf, shared: Arc<Vec<Entry>>, stamps: Vec<Option<Stamp>>) -> Self {
-        Self { path, shared, stamps, own: HashMap::new() }
+        Self { path, shared, stamps, own: HashMap::new(), untrusted_from: None }
     }
 
     pub(crate) fn rename(&mut self, path: PathBuf) -> io::Result<()> {
@@ -144,6 +161,7 @@ impl Workspace {
         for index in parents(directory).chain([directory]).filter_map(|place| self.position(place)) {
             let entry = &self.shared[index];
             if entry.kind == EntryKind::Folder && touched.insert(index) && entry.mode & 0o700 != 0o700 {
+                place::create_directories(&self.path, &entry.place)?;
                 fs::set_permissions(self.path.join(path(&entry.place)), Permissions::from_mode(0o700))?;
             }
         }
@@ -168,88 +186,188 @@ impl Workspace {
         }
     }
 
-    /// Adds a task's own inputs, and the directories for its outputs.
+    /// Applies a task's own inputs, and creates the directories for its outputs.
     pub(crate) fn add(
         &mut self,
         inputs: &[Entry],
         directories: &[Vec<u8>],
         stores: &[PathBuf],
     ) -> Result<(), PlaceError> {
-        let (mut touched, mut last_parent) = (SortedSet::new(), &b""[..]);
-        for entry in inputs {
+        let (mut touched, mut last_parent) = (SortedSet::new(), Vec::new());
+        for place in inputs.iter().filter_map(Entry::removed_place) {
+            self.hide(place, &mut touched).map_err(PlaceError::at(place))?;
+        }
+        let added = inputs.iter().filter(|entry| entry.removed_place().is_none());
+        for entry in added.clone() {
+            let entry = Entry { place: self.resolve(&entry.place), ..entry.clone() };
             let parent = parents(&entry.place).next_back().unwrap_or_default();
-            if parent != std::mem::replace(&mut last_parent, parent) {
+            if parent != last_parent {
                 self.add_directory(parent, &mut touched)?;
+                last_parent = parent.to_vec();
             }
-            self.own.insert(entry.place.clone(), stamp(&place::put(&self.path, entry, stores)?));
+            let metadata = place::put(&self.path, &entry, stores)?;
+            // A directory may be there as a symlink to another one.
+            if entry.kind != EntryKind::Folder || metadata.is_dir() {
+                self.add_own(entry, stamp(&metadata));
+            }
         }
-        for directory in directories.iter().filter(|directory| !directory.is_empty()) {
-            self.add_directory(directory, &mut touched)?;
+        for directory in directories {
+            self.add_directory(&self.resolve_directory(directory), &mut touched)?;
         }
-        for entry in inputs.iter().rev().filter(|entry| entry.kind == EntryKind::Folder) {
+        for entry in added.rev().filter(|entry| entry.kind == EntryKind::Folder) {
             finish_directory(&self.path, entry).map_err(PlaceError::at(&entry.place))?;
         }
         self.finish_directories(touched)
     }
 
-    fn add_directory(&mut self, directory: &[u8], touched: &mut SortedSet<usize>) -> Result<(), PlaceError> {
-        self.open_directories(directory, touched).map_err(PlaceError::at(directory))?;
-        for place in parents(directory).chain([directory]) {
-            self.own.entry(place.to_vec()).or_default();
+    /// Deletes the copy of a shared input that a predecessor has deleted.
+    fn hide(&mut self, place: &[u8], touched: &mut SortedSet<usize>) -> io::Result<()> {
+        if self.forget_shared(place) {
+            self.open_directories(parents(place).next_back().unwrap_or_default(), touched)?;
+            cache::remove(&self.path.join(path(place)));
         }
         Ok(())
+    }
+
+    /// Notes that the shared inputs at and below a path are gone. Returns false if there were none.
+    fn forget_shared(&mut self, place: &[u8]) -> bool {
+        let indices = self.position(place).into_iter().chain(self.positions_below(place));
+        indices.filter_map(|index| self.stamps[index].take()).count() > 0
+    }
+
+    fn add_own(&mut self, entry: Entry, stamp: Stamp) {
+        if entry.kind != EntryKind::Folder || !self.is_shared_directory(&entry.place) {
+            self.forget_shared(&entry.place);
+        }
+        self.own.insert(entry.place.clone(), (entry, stamp));
+    }
+
+    fn add_directory(&mut self, directory: &[u8], touched: &mut SortedSet<usize>) -> Result<(), PlaceError> {
+        self.open_directories(directory, touched).map_err(PlaceError::at(directory))?;
+        for place in parents(directory).chain([directory]).filter(|place| !place.is_empty()) {
+            self.add_own(Entry::directory(place.to_vec()), Stamp::default());
+        }
+        Ok(())
+    }
+
+    /// Returns the path under which a scan finds `place`, whose directory may be behind a symlink.
+    pub(crate) fn resolve(&self, place: &[u8]) -> Vec<u8> {
+        match parents(place).next_back() {
+            Some(parent) => join(&self.resolve_directory(parent), &place[parent.len() + 1..]),
+            None => place.to_vec(),
+        }
+    }
+
+    fn resolve_directory(&self, directory: &[u8]) -> Vec<u8> {
+        let is_link = |above: &&[u8]| !above.is_empty() && self.path.join(path(above)).is_symlink();
+        let resolved = parents(directory).chain([directory]).rfind(is_link).and_then(|link| {
+            let target = fs::canonicalize(self.path.join(path(link))).ok().filter(|target| target.is_dir())?;
+            let target = target.strip_prefix(fs::canonicalize(&self.path).ok()?).ok()?.as_os_str().as_bytes();
+            Some(directory.get(link.len() + 1..).map_or_else(|| target.to_vec(), |below| join(target, below)))
+        });
+        resolved.unwrap_or_else(|| directory.to_vec())
+    }
+
+    /// Creates the file `marker`, and makes sure that a scan notices every change after that.
+    pub(crate) fn start(&mut self, marker: &Path) -> io::Result<()> {
+        self.own.remove(CHECKPOINT_ARCHIVE);
+        let read_clock = || Ok::<_, io::Error>(stamp(&File::create(marker)?.metadata()?).3);
+        let mut from = read_clock()?;
+        if marker.parent().is_some_and(timestamps::reveal_mapped_writes) {
+            for _ in 0..MAX_TICK_MS {
+                let stamps = self.stamps.iter().flatten().chain(self.own.values().map(|(_, stamp)| stamp));
+                if stamps.filter(|stamp| stamp.3 >= from).map(|stamp| stamp.1).sum::<u64>() <= MAX_COMPARED_BYTES {
+                    break;
+                }
+                thread::sleep(Duration::from_millis(1));
+                from = read_clock()?;
+            }
+        } else {
+            from = [i64::MIN; 2];
+        }
+        for (entry, _) in self.own.values_mut().filter(|(_, stamp)| stamp.3 >= from) {
+            if let EntryKind::File { content: content @ Content::Here(_), .. } = &mut entry.kind {
+                *content = Content::Blob(hash_of(&self.path, &entry.place)?);
+            }
+        }
+        self.untrusted_from = Some(from);
+        Ok(())
+    }
+
+    /// Returns the input at a path, if that is a symlink.
+    pub(crate) fn symlink_input(&self, place: &[u8]) -> Option<&Entry> {
+        let input = self.own.get(place).map(|(entry, _)| entry).or_else(|| Some(&self.shared[self.position(place)?]));
+        input.filter(|entry| matches!(entry.kind, EntryKind::Link { .. }))
     }
 
     fn position(&self, place: &[u8]) -> Option<usize> {
         self.shared.binary_search_by(|entry| entry.place[..].cmp(place)).ok()
     }
 
-    /// Returns true if a file is an input that the task has not changed.
-    pub(crate) fn is_unchanged(&self, place: &[u8]) -> bool {
-        let Ok(metadata) = fs::symlink_metadata(self.path.join(path(place))) else { return false };
-        let mut known =
-            self.own.get(place).copied().into_iter().chain(self.position(place).and_then(|index| self.stamps[index]));
-        known.any(|known| known == stamp(&metadata))
+    fn positions_below(&self, place: &[u8]) -> std::ops::Range<usize> {
+        let [start, end] = [b'/', b'/' + 1].map(|next| {
+            let bound = [place, &[next]].concat();
+            self.shared.partition_point(|entry| entry.place < bound)
+        });
+        start..end
+    }
+
+    /// Returns true if a directory is a shared input, or is above one.
+    fn is_shared_directory(&self, place: &[u8]) -> bool {
+        match self.position(place) {
+            Some(index) => self.shared[index].kind == EntryKind::Folder,
+            None => !self.positions_below(place).is_empty(),
+        }
+    }
+
+    /// Returns true if the copy of an input, which had the stamp `copied`, is unchanged.
+    fn is_intact(&self, entry: &Entry, copied: Stamp, metadata: &Metadata) -> bool {
+        let is_trusted = self.untrusted_from.is_none_or(|from| copied.3 < from);
+        match &entry.kind {
+            EntryKind::Folder => metadata.is_dir(),
+            _ if stamp(metadata) != copied => false,
+            _ if is_trusted => true,
+            EntryKind::File { .. } => hash_of(&self.path, &entry.place).is_ok_and(|blob| entry.blob() == Some(blob)),
+            EntryKind::Link { target } => {
+                fs::read_link(self.path.join(path(&entry.place))).is_ok_and(|now| now == path(target))
+            }
+        }
     }
 
     /// Finds what has changed since the inputs were added, and notes which shared inputs have to be copied again.
     pub(crate) fn scan(&mut self) -> Changes {
-        let (mut changes, mut intact) = (Changes::default(), vec![None; self.shared.len()]);
+        let (mut written, mut foreign) = (ChangeList::new(&self.path), Vec::new());
+        let (mut intact, mut intact_own) = (vec![None; self.shared.len()], HashSet::new());
         walk(&self.path, |place, metadata| {
-            let (index, now) = (self.position(place), stamp(metadata));
-            let is_same = index.is_some_and(|index| self.stamps[index] == Some(now));
-            if let Some(index) = index.filter(|_| is_same) {
-                intact[index] = Some(now);
+            let index = self.position(place);
+            let own = self.own.get(place).filter(|(entry, copied)| self.is_intact(entry, *copied, metadata));
+            intact_own.extend(own.map(|(entry, _)| &entry.place));
+            if let Some(index) = index
+                && self.stamps[index].is_some_and(|copied| self.is_intact(&self.shared[index], copied, metadata))
+            {
+                intact[index] = Some(stamp(metadata));
+                return;
             }
-            let is_shared = is_same || (metadata.is_dir() && self.is_shared_directory(place, index));
-            let is_own = || self.own.get(place).is_some_and(|known| *known == now || metadata.is_dir());
-            if is_shared {
-                return true;
+            let is_shared_directory = metadata.is_dir() && self.is_shared_directory(place);
+            foreign.extend((!is_shared_directory).then(|| place.to_vec()));
+            if own.is_none() && !(is_shared_directory && index.is_none()) {
+                written.add(place, metadata);
             }
-            changes.foreign.push(place.to_vec());
-            if is_own() {
-                return true;
-            }
-            let is_cache = is_cache(&self.path, place, metadata);
-            changes.written.extend((!is_cache).then(|| Change::of(place, metadata)));
-            !is_cache
         });
-        self.stamps = intact;
-        changes.written.sort_unstable_by(|one, other| one.place.cmp(&other.place));
-        changes
-    }
-
-    /// Returns true if a directory is a shared input, or is above one.
-    fn is_shared_directory(&self, place: &[u8], index: Option<usize>) -> bool {
-        let prefix = [place, b"/"].concat();
-        let next = self.shared.get(self.shared.partition_point(|entry| entry.place < prefix));
-        index.is_some_and(|index| self.shared[index].kind == EntryKind::Folder)
-            || next.is_some_and(|entry| entry.place.starts_with(&prefix))
+        let own = self.own.values().map(|(entry, _)| entry);
+        let mut removed: Vec<Entry> = own.filter(|entry| !intact_own.contains(&entry.place)).cloned().collect();
+        for ((entry, copied), now) in self.shared.iter().zip(&mut self.stamps).zip(intact) {
+            removed.extend((copied.is_some() && now.is_none()).then(|| entry.clone()));
+            // A directory with a new stamp needs its mode and time restored.
+            copied.take_if(|copied| Some(*copied) != now);
+        }
+        Changes { written: written.finish(), removed, foreign }
     }
 
     /// Deletes everything but the intact shared inputs. Returns false if something remains, so that the directory must not be reused.
     pub(crate) fn reset(&mut self, changes: &Changes) -> bool {
         self.own.clear();
+        self.untrusted_from = None;
         let is_private = fs::set_permissions(&self.path, Permissions::from_mode(0o700)).is_ok();
         let remove = |place: &&Vec<u8>| {
             let path = self.path.join(path(place));
@@ -260,43 +378,6 @@ impl Workspace {
     }
 }
 
-impl Change {
-    pub(crate) fn of(place: &[u8], metadata: &Metadata) -> Self {
-        Self {
-            place: place.to_vec(),
-            is_directory: metadata.is_dir(),
-            bytes: if metadata.is_file() { metadata.len() } else { 0 },
-        }
-    }
-}
-
-/// Calls `visit` for everything below `root`. A directory is entered if `visit` returns true for it.
-pub(crate) fn walk(root: &Path, mut visit: impl FnMut(&[u8], &Metadata) -> bool) {
-    let mut directories = vec![Vec::new()];
-    while let Some(directory) = directories.pop() {
-        let absolute = root.join(path(&directory));
-        let entries = fs::read_dir(&absolute).or_else(|_| {
-            fs::set_permissions(&absolute, Permissions::from_mode(0o700))?;
-            fs::read_dir(&absolute)
-        });
-        for entry in entries.into_iter().flatten().flatten() {
-            let (place, Ok(metadata)) = (join(&directory, entry.file_name().as_bytes()), entry.metadata()) else {
-                continue;
-            };
-            if visit(&place, &metadata) && metadata.is_dir() {
-                directories.push(place);
-            }
-        }
-    }
-}
-
-/// Returns true for something that is not a task's work, such as `__pycache__` or a virtual environment.
-pub(crate) fn is_cache(root: &Path, place: &[u8], metadata: &Metadata) -> bool {
-    let name = place.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
-    let is_marked = || CACHE_MARKERS.iter().any(|marker| root.join(path(place)).join(marker).exists());
-    is_cache_name(name) || (metadata.is_dir() && is_marked())
-}
-
 fn finish_directory(root: &Path, entry: &Entry) -> io::Result<Stamp> {
     let directory = File::open(root.join(path(&entry.place)))?;
     place::set_metadata(&directory, entry)?;
@@ -305,20 +386,15 @@ fn finish_directory(root: &Path, entry: &Entry) -> io::Result<Stamp> {
 
 /// Returns true if the copies of two entries would be identical.
 fn is_same(one: &Entry, other: &Entry) -> bool {
-    let is_same_content = match (&one.kind, &other.kind) {
-        (EntryKind::File { content, .. }, EntryKind::File { content: other, .. }) => {
-            blob(content).is_some() && blob(content) == blob(other)
-        }
-        (kind, other) => kind == other,
+    let is_same_content = match one.kind {
+        EntryKind::File { .. } => one.blob().is_some() && one.blob() == other.blob(),
+        _ => one.kind == other.kind,
     };
     is_same_content && (one.mode, one.mtime_ns) == (other.mode, other.mtime_ns)
 }
 
-fn blob(content: &Content) -> Option<BlobId> {
-    match content {
-        Content::Blob(blob) | Content::LocalBlob { blob, .. } => Some(*blob),
-        Content::Here(_) | Content::LocalRange { .. } | Content::Follows | Content::FollowsUnchanged => None,
-    }
+fn hash_of(root: &Path, place: &[u8]) -> io::Result<BlobId> {
+    blobs::hash_of(&File::open(root.join(path(place)))?)
 }
 
 #[cfg(test)]

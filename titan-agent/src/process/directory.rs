@@ -1,6 +1,6 @@
 //! The task directory of an attempt: it gets the inputs, and afterwards nothing that the task has written there is lost.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io::PipeReader;
 use std::path::Path;
 use std::sync::PoisonError;
@@ -12,11 +12,12 @@ use titan_proto::message::{Outcome, ToManager};
 use super::run::is_stopped;
 use super::{Attempt, AttemptNews, checkpoint, scratch};
 use crate::cache;
+use crate::files::changes::Change;
 use crate::files::kept::move_files;
 use crate::files::parked;
-use crate::files::place::{PlaceError, path};
+use crate::files::place::PlaceError;
 use crate::files::pool::{Demand, Permit, total_bytes};
-use crate::files::workspace::{Change, Changes, Workspace, is_cache};
+use crate::files::workspace::{Changes, Workspace};
 
 /// A task directory in use. [`TaskDirectory::release`] must be called.
 pub(super) struct TaskDirectory {
@@ -31,7 +32,7 @@ impl TaskDirectory {
     /// Prepares a directory with the attempt's inputs. If the disk is full, waits for other attempts to finish.
     pub(super) fn prepare(attempt: &Attempt, stopped: &PipeReader) -> Result<Self, Outcome> {
         let (here, staged, job) = (&attempt.here, &attempt.staged, &attempt.job.spec);
-        let parent = here.scratch.parent_for(job.project.is_some(), here.kept.key);
+        let parent = here.scratch.parent_for(staged.shared.is_some(), here.kept.key);
         let parent = parent.map_err(|error| PlaceError::at(b"")(error).into_outcome(&here.host))?;
         let mut demand = Demand {
             shared: staged.shared.as_ref(),
@@ -80,15 +81,10 @@ impl TaskDirectory {
         &self.workspace.path
     }
 
-    /// Returns what the task has created or changed. The task must have exited.
-    pub(super) fn written(&mut self) -> &[Change] {
-        &self.changes.get_or_insert_with(|| self.workspace.scan()).written
-    }
-
-    /// Returns true if a path is a cache, or is inside one.
-    pub(super) fn is_cache(&self, place: &[u8]) -> bool {
-        let metadata = |place: &[u8]| fs::symlink_metadata(self.path().join(path(place)));
-        parents(place).chain([place]).any(|above| metadata(above).is_ok_and(|it| is_cache(self.path(), above, &it)))
+    /// Returns the directory with what the task has changed in it. The task must have exited.
+    pub(super) fn scanned(&mut self) -> (&Workspace, &Changes) {
+        let changes = self.changes.get_or_insert_with(|| self.workspace.scan());
+        (&self.workspace, changes)
     }
 
     /// Removes or recycles the directory. With `keeps`, files that were not sent move to the host cache.
@@ -107,7 +103,8 @@ impl TaskDirectory {
             let files = sent.iter().filter(|change| !change.is_directory).map(|change| &change.place[..]);
             let _ = move_files(&root, &here.scratch.add_sent(&root, attempt.task, attempt.id), files);
         }
-        match here.kept.keep((attempt.task, attempt.id), &root, if keeps { &unsent } else { &[] }) {
+        let unsent = if keeps { unsent } else { Vec::new() };
+        match here.kept.keep((attempt.task, attempt.id), &root, unsent, |text| attempt.warn(text)) {
             Ok(kept) => {
                 kept.into_iter()
                     .for_each(|kept| attempt.teller.tell(AttemptNews::Message(ToManager::Kept(kept)), true));
@@ -152,7 +149,7 @@ fn fill(attempt: &Attempt, parent: &Path, idle: Option<Workspace>) -> Result<Wor
         staged.shared.iter().try_for_each(|shared| workspace.fill(shared, &staged.stores))?;
         workspace.add(&staged.own, &directories, &staged.stores)?;
         attempt.command.checkpoint.iter().try_for_each(|it| checkpoint::restore(&workspace.path, it))?;
-        File::create(scratch::start_marker(&path)).and_then(|_| workspace.rename(path.clone())).map_err(&cannot)
+        workspace.start(&scratch::start_marker(&path)).and_then(|()| workspace.rename(path.clone())).map_err(&cannot)
     };
     match fill() {
         Ok(()) => Ok(workspace),

@@ -17,8 +17,8 @@ use titan_platform::fs::medium;
 use titan_proto::id::{AttemptId, TaskId};
 
 use crate::cache::{self, remove};
+use crate::files::changes::{ChangeList, walk};
 use crate::files::kept::{self, KeptStore};
-use crate::files::workspace::{Change, is_cache, walk};
 use crate::panics::lock;
 use crate::{machine, own_folder};
 
@@ -66,11 +66,11 @@ impl ScratchRoot {
         own_folder::is_safe_in(Path::new(SPARE_PARENT)).then_some(&self.spare)
     }
 
-    /// Returns the directory for task directories. A project's copies avoid a `/tmp` in memory, unless `TMPDIR` asks for it.
-    pub(super) fn parent_for(&self, is_project: bool, key: u64) -> io::Result<&Path> {
+    /// Returns the directory for task directories. Copies of shared inputs avoid a `/tmp` in memory, unless `TMPDIR` asks for it.
+    pub(super) fn parent_for(&self, has_shared_inputs: bool, key: u64) -> io::Result<&Path> {
         let mut parent = self.folder()?;
         let is_memory = || medium(parent) == Medium::Memory;
-        if is_project && std::env::var_os("TMPDIR").is_none() && is_memory() {
+        if has_shared_inputs && std::env::var_os("TMPDIR").is_none() && is_memory() {
             let spare = || self.spare().filter(|spare| own_folder::make(spare).is_ok());
             parent = self.in_cache().or_else(spare).unwrap_or(parent);
         }
@@ -169,13 +169,13 @@ fn keep_unfinished(root: &Path) {
         let is_written = |file: &Metadata| {
             started.is_none_or(|at| (file.ctime(), file.ctime_nsec()) > at || (file.mtime(), file.mtime_nsec()) >= at)
         };
-        let mut changes = Vec::new();
+        let mut changes = ChangeList::new(&directory);
         walk(&directory, |place, metadata| {
-            let is_work = !is_cache(&directory, place, metadata);
-            changes.extend((is_work && is_written(metadata)).then(|| Change::of(place, metadata)));
-            is_work
+            if is_written(metadata) {
+                changes.add(place, metadata);
+            }
         });
-        if let Err(error) = store.keep(attempt, &directory, &changes) {
+        if let Err(error) = store.keep(attempt, &directory, changes.finish(), |text| eprintln!("titan-agent: {text}")) {
             eprintln!("titan-agent: cannot keep the files of task {}: {error}", attempt.0);
         }
     }

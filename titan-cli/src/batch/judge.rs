@@ -8,7 +8,7 @@ use std::time::Instant;
 use titan_manager::End;
 
 use super::leftovers::Misplaced;
-use super::{Running, inputs};
+use super::{Running, unsent};
 use crate::background;
 use crate::exit::{self, Failure};
 use crate::progress::Progress;
@@ -130,7 +130,7 @@ impl Judged {
             ));
         }
         misplaced.conflict_lines(&progress.names).iter().for_each(|line| progress.tell(line));
-        misplaced.replaced_line().iter().for_each(|line| progress.say(line));
+        misplaced.warning_lines().iter().for_each(|line| progress.say(line));
         misplaced.deleted_lines().iter().for_each(|lines| progress.say(lines));
         misplaced.kept_lines(&to_batch(running, "fetch")).iter().for_each(|lines| progress.say(lines));
         progress.clear();
@@ -221,7 +221,7 @@ fn next_steps(running: &Running<'_>, code: u8, progress: &Progress) -> String {
     let retry = format!("\n  retry failed tasks with: {}", to_batch(running, "resume --retry-failed"));
     let unsent = progress.tally.failures.iter().find_map(|kind| {
         let job = running.batch.jobs.get(kind.tasks.first()?.job.0 as usize)?;
-        inputs::unsent_hint(running.batch, job, &progress.examples.of(&kind.reason)?)
+        unsent::hint(running.batch, job, &progress.examples.of(&kind.reason)?)
     });
     let hint = unsent.map(|hint| format!("\n  hint: {hint}")).unwrap_or_default();
     let Some(task) = progress.names.logs_argument(*task) else { return hint + &retry };

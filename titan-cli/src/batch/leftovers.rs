@@ -1,4 +1,4 @@
-//! Reports the files of a batch that are not at their paths: those that hosts have kept, and those that were saved under other names.
+//! Reports how the files of a batch differ from those of a local run, and where the others are.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -7,15 +7,17 @@ use std::path::PathBuf;
 use serde_json::{Value, json};
 use titan_agent::files::archive;
 use titan_collections::SortedSet;
-use titan_config::cluster::Cluster;
 use titan_config::text::{counted, printable};
 use titan_config::units::human_size;
-use titan_engine::files::Conflict;
+use titan_engine::batch::Batch;
+use titan_engine::files::{Conflict, OutputReport};
 use titan_engine::state::dir::{BatchDir, REPLACED, UNDELIVERED};
 use titan_engine::state::leftovers::{LeftoverTotals, Leftovers};
 use titan_engine::tally::names::Names;
 
-/// Maximum number of conflicts that are listed.
+use super::inputs::named;
+
+/// Maximum number of conflicts, and of unplaced files, that are listed.
 const MAX_LISTED: usize = 5;
 
 #[derive(Debug, Default)]
@@ -23,35 +25,35 @@ pub(crate) struct Misplaced {
     kept: LeftoverTotals,
     /// Files that are deleted with their pods.
     deleted: LeftoverTotals,
-    /// Number of tasks whose outputs could not be written here.
+    /// Number of tasks whose outputs are kept as a whole, because some are not at their paths.
     undelivered: u64,
-    conflicts: Vec<Conflict>,
+    /// Number of tasks that have continued from a checkpoint.
+    continued: u64,
+    report: OutputReport,
     /// The directory with the previous versions of replaced files, and their paths.
     replaced: (PathBuf, Vec<Vec<u8>>),
 }
 
 impl Misplaced {
-    pub(super) async fn read(
-        directory: &BatchDir,
-        cluster: &Cluster,
-        has_kept_files: bool,
-        conflicts: Vec<Conflict>,
-    ) -> Self {
+    pub(super) async fn read(directory: &BatchDir, batch: &Batch, has_kept_files: bool, report: OutputReport) -> Self {
         let mut leftovers = Leftovers::default();
-        if has_kept_files {
+        if has_kept_files || batch.has_checkpoints() {
             // A journal that cannot be written is reported as the batch's failure.
             let _ = directory.journal().commit().await;
-            leftovers = Leftovers::read(directory.path()).unwrap_or_default();
+            leftovers = Leftovers::read(directory.path()).unwrap_or_default().of(batch);
         }
         let pods: SortedSet<&str> =
-            cluster.hosts.iter().filter(|host| host.pod().is_some()).map(|host| host.name.as_str()).collect();
+            batch.cluster.hosts.iter().filter(|host| host.pod().is_some()).map(|host| host.name.as_str()).collect();
         let kept = leftovers.totals(|host| !pods.contains(host));
         let deleted = leftovers.totals(|host| pods.contains(host));
         let undelivered = std::fs::read_dir(directory.path().join(UNDELIVERED)).map_or(0, Iterator::count) as u64;
         let (backups, mut paths) = (directory.path().join(REPLACED), SortedSet::new());
         let _ = archive::list(&backups, b"", &mut paths);
-        let paths = paths.into_iter().filter(|path| backups.join(OsStr::from_bytes(path)).is_file()).collect();
-        Self { kept, deleted, undelivered, conflicts, replaced: (backups, paths) }
+        let paths = paths
+            .into_iter()
+            .filter(|path| backups.join(OsStr::from_bytes(path)).symlink_metadata().is_ok_and(|it| !it.is_dir()))
+            .collect();
+        Self { kept, deleted, undelivered, continued: leftovers.continued_tasks(), report, replaced: (backups, paths) }
     }
 
     /// Describes what `fetch`, a command line, would download.
@@ -59,8 +61,14 @@ impl Misplaced {
         let mut lines = Vec::from_iter(describe(&self.kept).map(|files| format!("titan: kept {files}")));
         if self.undelivered > 0 {
             lines.push(format!(
-                "titan: kept the outputs of {} in the batch directory",
+                "titan: kept the complete outputs of {} in the batch directory",
                 counted(self.undelivered, "task")
+            ));
+        }
+        if self.continued > 0 {
+            let tasks = counted(self.continued, "task");
+            lines.push(format!(
+                "titan: {tasks} continued from a checkpoint; other files of the earlier attempts were not downloaded"
             ));
         }
         (!lines.is_empty()).then(|| format!("{}\n  download with: {fetch}", lines.join("\n")))
@@ -71,24 +79,49 @@ impl Misplaced {
         describe(&self.deleted).map(|files| format!("titan: did not download {files}\n  hint: {hint}"))
     }
 
-    pub(super) fn replaced_line(&self) -> Option<String> {
-        let (backups, paths) = &self.replaced;
-        let (names, backups) = (super::inputs::named(paths.iter()), printable(&backups.to_string_lossy()));
-        (!paths.is_empty()).then(|| format!("titan: tasks replaced local files that were not sent to them: {names}\n  the previous versions are in {backups}"))
+    /// Warns about local files that may not be what the user expects.
+    pub(super) fn warning_lines(&self) -> Vec<String> {
+        let (OutputReport { shared, deleted, not_written, stale, .. }, (backups, replaced)) =
+            (&self.report, &self.replaced);
+        let backups = format!("\n  the previous versions are in {}", printable(&backups.to_string_lossy()));
+        let warnings = [
+            ("tasks replaced local files that were not sent to them", replaced, &backups[..]),
+            (
+                "several tasks wrote the same files",
+                shared,
+                "\n  each has the version of one task; what tasks append is not merged",
+            ),
+            ("tasks did not write these outputs, which are as they were before", not_written, ""),
+            ("the outputs still include files that this batch did not write", stale, ""),
+            ("files that tasks deleted still exist locally", deleted, ""),
+        ];
+        let warnings = warnings.into_iter().filter(|(_, paths, _)| !paths.is_empty());
+        warnings.map(|(what, paths, more)| format!("titan: {what}: {}{more}", named(paths.iter()))).collect()
     }
 
+    /// Lists the outputs that are not at their paths.
     pub(super) fn conflict_lines(&self, names: &Names) -> Vec<String> {
-        let line = |Conflict { task, path, saved_as, other }: &Conflict| {
+        let shown = |path: &[u8]| printable(&String::from_utf8_lossy(path));
+        let conflicts = self.report.conflicts.iter().map(|Conflict { task, path, saved_as, taken, other }| {
             let why = other.map_or_else(
                 || "was edited locally".to_owned(),
                 |other| format!("was written by task {}", names.label(other)),
             );
-            let (path, saved_as) = (printable(&path.to_string_lossy()), printable(&saved_as.to_string_lossy()));
-            format!("titan: {path} {why}; the version of task {} is saved as {saved_as}", names.label(*task))
-        };
-        let more = self.conflicts.len().saturating_sub(MAX_LISTED) as u64;
-        let rest = (more > 0).then(|| format!("titan: {} saved under another name", counted(more, "more file")));
-        self.conflicts.iter().take(MAX_LISTED).map(line).chain(rest).collect()
+            let subject = if path == taken {
+                shown(path)
+            } else {
+                format!("{} belongs with {}, which", shown(path), shown(taken))
+            };
+            format!(
+                "titan: {subject} {why}; the version of task {} is saved as {}",
+                names.label(*task),
+                shown(saved_as)
+            )
+        });
+        let unplaced = self.report.unplaced.iter().map(|(task, path, reason)| {
+            format!("titan: did not write {} of task {}: {}", shown(path), names.label(*task), printable(reason))
+        });
+        [first_few(conflicts, "saved under another name"), first_few(unplaced, "not written")].concat()
     }
 
     pub(super) fn kept_json(&self) -> Value {
@@ -97,9 +130,15 @@ impl Misplaced {
     }
 
     pub(super) fn conflicts_json(&self) -> Value {
-        let conflict = |Conflict { task, path, saved_as, .. }: &Conflict| json!({ "job": task.job.0, "task": task.index, "path": path.to_string_lossy(), "saved_as": saved_as.to_string_lossy() });
-        self.conflicts.iter().map(conflict).collect()
+        let conflict = |Conflict { task, path, saved_as, .. }: &Conflict| json!({ "job": task.job.0, "task": task.index, "path": String::from_utf8_lossy(path), "saved_as": String::from_utf8_lossy(saved_as) });
+        self.report.conflicts.iter().map(conflict).collect()
     }
+}
+
+/// Shortens a list with a line per file.
+fn first_few(lines: impl ExactSizeIterator<Item = String>, fate: &str) -> Vec<String> {
+    let more = lines.len().saturating_sub(MAX_LISTED) as u64;
+    lines.take(MAX_LISTED).chain((more > 0).then(|| format!("titan: {} {fate}", counted(more, "more file")))).collect()
 }
 
 /// Returns `None` if there are no files.

@@ -5,7 +5,7 @@
 //! - this file: from a batch to its exit code.
 //! - [`begin`]: creates a new batch's directory.
 //! - [`detached`]: detaches a batch, and finishes a download. [`first_requests`]: checks its Slurm requests.
-//! - [`inputs`]: the snapshot of the inputs.
+//! - [`inputs`]: the snapshot of the inputs. [`unsent`]: the hint about a file that tasks lack.
 //! - [`judge`]: the exit code and the final messages. [`leftovers`]: those about kept files and conflicts.
 
 pub(crate) mod begin;
@@ -14,6 +14,7 @@ mod first_requests;
 pub(crate) mod inputs;
 mod judge;
 mod leftovers;
+mod unsent;
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -152,9 +153,8 @@ impl<'a> Running<'a> {
         {
             return outcome;
         }
-        let (has_kept_files, conflicts) =
-            (had_kept_files || ended.has_kept_files, std::mem::take(&mut ended.conflicts));
-        let misplaced = Misplaced::read(directory, &self.batch.cluster, has_kept_files, conflicts).await;
+        let (has_kept_files, outputs) = (had_kept_files || ended.has_kept_files, std::mem::take(&mut ended.report));
+        let misplaced = Misplaced::read(directory, self.batch, has_kept_files, outputs).await;
         let judged = Judged::of(&self, (is_new, smaller_tasks), &ended, &progress);
         judged.note(&self, &ended)?;
         let code = judged.conclude(&self, &ended, &misplaced, &progress).await;

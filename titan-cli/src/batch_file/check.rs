@@ -249,26 +249,7 @@ fn sorted(entries: Vec<Entry>, order: &[usize]) -> Vec<Entry> {
             }
         }
     }
-    (0..sorted.len()).for_each(|number| inherit_outputs(&mut sorted, number));
     sorted
-}
-
-/// Gives a synced job the outputs of all jobs that finish before it, as if they had run in the same directory.
-fn inherit_outputs(entries: &mut [Entry], number: usize) {
-    let job = &entries[number].job;
-    let mut pending: Vec<JobId> =
-        job.after.iter().filter(|after| job.sync.is_some() && !after.each).map(|after| after.job).collect();
-    let mut earlier = SortedSet::new();
-    while let Some(next) = pending.pop() {
-        if earlier.insert(next) {
-            pending.extend(entries[next.0 as usize].job.after.iter().map(|after| after.job));
-        }
-    }
-    earlier.retain(|of| {
-        let other = &entries[of.0 as usize].job;
-        other.returns_files() && other.service.is_none() && !job.inputs.contains(&InputSpec::OfJob(*of))
-    });
-    entries[number].job.inputs.extend(earlier.into_iter().map(InputSpec::OfJob));
 }
 
 /// Outputs of all jobs, with the jobs that make them.
@@ -276,6 +257,8 @@ struct Made {
     waits: Waits,
     /// Output paths below the base folder, with the job and the task that make each.
     paths: HashMap<Vec<u8>, (usize, u32)>,
+    /// Those of which a later job writes a newer version, with the last such job and its task.
+    rewritten: HashMap<Vec<u8>, (usize, u32)>,
     /// Folders that these paths are in, with the jobs that make something in each.
     folders: HashMap<Vec<u8>, SortedSet<usize>>,
     /// Output patterns, with the job that makes what they match.
@@ -295,10 +278,12 @@ impl Made {
     fn of(entries: &[Entry], order: Option<&[usize]>, problems: &mut Problems) -> Self {
         let is_all = entries.iter().all(|entry| entry.is_sound);
         let budget = Cell::new(MAX_COMPARISONS);
-        let (paths, folders, patterns) = (HashMap::new(), HashMap::new(), Vec::new());
+        let (paths, rewritten, folders, patterns) = Default::default();
         let synced = (0..entries.len()).filter(|number| entries[*number].job.sync.is_some()).collect();
-        let mut made = Self { waits: Waits::of(entries, order), paths, folders, patterns, synced, is_all, budget };
-        for (number, entry) in entries.iter().enumerate().filter(|(_, entry)| entry.is_sound) {
+        let mut made =
+            Self { waits: Waits::of(entries, order), paths, rewritten, folders, patterns, synced, is_all, budget };
+        let numbers = order.map_or_else(|| (0..entries.len()).collect(), <[usize]>::to_vec);
+        for (number, entry) in numbers.into_iter().map(|it| (it, &entries[it])).filter(|(_, entry)| entry.is_sound) {
             for (place, output) in entry.job.outputs.iter().enumerate() {
                 let span = entry.places.outputs.get(place).cloned().unwrap_or_default();
                 if let Some(problem) = made.note(entries, number, output, &span) {
@@ -339,7 +324,12 @@ impl Made {
             match self.paths.entry(path) {
                 hash_map::Entry::Vacant(free) => drop(free.insert((number, index))),
                 hash_map::Entry::Occupied(taken) => {
-                    let ((other, task), path) = (*taken.get(), printable(&String::from_utf8_lossy(taken.key())));
+                    let (other, task) =
+                        self.rewritten.insert(taken.key().clone(), (number, index)).unwrap_or(*taken.get());
+                    if other != number && entries[other].job.service.is_none() && self.waits.has(number, other) {
+                        continue;
+                    }
+                    let path = printable(&String::from_utf8_lossy(taken.key()));
                     let message = format!(
                         "task {} of '{}' and task {} of '{}' have the same output {path}",
                         u64::from(task) + 1,

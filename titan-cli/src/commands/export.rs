@@ -3,7 +3,7 @@
 use clap::Args;
 use serde_json::json;
 use titan_collections::SortedMap;
-use titan_manager::journal::{Entry, JobName, PlacedContent};
+use titan_manager::journal::{Entry, JobName};
 use titan_manager::{Control, Lifecycle, Record, TaskEnd};
 use titan_proto::id::{JobId, TaskId};
 
@@ -95,7 +95,7 @@ impl Table {
                     .for_each(|(task, values)| self.rows.entry(task).or_default().values = values);
             }
             Entry::Placed { task, files } => {
-                let files = files.into_iter().filter(|file| file.content != PlacedContent::Folder);
+                let files = files.into_iter().filter(|file| file.content.blob().is_some());
                 self.rows.entry(task).or_default().outputs.extend(files.map(|file| file.path));
             }
             Entry::Reopened { task } => {
@@ -112,7 +112,7 @@ impl Table {
             | Entry::Identified { .. }
             | Entry::Told { .. }
             | Entry::Jobs(_)
-            | Entry::Renamed(_)
+            | Entry::Output(_)
             | Entry::Changed { .. }
             | Entry::CancelRequested
             | Entry::ServiceFiles { .. }

@@ -72,7 +72,7 @@ pub(super) fn run(args: &FetchArgs) -> Result<u8, Failure> {
     let fetch = Fetch {
         batch: &stored,
         journal: &batch.path,
-        secret: specification.secret,
+        specification: &specification,
         cluster: &cluster,
         tasks: tasks.transpose()?,
         destination: Path::new(""),

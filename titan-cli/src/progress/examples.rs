@@ -1,4 +1,4 @@
-//! One example for each kind of failure: the last line that the task wrote to stderr, and how to run the task alone.
+//! One example for each kind of failure: the end of what the task wrote to stderr, and how to run the task alone.
 
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -13,14 +13,16 @@ use titan_engine::state::spool::Spool;
 
 /// Most kinds of failure that have an example.
 const MAX_KINDS: usize = 100;
-/// Bytes at the end of a task's stderr in which its last line is looked for.
-const MAX_TAIL_BYTES: usize = 2_000;
+/// Bytes at the end of a task's stderr that are kept.
+const MAX_TAIL_BYTES: usize = 8_000;
 
 /// One failed task as an example of its kind.
 #[derive(Debug, Clone)]
 pub(crate) struct Example {
-    /// The last line of its stderr that isn't empty, without colours.
-    pub(crate) stderr: Option<String>,
+    /// The end of its stderr, without colours.
+    pub(crate) stderr: String,
+    pub(crate) index: u32,
+    pub(crate) values: Vec<Vec<u8>>,
     /// Command of the task, which can be pasted into sh.
     pub(crate) command: String,
 }
@@ -48,10 +50,10 @@ impl Examples {
             }
             Ok(())
         })?;
-        let text = console::strip_ansi_codes(&String::from_utf8_lossy(&tail)).into_owned();
-        let stderr = text.lines().rev().find(|line| !line.trim().is_empty()).map(str::to_owned);
+        let stderr = console::strip_ansi_codes(&String::from_utf8_lossy(&tail)).into_owned();
+        let (index, values) = (record.end.task.index, record.asked.values.clone());
         let command = String::from_utf8_lossy(&record.asked.command).into_owned();
-        examples.insert(reason.clone(), Example { stderr, command });
+        examples.insert(reason.clone(), Example { stderr, index, values, command });
         Ok(())
     }
 

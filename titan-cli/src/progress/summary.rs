@@ -129,10 +129,10 @@ impl Summary<'_> {
                 tasks.join(", ")
             )];
             let example = examples.of(&kind.reason).filter(|_| !kind.is_cancelled);
-            if let Some(Example { stderr, command }) = example {
+            if let Some(Example { stderr, command, .. }) = example {
+                let last = stderr.lines().rfind(|line| !line.trim().is_empty());
                 lines.extend(
-                    stderr
-                        .map(|line| format!("    last line of stderr: {}", cut(&printable(&line), MAX_EXCERPT_CHARS))),
+                    last.map(|line| format!("    last line of stderr: {}", cut(&printable(line), MAX_EXCERPT_CHARS))),
                 );
                 let alone = sorted.first().and_then(|task| names.alone(*task));
                 let alone = alone.unwrap_or_else(|| cut(&printable(&command), MAX_COMMAND_CHARS));

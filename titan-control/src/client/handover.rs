@@ -19,6 +19,7 @@ use titan_config::cluster::Reach;
 use titan_config::text::{counted, printable};
 use titan_config::units::human_size;
 use titan_engine::batch::Values;
+use titan_engine::files::store;
 use titan_engine::intake::Intake;
 use titan_engine::request::Request;
 use titan_engine::run::{Options, Ready};
@@ -297,7 +298,9 @@ impl Handover {
         drop(past);
         // A file that has been deleted fails only the tasks whose host lacks it.
         let snapshot = Snapshot::read(&self.batch).unwrap_or_default();
-        files.extend(snapshot.original_files().filter(|path| path.is_file()).map(Path::to_owned));
+        files.extend(
+            snapshot.originals().map(|original| original.path).filter(|path| path.is_file()).map(Path::to_owned),
+        );
         // With several jobs, one may create the inputs of another.
         if let (Some(first), 1) = (missing.first(), batch.jobs.len())
             && !std::mem::replace(&mut self.has_reported_missing, true)
@@ -330,7 +333,9 @@ fn assemble_state(batch: &Path, specification: &Specification, outgoing: &Path) 
     if batch.join(STDIN).exists() {
         fs::copy(batch.join(STDIN), outgoing.join(STDIN))?;
     }
-    for name in [SNAPSHOT, checkpoints::DIRECTORY].into_iter().filter(|name| batch.join(name).exists()) {
+    for name in
+        [SNAPSHOT, checkpoints::DIRECTORY, store::DIRECTORY].into_iter().filter(|name| batch.join(name).exists())
+    {
         link_tree(&batch.join(name), &outgoing.join(name))?;
     }
     fs::copy(batch.join(journal::FILE), outgoing.join(journal::FILE))?;

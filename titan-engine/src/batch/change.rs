@@ -26,6 +26,11 @@ impl Batch {
         awaited.filter(|job| self.jobs[job.0 as usize].returns_files()).collect()
     }
 
+    /// Returns true if some job has shared inputs that its predecessors may change.
+    pub fn has_inheriting_jobs(&self) -> bool {
+        self.jobs.iter().any(|job| job.has_shared_inputs() && !job.after.is_empty())
+    }
+
     pub fn has_checkpoints(&self) -> bool {
         self.jobs.iter().any(|job| job.checkpoint.is_some())
     }

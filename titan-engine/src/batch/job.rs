@@ -15,6 +15,7 @@ use super::lists::Lists;
 use super::service::Service;
 use crate::files::Input;
 use crate::files::chunk::FileVersion;
+use crate::files::order::{JobNode, TaskOrder};
 use titan_config::as_text;
 use titan_config::pattern::{Pattern, ShellLine};
 use titan_config::text::printable;
@@ -339,4 +340,13 @@ pub(crate) fn words_of(run: &Run, values: &[Vec<u8>], number: u64) -> Vec<Word> 
         Run::Shell(line) => vec![Word::from(&b"/bin/sh"[..]), Word::from(&b"-c"[..]), line.word(values, number)],
         Run::Kernel(_) | Run::Kernels { .. } => Vec::new(),
     }
+}
+
+/// Returns the order of the tasks of these jobs. Each comes with the number of its tasks that `each` treats as one.
+pub fn task_order<'j>(jobs: impl Iterator<Item = (&'j Job, u32)>) -> TaskOrder {
+    TaskOrder::new(jobs.map(|(job, group)| JobNode {
+        after: job.after.clone(),
+        group: group.max(1),
+        is_service: job.service.is_some(),
+    }))
 }

@@ -52,19 +52,19 @@ impl Driver<'_> {
     }
 
     fn on_ready(&mut self, staged: StagedStart) {
-        let StagedStart { worker, attempt, task, identity, start } = staged;
+        let StagedStart { worker, attempt, task, identities, start } = staged;
         match start {
-            Ok(_) if self.is_up_to_date(task, identity) => self.answer_done(worker, attempt),
+            Ok(_) if self.is_up_to_date(task, &identities) => self.answer_done(worker, attempt),
             Ok(start) => self.pass_on(worker, WorkerCommand::Start(start)),
             Err(reason) => self.answer_ended(worker, attempt, Outcome::failed(reason)),
         }
     }
 
-    /// Returns true if the task's outputs already exist. Records the task's identity.
-    fn is_up_to_date(&mut self, task: TaskId, identity: Option<BlobId>) -> bool {
-        let identity = identity.map(Identity::of);
+    /// Returns true if the task's outputs already exist. Records the first of its identities.
+    fn is_up_to_date(&mut self, task: TaskId, identities: &[BlobId]) -> bool {
+        let identity = identities.first().copied().map(Identity::of);
         self.recorder.journal.append(identity.map(|identity| Entry::Identified { task, identity }), None);
-        self.settings.reuse.take(task, identity, self.sources[task.job.0 as usize].follows())
+        self.settings.reuse.take(task, identities, self.sources[task.job.0 as usize].follows())
     }
 
     /// Reports a task as completed without running it.
@@ -152,7 +152,7 @@ impl Driver<'_> {
                     self.on_ready(staged);
                 }
             }
-            _ if files.is_ok() && self.is_up_to_date(task, identity) => self.answer_done(worker, attempt),
+            _ if files.is_ok() && self.is_up_to_date(task, identity.as_slice()) => self.answer_done(worker, attempt),
             part => match files {
                 Ok(_) => self.pass_on(worker, WorkerCommand::Send(ToAgent::Start { attempt, task, tried, part })),
                 Err(reason) => self.answer_ended(worker, attempt, Outcome::failed(reason)),

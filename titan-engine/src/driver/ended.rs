@@ -7,7 +7,7 @@ use kernels::SinkReport;
 use titan_manager::Verdict;
 
 use crate::ending::Ending;
-use crate::files::Conflict;
+use crate::files::OutputReport;
 
 /// How a batch ended, and why.
 #[derive(Debug)]
@@ -40,8 +40,7 @@ pub struct Ended {
     pub has_kept_files: bool,
     /// IDs of the Slurm jobs and pods whose cancellation was not confirmed.
     pub unreleased: Vec<String>,
-    /// Outputs that were saved under other names.
-    pub conflicts: Vec<Conflict>,
+    pub report: OutputReport,
     /// Output files that were committed, if the batch succeeded.
     pub files: io::Result<Vec<PathBuf>>,
 }
@@ -63,7 +62,7 @@ impl Default for Ended {
             is_open: false,
             has_kept_files: false,
             unreleased: Vec::new(),
-            conflicts: Vec::new(),
+            report: OutputReport::default(),
             files: Ok(Vec::new()),
         }
     }

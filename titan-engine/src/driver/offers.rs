@@ -89,7 +89,7 @@ impl Offers {
             && let Some(Want { stream, blob, offset, bytes }) = self.wants.pop_front()
         {
             let source = self.sources.get(&blob).map(|(source, _)| source.clone());
-            let read = move || source.ok_or("the file is no longer needed")?.read(offset, bytes);
+            let read = move || source.ok_or("the file is no longer needed")?.read(blob, offset, bytes);
             self.reading = Some((stream, blocking(system, read)));
         }
         let Some((stream, reading)) = &mut self.reading else { return std::future::pending().await };
@@ -107,7 +107,7 @@ fn messages(set: FileSet, entries: &[Entry]) -> Vec<ToAgent> {
     for entry in entries {
         let path = match &entry.kind {
             EntryKind::Link { target } => target.len(),
-            EntryKind::File { content: Content::Here(path), .. } => path.len(),
+            EntryKind::File { content: Content::Here(path) | Content::LocalBlob { path, .. }, .. } => path.len(),
             _ => 0,
         };
         bytes += ENTRY_BYTES + entry.place.len() + path;

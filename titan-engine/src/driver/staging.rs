@@ -10,8 +10,8 @@ use std::time::Duration;
 use sha2::{Digest, Sha256};
 use titan_collections::SortedMap;
 use titan_manager::WorkerId;
-use titan_proto::command::{CHECKPOINT_ARCHIVE, CommandTask};
-use titan_proto::files::{BlobId, FileSet};
+use titan_proto::command::{CHECKPOINT_ARCHIVE, CommandTask, VERSION_STORE};
+use titan_proto::files::{BlobId, Entry, EntryKind, FileSet};
 use titan_proto::id::{AttemptId, Epoch, JobId, TaskId};
 use titan_proto::message::{Part, ToAgent};
 use tokio::sync::{Semaphore, mpsc, oneshot};
@@ -20,7 +20,9 @@ use crate::faults::lock;
 use crate::files::check::OutputCheck;
 use crate::files::chunk::{Divisions, Purpose, TaskChunk};
 use crate::files::contents::{Contents, Listing};
-use crate::files::{Committed, Input, Output, TaskFiles, listing};
+use crate::files::store::VersionStore;
+use crate::files::view::View;
+use crate::files::{Committed, Input, Output, TaskFiles, bytes_of, listing};
 use crate::snapshot::Snapshot;
 use crate::state::checkpoints::Checkpoints;
 use crate::state::dir::BatchDir;
@@ -51,6 +53,8 @@ struct Shared {
     directory: PathBuf,
     /// The shared inputs, or why they cannot be read.
     snapshot: Result<Snapshot, String>,
+    /// True if the snapshot refers to files in the project, which outputs may replace.
+    has_originals: bool,
     checkpoints: Checkpoints,
     contents: Contents,
     divisions: Divisions,
@@ -82,8 +86,8 @@ pub(crate) struct StagedStart {
     pub worker: WorkerId,
     pub attempt: AttemptId,
     pub task: TaskId,
-    /// Hash that identifies the task, including the contents of its inputs.
-    pub identity: Option<BlobId>,
+    /// Hash that identifies the task, including the contents of its inputs, followed by its aliases in earlier batches.
+    pub identities: Vec<BlobId>,
     pub start: Result<Box<FullStart>, String>,
 }
 
@@ -109,10 +113,11 @@ impl Staging {
         let (done, staged) = mpsc::unbounded_channel();
         let shared = Shared {
             root,
-            contents: Contents::new(identifies),
+            contents: Contents::new(VersionStore::of_batch(directory.path()), identifies),
             divisions: Divisions::default(),
             directory: directory.path().to_owned(),
             system: Arc::clone(directory.system()),
+            has_originals: snapshot.as_ref().is_ok_and(|snapshot| snapshot.originals().next().is_some()),
             snapshot,
             checkpoints,
             committed,
@@ -136,10 +141,10 @@ impl Staging {
             has_shared_inputs,
             identity,
         } = start;
-        let staged = move |identity, start| StagedStart { worker, attempt, task, identity, start };
+        let staged = move |identities, start| StagedStart { worker, attempt, task, identities, start };
         let files = match files.and_then(|files| self.check_collisions(files)) {
             Ok(files) => files,
-            Err(problem) => return Some(staged(identity, Err(problem))),
+            Err(problem) => return Some(staged(Vec::from_iter(identity), Err(problem))),
         };
         command.outputs = files.outputs.iter().map(|output| output.pattern.clone()).collect();
         let check = OutputCheck::new(&files);
@@ -150,7 +155,7 @@ impl Staging {
         };
         let has_own_inputs = !files.inputs.is_empty() || !files.of_jobs.is_empty() || files.chunk.is_some();
         if !has_own_inputs && !has_shared_inputs && checkpoint.is_none() {
-            let staged = staged(identity, Ok(full(command, Vec::new())));
+            let staged = staged(Vec::from_iter(identity), Ok(full(command, Vec::new())));
             let must_wait = is_serial && self.pending.values().any(|of| *of == worker);
             if !must_wait {
                 return Some(staged);
@@ -160,24 +165,19 @@ impl Staging {
         }
         let shared = Arc::clone(&self.shared);
         self.spawn(attempt, worker, is_serial || files.chunk.is_some(), async move {
-            let others = shared.committed.of(&files.of_jobs);
-            let inputs = files.inputs.into_iter().chain(others).collect();
-            let mut given = Sha256::new();
-            let start = shared
-                .sets(
-                    (attempt, tried),
-                    has_shared_inputs.then_some(task.job),
-                    is_local,
-                    (inputs, files.chunk),
-                    checkpoint,
-                )
-                .await
-                .map(|sets| {
-                    sets.iter().for_each(|(_, listing)| given.update(listing.identity.0));
-                    command.inputs = sets.iter().map(|(set, _)| *set).collect();
-                    full(command, sets)
-                });
-            staged(identity.map(|of_task| BlobId(given.chain_update(of_task.0).finalize().into())), start)
+            let view = View::of(task, &files, &shared.committed.lock());
+            let prepare = async {
+                let of_job = has_shared_inputs.then(|| shared.shared_inputs(task.job, is_local)).transpose()?;
+                let mut own = shared.own_inputs((attempt, tried), is_local, view, files.chunk).await?;
+                let of_job_listing = of_job.as_ref().map(|(_, listing)| &**listing);
+                let identities = identity.map(|it| identities(it, of_job_listing, &own)).unwrap_or_default();
+                shared.add_attachments(&mut own, is_local, checkpoint).await?;
+                let own = (!own.entries.is_empty()).then(|| (FileSet::Attempt(attempt), Arc::new(own)));
+                let sets: Vec<_> = of_job.into_iter().chain(own).collect();
+                command.inputs = sets.iter().map(|(set, _)| *set).collect();
+                Ok(staged(identities, Ok(full(command, sets))))
+            };
+            prepare.await.unwrap_or_else(|problem| staged(Vec::new(), Err(problem)))
         });
         None
     }
@@ -209,7 +209,7 @@ impl Staging {
     /// Refuses a task whose output is a file that two other tasks have already collided on.
     fn check_collisions(&self, files: TaskFiles) -> Result<TaskFiles, String> {
         let mut named = files.outputs.iter().filter(|output| !output.pattern.is_glob).map(Output::named);
-        match named.find(|path| self.shared.committed.is_contested(path)) {
+        match named.find(|path| self.shared.committed.lock().is_contested(path)) {
             Some(path) => Err(format!("not run, because other tasks have already written output {}", path.display())),
             None => Ok(files),
         }
@@ -236,36 +236,53 @@ impl Staging {
     }
 }
 
+/// Combines the identity of a task with those of its inputs, once for each alias of the shared ones.
+fn identities(of_task: BlobId, shared: Option<&Listing>, own: &Listing) -> Vec<BlobId> {
+    let combine = |shared: Option<BlobId>| {
+        let parts = [shared, (!own.entries.is_empty()).then_some(own.identity), Some(of_task)].into_iter().flatten();
+        BlobId(parts.fold(Sha256::new(), |hash, part| hash.chain_update(part.0)).finalize().into())
+    };
+    let aliases = shared.iter().flat_map(|listing| &listing.aliases).copied().map(Some);
+    [shared.map(|listing| listing.identity)].into_iter().chain(aliases).map(combine).collect()
+}
+
 impl Shared {
-    async fn sets(
-        self: Arc<Self>,
+    async fn own_inputs(
+        self: &Arc<Self>,
         (attempt, tried): (AttemptId, u32),
-        sharing: Option<JobId>,
         is_local: bool,
-        (inputs, chunk): (Vec<Input>, Option<TaskChunk>),
-        checkpoint: Option<PathBuf>,
-    ) -> Result<Vec<(FileSet, Arc<Listing>)>, String> {
-        let mut sets = Vec::from_iter(sharing.map(|job| self.shared_inputs(job, is_local)).transpose()?);
-        let mut own = if inputs.is_empty() {
-            Listing::default()
-        } else {
-            Arc::clone(&self).read(inputs, is_local, tried).await?
-        };
+        view: View,
+        chunk: Option<TaskChunk>,
+    ) -> Result<Listing, String> {
+        let mut own =
+            if view.is_empty() { Listing::default() } else { Arc::clone(self).read(view, is_local, tried).await? };
         if let Some(chunk) = chunk {
             let is_first_attempt = tried == 1 && attempt.epoch == Epoch(1);
             let purpose = Purpose { is_local, identifies: self.contents.identifies(), is_first_attempt };
-            let chunk = Arc::clone(&self).read_chunk(chunk, purpose).await?;
+            let chunk = Arc::clone(self).read_chunk(chunk, purpose).await?;
             own.identify_with(&chunk);
             own.append(chunk);
         }
-        if let Some(archive) = checkpoint {
-            // It is not part of the task's identity.
-            let (text, place) = (archive.into_os_string().into_vec(), Some(CHECKPOINT_ARCHIVE.to_vec()));
-            let archive = self.read(vec![Input { text, is_glob: false, anchor: 0, place }], is_local, 1).await?;
-            own.append(archive);
+        Ok(own)
+    }
+
+    /// Adds the entries that are not part of a task's identity.
+    async fn add_attachments(
+        self: &Arc<Self>,
+        own: &mut Listing,
+        is_local: bool,
+        checkpoint: Option<PathBuf>,
+    ) -> Result<(), String> {
+        if is_local && (self.has_originals || own.entries.iter().any(|entry| entry.blob().is_some())) {
+            let kind = EntryKind::Link { target: bytes_of(self.contents.store.directory()).to_vec() };
+            own.entries.push(Entry { kind, ..Entry::directory(VERSION_STORE.to_vec()) });
         }
-        sets.extend((!own.entries.is_empty()).then(|| (FileSet::Attempt(attempt), Arc::new(own))));
-        Ok(sets)
+        if let Some(archive) = checkpoint {
+            let (text, place) = (archive.into_os_string().into_vec(), Some(CHECKPOINT_ARCHIVE.to_vec()));
+            let view = View::of_inputs(vec![Input { text, is_glob: false, anchor: 0, place }]);
+            own.append(Arc::clone(self).read(view, is_local, 1).await?);
+        }
+        Ok(())
     }
 
     fn shared_inputs(&self, job: JobId, is_local: bool) -> Result<(FileSet, Arc<Listing>), String> {
@@ -282,7 +299,7 @@ impl Shared {
         read.await.unwrap_or_else(|error| Err(format!("cannot read the task's chunk: {error}")))
     }
 
-    async fn read(self: Arc<Self>, inputs: Vec<Input>, is_local: bool, tried: u32) -> Result<Listing, String> {
+    async fn read(self: Arc<Self>, view: View, is_local: bool, tried: u32) -> Result<Listing, String> {
         let shared = Arc::clone(&self);
         let _permit = shared.readers.acquire().await;
         let read = move || {
@@ -291,10 +308,12 @@ impl Shared {
                 // A missing file that was named explicitly is an error. One that was only discovered may have been
                 // renamed since the previous pass, so later passes take only files that stay in place.
                 let locals = match (tried + reads).saturating_sub(2) {
-                    0 => listing::list(&self.root, &inputs)?,
-                    moves => listing::list_settled(&self.root, &inputs, SETTLE_DELAY * moves.min(MAX_SETTLE_FACTOR))?,
+                    0 => listing::list(&self.root, &view.inputs)?,
+                    moves => {
+                        listing::list_settled(&self.root, &view.inputs, SETTLE_DELAY * moves.min(MAX_SETTLE_FACTOR))?
+                    }
                 };
-                match self.contents.describe(locals, is_local) {
+                match view.describe(locals, &self.root, &self.contents, is_local) {
                     // Files may also have moved while they were read, so they are listed again.
                     Err(_) if reads < MAX_READS => reads += 1,
                     described => return described,

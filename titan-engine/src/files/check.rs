@@ -2,7 +2,7 @@
 //! declared paths below the task's own folder are taken.
 
 use titan_proto::capture::{Channel, Splitter};
-use titan_proto::files::{Content, Entry, EntryKind, EntryReader, OutputPattern};
+use titan_proto::files::{Content, Entry, EntryKind, EntryReader, OutputPattern, is_in_repository};
 
 use super::{Output, TaskFiles, shown};
 use titan_config::units::human_size;
@@ -30,8 +30,9 @@ pub(crate) struct OutputCheck {
     reader: EntryReader,
     /// Bytes of the last file that are still to come.
     left: u64,
-    /// Number of files that came.
+    /// Number of files that came, and of removals.
     files: usize,
+    removals: usize,
     /// Bytes of their paths.
     paths_bytes: usize,
     /// For each declared output, whether it has come.
@@ -52,6 +53,7 @@ impl OutputCheck {
             reader,
             left: 0,
             files: 0,
+            removals: 0,
             paths_bytes: 0,
             seen,
             problem: None,
@@ -117,8 +119,9 @@ impl OutputCheck {
             return Ok(());
         }
         self.paths_bytes += entry.place.len();
-        self.files += 1;
-        if self.files > MAX_FILES || self.paths_bytes > MAX_PATHS_BYTES {
+        let count = if entry.removed_place().is_some() { &mut self.removals } else { &mut self.files };
+        *count += 1;
+        if *count > MAX_FILES || self.paths_bytes > MAX_PATHS_BYTES {
             let most = human_size(MAX_PATHS_BYTES as u64);
             return Err(Refused::OfTask(format!(
                 "the task's outputs exceed a limit: there are more than {MAX_FILES} files, or the combined length of \
@@ -133,12 +136,15 @@ impl OutputCheck {
         if self.left > 0 {
             return Err("the host sent an incomplete file".to_owned());
         }
+        // Nothing is written for a removal.
+        if entry.removed_place().is_some_and(|place| self.outputs.iter().any(|output| output.pattern.covers(place))) {
+            return Ok(());
+        }
         if let Some(problem) = entry.problem() {
             return Err(problem);
         }
-        // A hook in the repository would run on the local machine.
-        let is_in_repository = entry.place.split(|byte| *byte == b'/').any(|name| name.eq_ignore_ascii_case(b".git"));
-        let is_refused = |output: &Output| is_in_repository && output.pattern == OutputPattern::everything();
+        let is_refused =
+            |output: &Output| is_in_repository(&entry.place) && output.pattern == OutputPattern::everything();
         if !self.outputs.iter().any(|output| output.pattern.covers(&entry.place) && !is_refused(output)) {
             return Err(format!(
                 "the host sent {}, which is not among the task's declared outputs",

@@ -117,7 +117,7 @@ impl TaskChunk {
             let blob = is_hashed.then(|| hash_range(&file, range)).transpose().map_err(cannot_read)?;
             let content = match blob.filter(|_| !purpose.is_local) {
                 Some(blob) => {
-                    listing.offer(blob, HashedFile { path: Arc::clone(&path), offset, bytes, stamp });
+                    listing.offer(blob, HashedFile { path: Arc::clone(&path), offset, bytes, stamp, store: None });
                     Content::Blob(blob)
                 }
                 None => Content::LocalRange { path: path.as_os_str().as_bytes().to_vec(), offset },

@@ -1,156 +1,261 @@
-//! The outputs that are in place, which task wrote each, and the conflicts that were found.
+//! The version that each task has written of each local path. All of it is restored from the journal.
 
-use std::ffi::OsStr;
-use std::os::unix::ffi::OsStrExt;
+use std::iter::successors;
+use std::ops::RangeInclusive;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use titan_collections::{SortedMap, SortedSet};
 use titan_config::paths::at;
-use titan_manager::journal::{Past, PlacedContent, PlacedFile, RenamedOutput};
+use titan_manager::journal::{NoteKind, OutputNote, Past, PlacedContent, PlacedFile, Remark};
+use titan_proto::files::BlobId;
 use titan_proto::id::{JobId, TaskId};
 
-use super::Input;
+use super::order::TaskOrder;
+use super::{bytes_of, path_of};
 use crate::faults::lock;
 
-/// Files that tasks have left, once they are in place. Clones share the list.
+const FIRST: TaskId = TaskId { job: JobId(0), index: 0 };
+const LAST: TaskId = TaskId { job: JobId(u32::MAX), index: u32::MAX };
+
+/// A local path, shared between the indexes.
+pub(super) type Key = Arc<[u8]>;
+
+/// A handle to the versions of a batch.
 #[derive(Debug, Clone, Default)]
-pub struct Committed(Arc<Mutex<State>>);
+pub(crate) struct Committed(Arc<Mutex<Versions>>);
 
 #[derive(Debug, Default)]
-struct State {
-    by_job: SortedMap<JobId, SortedSet<Made>>,
-    owners: SortedMap<Vec<u8>, (TaskId, PlacedContent)>,
-    conflicts: SortedSet<Conflict>,
-    /// Paths that two tasks have written.
-    contested: SortedSet<PathBuf>,
-    /// Built when it is first needed.
-    inodes: Option<InodeIndex>,
+pub(crate) struct Versions {
+    pub(super) order: TaskOrder,
+    by_path: SortedMap<(Key, TaskId), Version>,
+    by_task: SortedMap<TaskId, Vec<Key>>,
+    /// The contents that have been at each path, with their tasks. Any task may replace a content that has none.
+    landed: SortedSet<(Key, BlobId, Option<TaskId>)>,
+    /// The notes about renamed and unplaced files.
+    pub(super) misplaced: SortedMap<(TaskId, Key), NoteKind>,
+    pub(super) remarks: SortedMap<(Remark, Key), TaskId>,
+    /// Paths at which two tasks have conflicted.
+    contested: SortedSet<Key>,
+    inodes: InodeIndex,
 }
 
-/// Finds the outputs by inode.
-#[derive(Debug)]
+/// What one task has made of one path.
+#[derive(Debug, Clone)]
+pub(crate) struct Version {
+    /// Length of the part of the path that comes before its path in a task directory.
+    pub(super) anchor: u32,
+    pub(crate) content: PlacedContent,
+    pub(crate) location: Location,
+}
+
+/// Where a version was written.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Location {
+    AtPath,
+    SavedAs(Key),
+    Unplaced,
+}
+
+/// Who wrote a local file, as seen from one task.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Author {
+    /// The task itself. Unchanged inputs and the files of tasks that run again count as any task's own.
+    Own,
+    Predecessor(TaskId),
+    Independent(TaskId),
+    User,
+}
+
+/// Finds paths by device and inode. It is updated only when it is used.
+#[derive(Debug, Default)]
 struct InodeIndex {
-    paths: SortedMap<Inode, Vec<u8>>,
-    unindexed: Vec<Vec<u8>>,
-}
-
-/// A device and an inode number.
-pub(crate) type Inode = (u64, u64);
-
-/// Returns the inode at a path, if that is its only link. Another path to it then differs only in spelling: in case on a
-/// case-insensitive file system, or by a symlinked directory.
-pub(crate) fn sole_inode(path: &Path) -> Option<Inode> {
-    let metadata = path.symlink_metadata().ok().filter(|metadata| metadata.nlink() == 1 && !metadata.is_dir())?;
-    Some((metadata.dev(), metadata.ino()))
-}
-
-/// A path. The first `anchor` bytes come before its place in a task directory.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct Made {
-    path: Vec<u8>,
-    anchor: usize,
-    is_directory: bool,
-}
-
-/// An output that was saved under another name, because its path was taken.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Conflict {
-    pub task: TaskId,
-    pub path: PathBuf,
-    pub saved_as: PathBuf,
-    /// The task that wrote the path first; `None` if the file was edited locally.
-    pub other: Option<TaskId>,
-}
-
-impl From<&RenamedOutput> for Conflict {
-    fn from(RenamedOutput { task, path, saved_as, other }: &RenamedOutput) -> Self {
-        let [path, saved_as] = [path, saved_as].map(|bytes| OsStr::from_bytes(bytes).into());
-        Self { task: *task, path, saved_as, other: *other }
-    }
-}
-
-impl From<&Conflict> for RenamedOutput {
-    fn from(Conflict { task, path, saved_as, other }: &Conflict) -> Self {
-        let [path, saved_as] = [path, saved_as].map(|path| path.as_os_str().as_bytes().to_vec());
-        Self { task: *task, path, saved_as, other: *other }
-    }
+    paths: SortedMap<(u64, u64), Key>,
+    unindexed: Vec<Key>,
 }
 
 impl Committed {
-    /// Returns the files that earlier managers have put in place.
-    pub(crate) fn of_past(past: &Past) -> Self {
-        let committed = Self::default();
-        past.placed().for_each(|(task, files)| committed.add(task, files));
-        committed.add_conflicts(&past.renamed.iter().map(Conflict::from).collect::<Vec<_>>());
-        committed
+    /// Restores what earlier managers have committed.
+    pub(crate) fn restore(order: TaskOrder, past: &Past) -> Self {
+        let mut versions = Versions { order, ..Versions::default() };
+        let withdrawn = past.withdrawn_files.iter();
+        versions.landed.extend(withdrawn.filter_map(|file| Some((file.path[..].into(), file.content.blob()?, None))));
+        for note in past.output_notes.values().flatten() {
+            versions.add_note(note);
+        }
+        past.placed().for_each(|(task, files)| versions.add_files(task, files));
+        Self(Arc::new(Mutex::new(versions)))
     }
 
-    pub(crate) fn add(&self, task: TaskId, files: &[PlacedFile]) {
-        let mut state = lock(&self.0);
-        for PlacedFile { path, anchor, content } in files {
-            let is_directory = *content == PlacedContent::Folder;
-            state.by_job.entry(task.job).or_default().insert(Made {
-                path: path.clone(),
-                anchor: *anchor as usize,
-                is_directory,
-            });
-            state.inodes.iter_mut().for_each(|index| index.unindexed.push(path.clone()));
-            let owner = state.owners.entry(path.clone()).or_insert((task, *content));
-            if owner.0 == task || matches!(owner.1, PlacedContent::UnchangedInput(_)) {
-                *owner = (task, *content);
+    pub(crate) fn lock(&self) -> MutexGuard<'_, Versions> {
+        lock(&self.0)
+    }
+}
+
+impl Version {
+    /// Returns the local path at which this version of `path` was written.
+    pub(crate) fn written_at<'a>(&'a self, path: &'a [u8]) -> &'a [u8] {
+        if let Location::SavedAs(other) = &self.location { other } else { path }
+    }
+}
+
+impl Versions {
+    /// Adds a note, before the files of its task. Returns false if it says nothing new.
+    pub(crate) fn add_note(&mut self, OutputNote { task, path, kind }: &OutputNote) -> bool {
+        let path = Key::from(&path[..]);
+        match *kind {
+            NoteKind::Remark(remark) => {
+                return self.remarks.insert((remark, path), *task).is_none_or(|known| known.job != task.job);
             }
+            NoteKind::Renamed { other, .. } => self.contested.extend(other.map(|_| Key::clone(&path))),
+            NoteKind::Unplaced { anchor, content, .. } => {
+                self.insert(Key::clone(&path), *task, Version { anchor, content, location: Location::Unplaced });
+            }
+        }
+        self.misplaced.insert((*task, path), kind.clone()).is_none()
+    }
+
+    pub(crate) fn add_files(&mut self, task: TaskId, files: &[PlacedFile]) {
+        let notes = self.misplaced.range((task, Key::default())..).take_while(|((of, _), _)| *of == task);
+        let renamed: SortedMap<Vec<u8>, Key> = notes
+            .filter_map(|((_, path), note)| match note {
+                NoteKind::Renamed { saved_as, .. } => Some((saved_as.clone(), Key::clone(path))),
+                _ => None,
+            })
+            .collect();
+        for &PlacedFile { ref path, anchor, content } in files {
+            let written_at = Key::from(&path[..]);
+            if let Some(blob) = content.blob() {
+                let author = Some(task).filter(|_| !content.is_unchanged());
+                self.landed.insert((Key::clone(&written_at), blob, author));
+                self.inodes.unindexed.push(Key::clone(&written_at));
+            }
+            let (path, location) = match renamed.get(path) {
+                Some(original) => (Key::clone(original), Location::SavedAs(written_at)),
+                None => (written_at, Location::AtPath),
+            };
+            self.insert(path, task, Version { anchor, content, location });
         }
     }
 
-    /// Returns the task that wrote a path, and what it wrote.
-    pub(crate) fn owner(&self, path: &Path) -> Option<(TaskId, PlacedContent)> {
-        lock(&self.0).owners.get(path.as_os_str().as_bytes()).copied()
+    fn insert(&mut self, path: Key, task: TaskId, version: Version) {
+        if self.by_path.insert((Key::clone(&path), task), version).is_none() {
+            self.by_task.entry(task).or_default().push(path);
+        }
     }
 
-    /// Like [`Self::owner`], but also finds a file below `root` that was written under another spelling of its path.
-    pub(crate) fn owner_of_file(&self, root: &Path, path: &Path) -> Option<(TaskId, PlacedContent)> {
-        self.owner(path).or_else(|| {
-            let inode = sole_inode(&at(root, path))?;
-            let inode_at = |path: &[u8]| sole_inode(&at(root, Path::new(OsStr::from_bytes(path))));
-            let State { owners, inodes, .. } = &mut *lock(&self.0);
-            let index = inodes.get_or_insert_with(|| InodeIndex {
-                paths: SortedMap::new(),
-                unindexed: owners.keys().cloned().collect(),
-            });
-            index.paths.extend(index.unindexed.drain(..).filter_map(|path| Some((inode_at(&path)?, path))));
-            // An inode number is reused after its file was replaced.
-            owners.get(index.paths.get(&inode).filter(|other| inode_at(other) == Some(inode))?).copied()
-        })
+    /// Forgets the versions of a task that runs again.
+    pub(crate) fn withdraw(&mut self, task: TaskId) {
+        for path in self.by_task.remove(&task).unwrap_or_default() {
+            if let Some(version) = self.by_path.remove(&(Key::clone(&path), task))
+                && let (Some(blob), written_at) = (version.content.blob(), Key::from(version.written_at(&path)))
+                && self.landed.remove(&(Key::clone(&written_at), blob, Some(task)))
+            {
+                self.landed.insert((written_at, blob, None));
+            }
+            self.misplaced.remove(&(task, path));
+        }
     }
 
-    pub(crate) fn add_conflicts(&self, conflicts: &[Conflict]) {
-        let mut state = lock(&self.0);
-        state.contested.extend(conflicts.iter().filter(|it| it.other.is_some()).map(|it| it.path.clone()));
-        state.conflicts.extend(conflicts.iter().cloned());
+    /// Returns the versions that these tasks have written, in the order of the tasks.
+    pub(crate) fn of_tasks(&self, tasks: RangeInclusive<TaskId>) -> impl Iterator<Item = (&Key, &Version)> {
+        let paths = self.by_task.range(tasks).flat_map(|(task, paths)| paths.iter().map(|path| (path, *task)));
+        paths.map(|(path, task)| (path, &self.by_path[&(Key::clone(path), task)]))
     }
 
-    /// Returns true if two tasks have written different files to this path.
+    pub(crate) fn of_job(&self, job: JobId) -> impl Iterator<Item = (&Key, &Version)> {
+        self.of_tasks(TaskId { job, index: 0 }..=TaskId { job, index: u32::MAX })
+    }
+
+    pub(super) fn of_path(
+        &self,
+        path: &Key,
+        tasks: &RangeInclusive<TaskId>,
+    ) -> impl Iterator<Item = (TaskId, &Version)> + use<'_> {
+        let range = (Key::clone(path), *tasks.start())..=(Key::clone(path), *tasks.end());
+        self.by_path.range(range).map(|((_, task), version)| (*task, version))
+    }
+
+    /// Returns the paths with this prefix that have versions.
+    pub(super) fn paths_from<'a>(&'a self, prefix: &'a [u8]) -> impl Iterator<Item = &'a Key> {
+        let first = |from: (Key, TaskId)| self.by_path.range(from..).next().map(|((path, _), _)| path);
+        successors(first((prefix.into(), FIRST)), move |path| first((Key::clone(path), LAST)))
+            .take_while(|path| path.starts_with(prefix))
+    }
+
+    /// Returns the jobs that have versions of a path, in order.
+    pub(super) fn jobs_at<'a>(&'a self, path: &'a Key) -> impl Iterator<Item = JobId> {
+        let first =
+            |job: u32| self.of_path(path, &(TaskId { job: JobId(job), index: 0 }..=LAST)).next().map(|it| it.0.job);
+        successors(first(0), move |job| first(job.0 + 1))
+    }
+
+    /// Returns the predecessors of a task in each job that has versions of a path.
+    pub(super) fn predecessors_at<'a>(
+        &'a self,
+        task: TaskId,
+        path: &'a Key,
+    ) -> impl Iterator<Item = RangeInclusive<TaskId>> {
+        self.jobs_at(path).take_while(move |job| *job < task.job).filter_map(move |job| self.order.related(task, job))
+    }
+
+    /// Returns true if a task has written the file at this path.
+    pub(crate) fn is_written(&self, path: &[u8]) -> bool {
+        let contents = self.landed.range((path.into(), BlobId::default(), None)..);
+        contents.take_while(|(other, ..)| **other == *path).any(|(.., task)| task.is_some())
+    }
+
+    /// Returns who wrote `content`, which is at `path` now.
+    pub(crate) fn author(&mut self, task: TaskId, root: &Path, path: &Path, content: PlacedContent) -> Author {
+        let spelling = (!self.is_written(bytes_of(path))).then(|| self.inodes.other_spelling(root, path)).flatten();
+        let path = spelling.unwrap_or_else(|| bytes_of(path).into());
+        let author_of = |blob: BlobId| {
+            let key = |task: Option<TaskId>| (Key::clone(&path), blob, task);
+            let first_of = |tasks: RangeInclusive<TaskId>| {
+                self.landed.range(key(Some(*tasks.start()))..=key(Some(*tasks.end()))).next()?.2
+            };
+            (first_of(task..=task).map(|_| Author::Own))
+                .or_else(|| self.predecessors_at(task, &path).find_map(first_of).map(Author::Predecessor))
+                .or_else(|| first_of(FIRST..=LAST).map(Author::Independent))
+                .or_else(|| self.landed.contains(&key(None)).then_some(Author::Own))
+        };
+        let contents = [content].into_iter().chain(content.is_symlink().then_some(PlacedContent::Link));
+        contents.filter_map(PlacedContent::blob).find_map(author_of).unwrap_or(Author::User)
+    }
+
+    /// Returns the note from an earlier commit of the same result, if that did not put the file at its path.
+    pub(crate) fn note_of(&self, task: TaskId, path: &Path) -> Option<&NoteKind> {
+        self.misplaced.get(&(task, bytes_of(path).into()))
+    }
+
+    /// Returns true if two tasks have conflicted at this path.
     pub(crate) fn is_contested(&self, path: &Path) -> bool {
-        lock(&self.0).contested.contains(path)
+        self.contested.contains(bytes_of(path))
     }
 
-    pub(crate) fn conflicts(&self) -> Vec<Conflict> {
-        lock(&self.0).conflicts.iter().cloned().collect()
-    }
-
+    /// Returns the files and symlinks that tasks have put into the project, each once, sorted by job and path.
     pub(crate) fn files(&self) -> Vec<PathBuf> {
-        let state = lock(&self.0);
-        let files = state.by_job.values().flatten().filter(|made| !made.is_directory);
-        files.map(|made| PathBuf::from(OsStr::from_bytes(&made.path))).collect()
+        let mut listed = SortedSet::new();
+        let placed =
+            self.by_path.iter().filter(|(_, it)| it.content.blob().is_some() && it.location != Location::Unplaced);
+        let files: SortedSet<(JobId, &[u8])> =
+            placed.map(|((path, task), it)| (task.job, it.written_at(path))).collect();
+        files.into_iter().filter(|(_, path)| listed.insert(*path)).map(|(_, path)| path_of(path).to_owned()).collect()
     }
+}
 
-    /// Returns all files of these jobs, as inputs.
-    pub(crate) fn of(&self, jobs: &[JobId]) -> Vec<Input> {
-        let state = lock(&self.0);
-        let of_jobs = jobs.iter().filter_map(|job| state.by_job.get(job)).flatten();
-        let input = |made: &Made| Input { text: made.path.clone(), is_glob: false, anchor: made.anchor, place: None };
-        of_jobs.map(input).collect()
+impl InodeIndex {
+    /// Returns the path under which a task has written the same file. It differs in case, on a case-insensitive file
+    /// system, or by a symlinked directory.
+    fn other_spelling(&mut self, root: &Path, path: &Path) -> Option<Key> {
+        let inode_at = |path: &[u8]| {
+            let metadata = at(root, path_of(path)).symlink_metadata().ok()?;
+            (metadata.nlink() == 1).then(|| (metadata.dev(), metadata.ino()))
+        };
+        let inode = inode_at(bytes_of(path))?;
+        self.paths.extend(self.unindexed.drain(..).filter_map(|path| Some((inode_at(&path)?, path))));
+        // An inode number is reused after its file was replaced.
+        self.paths.get(&inode).filter(|other| inode_at(other) == Some(inode)).cloned()
     }
 }

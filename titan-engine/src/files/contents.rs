@@ -1,6 +1,6 @@
 //! Hashes the contents of files, and reads pieces of them when hosts ask for these.
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom};
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
@@ -9,9 +9,12 @@ use std::sync::{Arc, Mutex};
 
 use sha2::{Digest, Sha256};
 use titan_collections::SortedMap;
+use titan_manager::journal::PlacedContent;
 use titan_proto::files::{BlobId, Content, Entry, EntryKind};
 
+use super::bytes_of;
 use super::listing::{Local, LocalKind, Stamp};
+use super::store::VersionStore;
 use crate::faults::lock;
 use titan_config::text::printable;
 
@@ -25,6 +28,8 @@ pub(crate) struct Listing {
     pub sources: Vec<(BlobId, HashedFile)>,
     /// Hash of all places and contents, where that is wanted.
     pub identity: BlobId,
+    /// The identities of listings in earlier batches that differed only by the outputs of those batches.
+    pub aliases: Vec<BlobId>,
 }
 
 /// Place of a content, and the state of its file when the hash was made.
@@ -36,33 +41,46 @@ pub(crate) struct HashedFile {
     pub(crate) bytes: u64,
     /// `None` if only the agent finds out whether the content has changed, by its hash.
     pub(crate) stamp: Option<Stamp>,
+    /// The store that has the content if an output replaces the file.
+    pub(crate) store: Option<VersionStore>,
 }
 
 /// Hashes of files that were read. They count as long as the files don't change.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Contents {
+    pub(crate) store: VersionStore,
     known: Mutex<SortedMap<Stamp, BlobId>>,
     /// True if all contents are hashed, whoever reads them.
     identifies: bool,
 }
 
 impl Contents {
-    pub(crate) fn new(identifies: bool) -> Self {
-        Self { identifies, ..Self::default() }
+    pub(crate) fn new(store: VersionStore, identifies: bool) -> Self {
+        Self { store, known: Mutex::default(), identifies }
     }
 
     pub(crate) fn identifies(&self) -> bool {
         self.identifies
     }
 
-    /// Describes files for an agent. `is_here`: the agent is on this machine, and reads files where they are. An error
-    /// is a sentence.
-    pub(crate) fn describe(&self, locals: Vec<Local>, is_here: bool) -> Result<Listing, String> {
+    /// Describes files for an agent. `is_here`: the agent is on this machine, and reads files where they are. It verifies
+    /// those for whose place `is_version` returns true. An error is a sentence.
+    pub(crate) fn describe(
+        &self,
+        locals: Vec<Local>,
+        is_here: bool,
+        is_version: &dyn Fn(&[u8]) -> bool,
+    ) -> Result<Listing, String> {
         let mut listing = ListingBuilder::default();
         for Local { place, path, mode, mtime_ns, kind } in locals {
             let (kind, blob) = match kind {
                 LocalKind::Folder => (EntryKind::Folder, None),
                 LocalKind::Link { target } => (EntryKind::Link { target }, None),
+                LocalKind::File { stamp } if is_here && is_version(&place) => {
+                    let blob = self.blob(&path, stamp)?;
+                    let content = Content::LocalBlob { blob, path: bytes_of(&path).to_vec(), offset: 0 };
+                    (EntryKind::File { bytes: stamp.bytes, content }, Some(blob))
+                }
                 LocalKind::File { stamp } if is_here => {
                     let blob = self.identifies.then(|| self.blob(&path, stamp)).transpose()?;
                     let here = std::os::unix::ffi::OsStringExt::into_vec(path.into_os_string());
@@ -70,9 +88,10 @@ impl Contents {
                 }
                 LocalKind::File { stamp } => {
                     let blob = self.blob(&path, stamp)?;
+                    let store = Some(self.store.clone());
                     listing.offer(
                         blob,
-                        HashedFile { path: path.into(), offset: 0, bytes: stamp.bytes, stamp: Some(stamp) },
+                        HashedFile { path: path.into(), offset: 0, bytes: stamp.bytes, stamp: Some(stamp), store },
                     );
                     (EntryKind::File { bytes: stamp.bytes, content: Content::Blob(blob) }, Some(blob))
                 }
@@ -82,7 +101,7 @@ impl Contents {
         Ok(listing.finish())
     }
 
-    fn blob(&self, path: &Path, stamp: Stamp) -> Result<BlobId, String> {
+    pub(super) fn blob(&self, path: &Path, stamp: Stamp) -> Result<BlobId, String> {
         if let Some(blob) = lock(&self.known).get(&stamp) {
             return Ok(*blob);
         }
@@ -145,6 +164,20 @@ pub(crate) fn hash_of(path: &Path) -> io::Result<BlobId> {
     digest(&File::open(path)?).map(|(blob, _)| blob)
 }
 
+/// Returns what a symlink with this target counts as.
+pub(crate) fn symlink_content(target: &[u8]) -> PlacedContent {
+    PlacedContent::Symlink(BlobId(Sha256::new().chain_update(b"symlink\0").chain_update(target).finalize().into()))
+}
+
+/// Returns what is at a path, without following it. A special file is an error.
+pub(crate) fn content_at(path: &Path) -> io::Result<PlacedContent> {
+    match path.symlink_metadata()?.file_type() {
+        kind if kind.is_file() => hash_of(path).map(PlacedContent::File),
+        kind if kind.is_dir() => Ok(PlacedContent::Folder),
+        _ => Ok(symlink_content(bytes_of(&fs::read_link(path)?))),
+    }
+}
+
 /// Returns the hash of a range of a file. This moves the file's position.
 pub(crate) fn hash_range(mut file: &File, range: Range<u64>) -> io::Result<BlobId> {
     let wanted = range.end - range.start;
@@ -174,7 +207,7 @@ fn digest_of(mut file: impl Read, expected_bytes: u64) -> io::Result<(BlobId, u6
     }
 }
 
-fn changed(path: &Path) -> String {
+pub(super) fn changed(path: &Path) -> String {
     format!("input '{}' changed during the upload", printable(&path.to_string_lossy()))
 }
 
@@ -191,8 +224,10 @@ fn open(path: &Path, stamp: Option<Stamp>) -> Result<File, String> {
 
 impl HashedFile {
     /// Reads a piece of the content. This blocks. Fails with a sentence if the file is gone, or isn't as it was.
-    pub(crate) fn read(&self, offset: u64, bytes: u64) -> Result<Vec<u8>, String> {
-        let file = open(&self.path, self.stamp)?;
+    pub(crate) fn read(&self, blob: BlobId, offset: u64, bytes: u64) -> Result<Vec<u8>, String> {
+        // In this order, because a version is stored before its file is replaced.
+        let original = open(&self.path, self.stamp);
+        let file = self.store.as_ref().and_then(|store| File::open(store.path(blob)).ok()).map_or(original, Ok)?;
         let is_within = offset.checked_add(bytes).is_some_and(|end| end <= self.bytes);
         let bytes = usize::try_from(bytes)
             .ok()
@@ -218,11 +253,12 @@ mod tests {
         let path = folder.path().join("a");
         std::fs::write(&path, b"one").unwrap();
         let locals = listing::list(folder.path(), &[Input::new(b"a", false).unwrap()]).unwrap();
-        let listing = Contents::default().describe(locals, false).unwrap();
-        let (_, source) = &listing.sources[0];
-        assert_eq!(source.read(1, 2).unwrap(), b"ne");
-        assert!(source.read(2, 2).is_err());
+        let listing =
+            Contents::new(VersionStore::of_batch(folder.path()), false).describe(locals, false, &|_| false).unwrap();
+        let (blob, source) = &listing.sources[0];
+        assert_eq!(source.read(*blob, 1, 2).unwrap(), b"ne");
+        assert!(source.read(*blob, 2, 2).is_err());
         std::fs::write(&path, b"other").unwrap();
-        assert!(source.read(0, 3).unwrap_err().ends_with("changed during the upload"));
+        assert!(source.read(*blob, 0, 3).unwrap_err().ends_with("changed during the upload"));
     }
 }

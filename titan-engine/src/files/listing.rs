@@ -75,8 +75,7 @@ impl Local {
         } else {
             return Ok(None);
         };
-        let mtime_ns = nanos(metadata.mtime(), metadata.mtime_nsec());
-        Ok(Some(Self { place, path, mode: metadata.mode() & 0o7777, mtime_ns, kind }))
+        Ok(Some(Self { place, path, mode: metadata.mode() & 0o7777, mtime_ns: mtime_ns(metadata), kind }))
     }
 
     /// Returns true for a symlink whose target is not among the files that are sent.
@@ -90,6 +89,11 @@ impl Stamp {
         let changed_ns = nanos(data.ctime(), data.ctime_nsec());
         Self { device: data.dev(), inode: data.ino(), bytes: data.len(), changed_ns }
     }
+}
+
+/// Returns the modification time as entries have it.
+pub(crate) fn mtime_ns(metadata: &Metadata) -> i64 {
+    nanos(metadata.mtime(), metadata.mtime_nsec())
 }
 
 fn nanos(seconds: i64, nanos: i64) -> i64 {
@@ -178,7 +182,7 @@ pub fn total(locals: &[Local]) -> (usize, u64) {
 }
 
 /// Returns the place in a task's folder of a path that an input means.
-fn place_of(input: &Input, text: &[u8]) -> Vec<u8> {
+pub(super) fn place_of(input: &Input, text: &[u8]) -> Vec<u8> {
     match &input.place {
         None => text[input.anchor.min(text.len())..].to_vec(),
         Some(place) if !input.is_glob => place.clone(),

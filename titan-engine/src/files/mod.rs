@@ -3,9 +3,11 @@
 //! # Layout
 //! - this file: the inputs and outputs that a task declares.
 //! - [`listing`]: expands declared inputs into files, directories and links.
-//! - [`project`]: lists a project directory for `--sync`.
+//! - [`project`]: lists a project directory for `--sync`; `git`: what git tracks and ignores.
 //! - [`chunk`]: the part of a split file that is a task's stdin.
-//! - `committed`: the outputs that are in place, and which task wrote each.
+//! - `committed`: the version that each task has written of each path; [`order`]: which tasks precede which.
+//! - [`store`]: the versions that are not in the project; `view`: the versions that a task gets.
+//! - `report`: how the project differs from the result of a local run; `stale`: finds older files among the outputs.
 //! - `contents`: hashes files and reads chunks of them.
 //! - `check`: checks that a host sends only the declared outputs.
 
@@ -13,19 +15,25 @@ pub(crate) mod check;
 pub mod chunk;
 mod committed;
 pub(crate) mod contents;
+mod git;
 pub mod listing;
+pub mod order;
 pub mod project;
+mod report;
+mod stale;
+pub mod store;
+pub(crate) mod view;
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
-use titan_proto::files::{OutputPattern, is_inside, without_escapes};
+use titan_proto::files::{OutputPattern, escape_glob, is_inside, without_escapes};
 use titan_proto::id::JobId;
 
-pub use committed::{Committed, Conflict};
-pub(crate) use committed::{Inode, sole_inode};
+pub(crate) use committed::{Author, Committed, Location};
+pub use report::{Conflict, OutputReport};
 use titan_config::as_text;
 use titan_config::text::printable;
 
@@ -39,11 +47,13 @@ pub struct TaskFiles {
     pub of_jobs: Vec<JobId>,
     /// Files that the task is given.
     pub inputs: Vec<Input>,
+    /// The job's shared inputs, if the task has predecessors that may have changed them.
+    pub shared: Vec<Input>,
     /// The task's stdin, if that is part of a split file.
     pub chunk: Option<chunk::TaskChunk>,
     /// Files that the task leaves.
     pub outputs: Vec<Output>,
-    /// True if only the outputs that the task has created or changed are downloaded, and no local edit is overwritten.
+    /// True if the task gets the whole project, and sends only the outputs that it has created or changed.
     pub is_synced: bool,
 }
 
@@ -68,6 +78,13 @@ pub struct Output {
     pub pattern: OutputPattern,
     /// The folder here. Empty: the batch's own.
     pub folder: PathBuf,
+}
+
+impl TaskFiles {
+    /// Returns false if everything that the task has changed is downloaded.
+    pub(crate) fn has_declared_outputs(&self) -> bool {
+        self.outputs != [Output::everything()]
+    }
 }
 
 impl Input {
@@ -129,10 +146,25 @@ impl Output {
         self.target(&if *is_glob { self.pattern.known_folder() } else { text.clone() })
     }
 
+    /// Returns a glob pattern for the local paths of the output.
+    pub(crate) fn local_pattern(&self) -> Vec<u8> {
+        let OutputPattern { text, is_glob } = &self.pattern;
+        let directory = escape_glob(bytes_of(&self.target(b"")));
+        [directory, if *is_glob { text.clone() } else { escape_glob(text) }].concat()
+    }
+
     /// Returns where a path of the task's folder goes.
     pub fn target(&self, place: &[u8]) -> PathBuf {
         self.folder.join(Path::new(OsStr::from_bytes(place)))
     }
+}
+
+pub(crate) fn path_of(bytes: &[u8]) -> &Path {
+    Path::new(OsStr::from_bytes(bytes))
+}
+
+pub(crate) fn bytes_of(path: &Path) -> &[u8] {
+    path.as_os_str().as_bytes()
 }
 
 /// Returns a path as messages show it.

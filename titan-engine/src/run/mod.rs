@@ -22,7 +22,7 @@ use titan_config::cluster::Scheduler;
 use titan_config::values::Warn;
 use titan_config::values::combine::Rows;
 use titan_config::values::split::Chunk;
-use titan_manager::journal::{Entry, JobName, Past};
+use titan_manager::journal::{Boot, Entry, JobName, Past};
 use titan_manager::{Config, End, Event, HostId, Manager, Record};
 use titan_proto::id::{Epoch, JobId, TaskId};
 use titan_proto::message::Work;
@@ -35,12 +35,14 @@ use crate::driver::staging::Staging;
 use crate::driver::updates::Services;
 use crate::driver::{Driver, Ended, Inputs, Jobs, MAX_HOST_EVENTS, Observer, Settings};
 use crate::ending::Endings;
-use crate::files::Committed;
+use crate::files::store::VersionStore;
+use crate::files::{Committed, OutputReport, path_of};
 use crate::intake::Intake;
 use crate::launch::{Direct, Transport};
 use crate::python;
 use crate::request::{Call, Requester};
 use crate::reuse::Reuse;
+use crate::sinks::commit::Committer;
 use crate::sinks::deferred::NoReporter;
 use crate::sinks::outputs::Outputs;
 use crate::sinks::{Reporter, SinkThread};
@@ -148,6 +150,9 @@ impl<'a> Ready<'a> {
     }
 
     fn restore(batch: &'a Batch, directory: &'a BatchDir, past: Past, options: Options) -> Result<Self, Error> {
+        if past.boot != directory.boot() && directory.boot() != Boot::Replicated {
+            VersionStore::of_batch(directory.path()).remove_damaged();
+        }
         let mut hosts = past.hosts.clone();
         for host in &batch.cluster.hosts {
             if !hosts.contains(&host.name) {
@@ -220,12 +225,12 @@ impl<'a> Ready<'a> {
         'a: 'f,
     {
         Box::pin(async move {
-            let (directory, committed) = (self.directory, Committed::of_past(&self.past));
-            let (sink, outputs) = self.delivering_sinks(&committed, reporter)?;
+            let (directory, committer) = (self.directory, self.local_committer());
+            let (sink, outputs) = self.delivering_sinks(&committer, reporter)?;
             let (requester, requests) = Requester::channel();
-            let run = self.drive(observer, sink, committed.clone(), requests, endings);
+            let run = self.drive(observer, sink, committer.committed.clone(), requests, endings);
             let ended = mailbox::serve_during(directory.path(), requester, run).await?;
-            Ok(commit_outputs(ended, outputs, &committed))
+            Ok(commit_outputs(ended, outputs, &committer))
         })
     }
 
@@ -235,9 +240,9 @@ impl<'a> Ready<'a> {
         'a: 'f,
     {
         Box::pin(async move {
-            let committed = Committed::of_past(&self.past);
-            let sink = SinkThread::start(self.deferred_sinks(&committed)?, Box::new(NoReporter), None, self.directory)?;
-            self.drive(observer, sink, committed, requests, &mut Endings::channel().1).await
+            let committer = self.committer(None);
+            let sink = SinkThread::start(self.deferred_sinks(&committer)?, Box::new(NoReporter), None, self.directory)?;
+            self.drive(observer, sink, committer.committed.clone(), requests, &mut Endings::channel().1).await
         })
     }
 
@@ -253,8 +258,8 @@ impl<'a> Ready<'a> {
         'a: 'f,
     {
         Box::pin(async move {
-            let committed = Committed::of_past(&self.past);
-            let (mut sink, outputs) = self.delivering_sinks(&committed, reporter)?;
+            let committer = self.local_committer();
+            let (mut sink, outputs) = self.delivering_sinks(&committer, reporter)?;
             self.restore_tasks();
             self.past.open_attempts().for_each(|(attempt, task)| sink.begun(attempt, task));
             let config = Config { follows: true, ..self.manager_config() };
@@ -266,7 +271,7 @@ impl<'a> Ready<'a> {
             setup.push(Event::Submit(self.jobs.into_iter().map(|job| job.spec).collect()));
             setup.extend(self.sources.iter().map(|(job, _)| Event::Close { job: *job }));
             let ended = Follower::new(recorder, sources).run(setup, download, endings).await;
-            Ok(commit_outputs(ended, outputs, &committed))
+            Ok(commit_outputs(ended, outputs, &committer))
         })
     }
 
@@ -359,6 +364,7 @@ impl<'a> Ready<'a> {
         let services = Services::restore(self.batch, self.directory, &self.past, &sources);
         let identifies = specs.iter().zip(&sources).any(|(spec, tasks)| spec.tasks > 0 && tasks.identity(0).is_some());
         let checkpoints = Checkpoints::new(self.directory.path());
+        self.options.reuse.start(self.batch, self.directory.path(), self.snapshot.as_mut().ok());
         let inputs = (std::mem::replace(&mut self.snapshot, Ok(Snapshot::default())), checkpoints.clone());
         let staging = Staging::new(self.batch.root.clone(), self.directory, inputs, committed, identifies);
         let (config, is_cancelled) = (self.manager_config(), self.past.is_cancel_requested);
@@ -414,15 +420,26 @@ impl<'a> Ready<'a> {
     }
 }
 
-/// Gives a kernel's outputs their final names if the batch ran to completion.
-fn commit_outputs(mut ended: Ended, outputs: Option<Outputs>, committed: &Committed) -> Ended {
-    ended.conflicts = committed.conflicts();
-    let is_done = ended.verdict.is_some_and(|verdict| verdict.end == End::Done);
-    if ended.written.is_some() && is_done && ended.ending.is_none() {
-        ended.files = outputs.map_or(Ok(Vec::new()), |outputs| outputs.commit());
-        if let Ok(files) = &mut ended.files {
-            files.extend(committed.files());
+/// Commits a kernel's outputs if the batch ran to completion, and adds the outputs of all tasks to the outcome.
+fn commit_outputs(mut ended: Ended, outputs: Option<Outputs>, committer: &Committer) -> Ended {
+    let done = ended.verdict.filter(|it| it.end == End::Done && ended.written.is_some() && ended.ending.is_none());
+    match (done, outputs) {
+        (Some(verdict), Some(outputs)) => {
+            let task = TaskId { job: JobId(0), index: 0 };
+            ended.files = outputs.finish(0).and_then(|changes| committer.commit(task, changes)).map(|commit| {
+                // Only a retry has to recognize the incomplete output as its own.
+                if verdict.failed + verdict.cancelled > 0 {
+                    committer.record(task, &commit)
+                } else {
+                    drop(committer.publish(task, &commit))
+                }
+                commit.files.iter().map(|file| path_of(&file.path).to_owned()).collect()
+            });
         }
+        (Some(_), None) => ended.files = Ok(committer.committed.lock().files()),
+        (None, _) => {}
     }
+    ended.report =
+        OutputReport::new(&committer.committed.lock(), &committer.project.root, done.is_some() && ended.files.is_ok());
     ended
 }

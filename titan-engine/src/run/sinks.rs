@@ -7,9 +7,10 @@ use titan_proto::id::JobId;
 
 use super::Ready;
 use crate::batch::Run;
-use crate::batch::job::Target;
+use crate::batch::job::{Target, task_order};
 use crate::files::Committed;
 use crate::sinks::command::{CommandSink, Outlet};
+use crate::sinks::commit::{Committer, Project};
 use crate::sinks::deferred::Deferred;
 use crate::sinks::kernel::KernelSink;
 use crate::sinks::outputs::Outputs;
@@ -21,14 +22,26 @@ use crate::sinks::{JobSink, Reporter, SinkThread};
 use crate::tasks::spec::ReadyTasks;
 
 impl Ready<'_> {
+    /// Returns the committer for the user's own project, where edits since the start of the batch are protected.
+    pub(super) fn local_committer(&self) -> Arc<Committer> {
+        self.committer(self.directory.stored().heading.map(|heading| heading.began_ms))
+    }
+
+    pub(super) fn committer(&self, began_ms: Option<u64>) -> Arc<Committer> {
+        let (job_names, feeding) = (self.job_names(), self.batch.jobs_feeding_others());
+        let order = task_order(self.batch.jobs.iter().zip(job_names.iter().map(|job| job.group)));
+        let extends_snapshot = began_ms.is_some() && self.batch.has_inheriting_jobs();
+        let project = Project { root: self.batch.root.clone(), began_ms, job_names, feeding, extends_snapshot };
+        Arc::new(Committer::new(project, Committed::restore(order, &self.past), self.directory))
+    }
+
     /// Starts the sinks that deliver all results. Also returns the outputs of a kernel that all tasks compute together.
     pub(super) fn delivering_sinks(
         &self,
-        committed: &Committed,
+        committer: &Arc<Committer>,
         mut reporter: Box<dyn Reporter>,
     ) -> io::Result<(SinkThread, Option<Outputs>)> {
-        let began_ms = self.directory.stored().heading.map(|heading| heading.began_ms);
-        let (outputs, outlet) = (self.outputs(&*reporter)?, Outlet { began_ms, ..self.outlet(committed) });
+        let (outputs, outlet) = (self.outputs(&*reporter)?, self.outlet(committer));
         let sinks = self.job_ids().map(|job| self.sink(job, &outlet, outputs.as_ref())).collect::<io::Result<_>>()?;
         let printer =
             reporter.console().map(|(console, limits)| self.printer(console).map(|printer| (printer, limits)));
@@ -47,9 +60,9 @@ impl Ready<'_> {
     }
 
     /// Returns sinks that write only the files which later jobs need.
-    pub(super) fn deferred_sinks(&self, committed: &Committed) -> io::Result<Vec<Box<dyn JobSink>>> {
-        let (outlet, spool) = (self.outlet(committed), self.directory.spool());
-        let feeding = self.batch.jobs_feeding_others();
+    pub(super) fn deferred_sinks(&self, committer: &Arc<Committer>) -> io::Result<Vec<Box<dyn JobSink>>> {
+        let (outlet, spool) = (self.outlet(committer), self.directory.spool());
+        let feeding = &committer.project.feeding;
         if !feeding.is_empty() {
             // The leader's copy of the project exists only if inputs were uploaded.
             std::fs::create_dir_all(&self.batch.root)?;
@@ -64,7 +77,7 @@ impl Ready<'_> {
         }
         let deferred = |(outputs, job): (_, JobId)| {
             let retryable = Retryable::new(self.jobs[job.0 as usize].tasks.for_driver(), job, &self.past);
-            Box::new(Deferred { outputs, spool: spool.clone(), retryable }) as _
+            Box::new(Deferred { outputs, committed: committer.committed.clone(), spool: spool.clone(), retryable }) as _
         };
         Ok(outputs.into_iter().zip(self.job_ids()).map(deferred).collect())
     }
@@ -83,17 +96,14 @@ impl Ready<'_> {
         Ok(Some(Outputs::new(targets, folder, batch, self.directory.temporaries(), stdout)))
     }
 
-    fn outlet(&self, committed: &Committed) -> Outlet<'_> {
+    fn outlet(&self, committer: &Arc<Committer>) -> Outlet<'_> {
         Outlet {
             hosts: &self.hosts,
             directory: self.directory,
             past: &self.past,
-            root: self.batch.root.clone(),
             keeps_order: self.batch.printing.keeps_order,
             reuse: self.options.reuse.clone(),
-            committed: committed.clone(),
-            job_names: self.job_names().into(),
-            began_ms: None,
+            committer: Arc::clone(committer),
         }
     }
 

@@ -2,32 +2,30 @@
 //! immediately or in task order. Results that have to wait stay in the spool.
 
 use std::collections::VecDeque;
-use std::ffi::OsStr;
-use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
 use kernels::SinkReport;
 use titan_collections::{SortedMap, SortedSet};
-use titan_manager::journal::{Entry, JobName, Past, PlacedContent, PlacedFile};
+use titan_manager::journal::{Entry, NoteKind, Past, PlacedFile};
 use titan_manager::{Lifecycle, TaskEnd};
 use titan_proto::id::{AttemptId, JobId, TaskId};
 
-use super::conflicts::Conflicts;
 use super::record::TaskRecord;
 use super::retryable::Retryable;
 use super::{JobSink, Reporter};
-use crate::files::{Committed, Output};
+use crate::files::path_of;
+use crate::files::store::preserve;
 use crate::intake::Intake;
 use crate::reuse::Reuse;
-use crate::sinks::commit::{self, Committer};
+use crate::sinks::commit::{Commit, Committer};
 use crate::state::dir::{BatchDir, UNDELIVERED};
 use crate::state::journal::Journal;
 use crate::state::kept::KeptOutput;
 use crate::state::spool::{Spool, StoredResult};
-use crate::state::{make_folders, write_file};
+use crate::state::{disk, make_folders, write_file};
 use crate::tasks::JobTasks;
 use titan_config::text::printable;
 
@@ -38,17 +36,11 @@ pub(crate) struct Outlet<'a> {
     pub(crate) directory: &'a BatchDir,
     /// State that earlier titan processes have left in the journal.
     pub(crate) past: &'a Past,
-    /// Folder that outputs are relative to.
-    pub(crate) root: PathBuf,
     /// True if tasks are reported in their order, not in that of their ends.
     pub(crate) keeps_order: bool,
     /// Results of earlier batches that needn't be made again.
     pub(crate) reuse: Reuse,
-    /// Outputs that are in place, noted for other jobs and the summary.
-    pub(crate) committed: Committed,
-    pub(crate) job_names: Arc<[JobName]>,
-    /// When the batch started, if local edits since then are to be protected.
-    pub(crate) began_ms: Option<u64>,
+    pub(crate) committer: Arc<Committer>,
 }
 
 /// Puts files in their places and has tasks reported.
@@ -56,10 +48,9 @@ pub(crate) struct CommandSink {
     hosts: Arc<[String]>,
     tasks: Arc<dyn JobTasks>,
     spool: Spool,
-    committer: Committer,
-    /// Directory for results whose files cannot be written.
+    committer: Arc<Committer>,
+    /// Directory for results whose files are not all at their paths.
     undelivered: PathBuf,
-    committed: Committed,
     /// Files in place of tasks that have completed, but whose end the sink hasn't heard yet.
     in_place: SortedMap<u32, Vec<PathBuf>>,
     keeps_order: bool,
@@ -108,23 +99,13 @@ impl CommandSink {
         for task in left.into_iter().filter(|task| task.job == job && told_before.contains(&task.index)) {
             kept.retire(task, None, true);
         }
-        let (committed, batch) = (outlet.committed.clone(), outlet.directory.id().to_string());
-        let conflicts = Conflicts {
-            committed,
-            batch,
-            job_names: Arc::clone(&outlet.job_names),
-            began_ms: outlet.began_ms,
-            directory: outlet.directory.path().to_owned(),
-            snapshot: OnceLock::new(),
-        };
         Ok(Self {
             undelivered: outlet.directory.path().join(UNDELIVERED),
             hosts: Arc::clone(outlet.hosts),
             retryable: Retryable::new(Arc::clone(&tasks), job, outlet.past),
             tasks,
             spool,
-            committer: Committer::new(outlet.root.clone(), outlet.directory, number, conflicts),
-            committed: outlet.committed.clone(),
+            committer: Arc::clone(&outlet.committer),
             in_place: placed.map(|(task, files)| (task.index, paths(files))).collect(),
             keeps_order: outlet.keeps_order,
             held: SortedMap::new(),
@@ -206,50 +187,49 @@ impl CommandSink {
         }
     }
 
-    /// Keeps a result whose files cannot be written, for `titan fetch`. A link needs no disk space.
+    /// Keeps a result with all its files, for `titan fetch`. A link needs no disk space.
     fn keep_undelivered(&self, task: TaskId) -> io::Result<()> {
         let path = self.undelivered.join(task.to_string());
         make_folders(&self.undelivered)?;
         let _ = fs::remove_file(&path);
         match self.spool.open(task)? {
             Some(StoredResult::Small(result)) => write_file(&path, result.get_ref()),
-            Some(StoredResult::Long(_)) => fs::hard_link(self.spool.path(task), path),
-            None => Ok(()),
-        }
+            Some(StoredResult::Long(_)) => preserve(&self.spool.path(task), &path),
+            None => return Ok(()),
+        }?;
+        disk::sync_files([&path, &self.undelivered])
     }
 
-    /// Puts the files that a task has left in their places. Also returns its collision with another task, if that fails it.
-    fn put_in_place(&mut self, task: TaskId) -> io::Result<(Vec<PlacedFile>, Option<String>)> {
-        let Some(mut result) = self.spool.open(task)? else { return Ok((Vec::new(), None)) };
+    /// Commits the files of a task. Also returns its collision with another task, if that fails it.
+    fn commit_result(&self, task: TaskId) -> io::Result<(Commit, Option<String>)> {
+        let mut result = self.spool.open(task)?.unwrap_or(StoredResult::Small(io::Cursor::default()));
         let files = self.tasks.files(task.index).unwrap_or_default();
-        let committed = self.committer.commit(task, &mut result, &files);
-        let (placed, conflicts) = committed.inspect_err(|_| drop(self.keep_undelivered(task)))?;
-        let _ = fs::remove_file(self.undelivered.join(task.to_string()));
-        self.committed.add_conflicts(&conflicts);
-        self.journal.append(conflicts.iter().map(|conflict| Entry::Renamed(conflict.into())), None);
+        let commit = self.committer.commit_result(task, &mut result, &files);
+        let commit = commit.inspect_err(|_| drop(self.keep_undelivered(task)))?;
+        if commit.is_whole() {
+            let _ = fs::remove_file(self.undelivered.join(task.to_string()));
+        } else {
+            self.keep_undelivered(task)?;
+        }
         // The tasks of a synced job have not promised to write different files.
-        let declared = conflicts.iter().filter(|_| files.outputs != [Output::everything()]);
-        let collision =
-            declared.filter_map(|conflict| Some((&conflict.path, conflict.other?))).next().map(|(path, other)| {
-                let whose = if other.job == task.job { "" } else { " of another job" };
-                let (path, number) = (printable(&path.to_string_lossy()), u64::from(other.index) + 1);
-                format!("output {path} was already written by task {number}{whose}")
-            });
-        Ok((placed, collision))
+        let collision = commit.notes.iter().filter(|_| files.has_declared_outputs()).find_map(|(_, note)| {
+            let NoteKind::Renamed { taken, other: Some(other), .. } = note else { return None };
+            let whose = if other.job == task.job { "" } else { " of another job" };
+            let (path, number) = (printable(&String::from_utf8_lossy(taken)), u64::from(other.index) + 1);
+            Some(format!("output {path} was already written by task {number}{whose}"))
+        });
+        Ok((commit, collision))
     }
 }
 
 impl JobSink for CommandSink {
     fn commit(&mut self, task: TaskId) -> io::Result<Option<String>> {
-        let (files, collision) = match self.reuse.files_of(task) {
-            Some(files) => {
-                commit::note(&self.journal, task, &files);
-                (Arc::unwrap_or_clone(files), None)
-            }
-            None => self.put_in_place(task)?,
+        let (commit, collision) = match self.reuse.files_of(task) {
+            Some(files) => (self.committer.commit_reused(task, &files)?, None),
+            None => self.commit_result(task)?,
         };
-        self.committed.add(task, &files);
-        self.in_place.insert(task.index, paths(&files));
+        self.committer.record(task, &commit);
+        self.in_place.insert(task.index, paths(&commit.files));
         Ok(collision)
     }
 
@@ -276,6 +256,7 @@ impl JobSink for CommandSink {
         self.gaps.remove(&task.index);
         self.told_before.remove(&task.index);
         self.in_place.remove(&task.index);
+        self.committer.committed.lock().withdraw(task);
         self.removable.retain(|removable| removable.task != task);
         self.spool.remove(task);
         self.retryable.reopen(task.index);
@@ -300,8 +281,8 @@ impl JobSink for CommandSink {
 
 /// Returns the paths of files and links, but not of folders.
 fn paths(files: &[PlacedFile]) -> Vec<PathBuf> {
-    let named = files.iter().filter(|file| file.content != PlacedContent::Folder);
-    named.map(|file| PathBuf::from(OsStr::from_bytes(&file.path))).collect()
+    let named = files.iter().filter(|file| file.content.blob().is_some());
+    named.map(|file| path_of(&file.path).to_owned()).collect()
 }
 
 #[cfg(test)]
@@ -309,6 +290,8 @@ mod tests {
     use std::sync::Mutex;
 
     use super::*;
+    use crate::files::Committed;
+    use crate::sinks::commit::Project;
     use crate::state::any_batch;
     use crate::tasks::Asked;
 
@@ -352,12 +335,9 @@ mod tests {
             hosts: &Arc::from([]),
             directory: &directory,
             past: &Past::default(),
-            root: folder.path().to_owned(),
             keeps_order: true,
             reuse: Reuse::default(),
-            committed: Committed::default(),
-            job_names: Arc::from([]),
-            began_ms: None,
+            committer: Arc::new(Committer::new(Project::default(), Committed::default(), &directory)),
         };
         let tasks = Arc::new(Noted::default());
         let mut sink = CommandSink::new(&outlet, 0, tasks.clone()).unwrap();

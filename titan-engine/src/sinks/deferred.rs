@@ -9,11 +9,13 @@ use titan_proto::id::TaskId;
 use super::record::TaskRecord;
 use super::retryable::Retryable;
 use super::{JobSink, Reporter};
+use crate::files::Committed;
 use crate::state::spool::Spool;
 
 pub(crate) struct Deferred {
     /// The sink that writes the job's output files, if later jobs need them as inputs.
     pub(crate) outputs: Option<Box<dyn JobSink>>,
+    pub(crate) committed: Committed,
     pub(crate) spool: Spool,
     pub(crate) retryable: Retryable,
 }
@@ -31,6 +33,7 @@ impl JobSink for Deferred {
     }
 
     fn reopen(&mut self, task: TaskId) {
+        self.committed.lock().withdraw(task);
         self.retryable.reopen(task.index);
     }
 

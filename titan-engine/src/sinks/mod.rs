@@ -4,8 +4,7 @@
 //! # Layout
 //! - this file: the thread's handle, and the traits of sinks and reporters; `delivery`: the thread's work.
 //! - [`mod@print`]: prints output exactly once; [`backlog`]: limits unprinted output.
-//! - `command`: the sink of a command's tasks; `commit`: moves their output files into place;
-//!   `conflicts`: decides what happens if a file is already there.
+//! - `command`: the sink of a command's tasks; `commit`: moves output files into place.
 //! - `kernel`: the combined output of a kernel's tasks; `runs`: the outputs of an array of kernel runs.
 //! - `parts`: passes results to a program.
 //! - `deferred`: leaves results for `titan attach`. `retryable`: keeps the values of failed tasks.
@@ -15,7 +14,6 @@
 pub mod backlog;
 pub(crate) mod command;
 pub(crate) mod commit;
-mod conflicts;
 pub(crate) mod deferred;
 mod delivery;
 pub(crate) mod kernel;

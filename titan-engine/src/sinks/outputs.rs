@@ -1,5 +1,4 @@
-//! Local output files: written under a temporary name beside their destination, synced, and renamed when the batch
-//! succeeds. An existing file stays until then.
+//! The output files of kernels. They are written under temporary names beside their destinations until they are committed.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufWriter, Write};
@@ -13,16 +12,20 @@ use kernels::OutputKind;
 use rustix::fs::OFlags;
 use rustix::io::Errno;
 use titan_collections::SortedMap;
+use titan_manager::journal::{NoteKind, Remark};
+use titan_proto::files::escape_glob;
 
+use super::commit::{ChangeSet, Declared, NewFile, follow_symlink};
 use super::video;
 use super::video::Encoder;
 use crate::batch::job::Target;
 use crate::faults::lock;
+use crate::files::bytes_of;
+use crate::files::contents::content_at;
 use crate::image_format::Format;
-use crate::state::disk::sync_folders_of;
 use crate::state::steady::Steady;
 use crate::state::temporaries::Temporaries;
-use titan_config::paths::{folder_of, named, temporary_beside};
+use titan_config::paths::{at, folder_of, named, temporary_beside};
 
 /// Bytes gathered before a write.
 const BUFFER_BYTES: usize = 256 << 10;
@@ -82,25 +85,23 @@ impl Outputs {
         Self { targets, folder, batch, temporaries, written: Arc::default(), stdout: Arc::new(Mutex::new(stdout)) }
     }
 
-    /// Gives every file its final name, once its bytes are on the disk. If one can't be flushed or renamed, those
-    /// renamed before it stay in place.
-    pub fn commit(&self) -> io::Result<Vec<PathBuf>> {
-        let mut written = std::mem::take(&mut *lock(&self.written));
-        for file in &mut written {
-            let encoded = file.encoder.take().map_or(Ok(()), Encoder::finish);
-            let convert = |()| Format::of(&file.named_as).map_or(Ok(()), |format| format.convert(&file.temporary));
-            encoded.and_then(convert).map_err(|error| named(&file.named_as, &error))?;
+    /// Completes the files for a commit. See [`titan_manager::journal::PlacedFile`] for `anchor`.
+    pub(crate) fn finish(&self, anchor: u32) -> io::Result<ChangeSet> {
+        let mut changes = ChangeSet::default();
+        for Written { temporary, target, named_as, encoder } in std::mem::take(&mut *lock(&self.written)) {
+            let convert = |()| Format::of(&named_as).map_or(Ok(()), |format| format.convert(&temporary));
+            let content =
+                encoder.map_or(Ok(()), Encoder::finish).and_then(convert).and_then(|()| content_at(&temporary));
+            let (content, declared) = (content.map_err(|error| named(&named_as, &error))?, Declared::ByName);
+            changes.files.push(NewFile { temporary, path: named_as, destination: target, anchor, content, declared });
         }
-        for file in &written {
-            let flushed = File::open(&file.temporary).and_then(|open| titan_platform::fs::sync(&open));
-            flushed.map_err(|error| named(&file.named_as, &error))?;
+        for target in self.targets.values() {
+            if let Target::Folder(directory) = target {
+                let pattern = escape_glob(bytes_of(directory.components().as_path()));
+                changes.notes.push((pattern, NoteKind::Remark(Remark::Collection)));
+            }
         }
-        for file in &written {
-            fs::rename(&file.temporary, &file.target).map_err(|error| named(&file.named_as, &error))?;
-            self.temporaries.forget(&file.temporary);
-        }
-        sync_folders_of(written.iter().map(|file| &file.target))?;
-        Ok(written.into_iter().map(|file| file.named_as).collect())
+        Ok(changes)
     }
 
     /// Deletes what was written, without giving it a place.
@@ -125,9 +126,7 @@ impl Outputs {
     }
 
     fn create_file(&self, named_as: &Path) -> io::Result<Box<dyn Write + Send>> {
-        let target = self.folder.join(named_as);
-        // If the target is a link, the file that it leads to is replaced, not the link.
-        let target = fs::canonicalize(&target).unwrap_or(target);
+        let target = follow_symlink(&at(&self.folder, named_as));
         // Two processes may download the same batch concurrently.
         let (number, process) = (lock(&self.written).len(), std::process::id());
         let temporary = temporary_beside(&target, &self.batch, &format!("-{number}-{process}"));
@@ -153,8 +152,8 @@ impl kernels::Outputs for Outputs {
                     .ok_or_else(|| io::Error::other(format!("the output for --{output} has already been written")))?;
                 Ok(Box::new(BufWriter::with_capacity(BUFFER_BYTES, stdout)))
             }
-            (Target::File(path), None) if is_special(&self.folder.join(path)) => {
-                Ok(Special::at(&self.folder.join(path)))
+            (Target::File(path), None) if is_special(&at(&self.folder, path)) => {
+                Ok(Special::at(&at(&self.folder, path)))
             }
             (Target::File(path), None) => self.create_file(path),
             (Target::Film(path), None) => self.create_film(path),
@@ -162,7 +161,7 @@ impl kernels::Outputs for Outputs {
                 if folder.is_relative() {
                     super::check_project(&self.folder)?;
                 }
-                fs::create_dir_all(self.folder.join(folder)).map_err(|error| named(folder, &error))?;
+                fs::create_dir_all(at(&self.folder, folder)).map_err(|error| named(folder, &error))?;
                 self.create_file(&folder.join(name))
             }
             _ => Err(io::Error::other(format!("--{output} does not support this type of output"))),

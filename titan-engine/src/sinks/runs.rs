@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use kernels::{OutputKind, SinkReport};
 use titan_collections::{SortedMap, SortedSet};
-use titan_manager::journal::{Entry, PlacedContent, PlacedFile};
+use titan_manager::journal::Entry;
 use titan_manager::{Lifecycle, TaskEnd};
 use titan_proto::id::{JobId, TaskId};
 
@@ -15,10 +15,8 @@ use super::command::Outlet;
 use super::outputs::Outputs;
 use super::{JobSink, Reporter};
 use crate::batch::job::Target;
-use crate::files::Committed;
-use crate::files::contents::hash_of;
-use crate::reuse::Reuse;
-use crate::sinks::commit::{self, placed};
+use crate::reuse::{Reuse, ReusedFiles};
+use crate::sinks::commit::Committer;
 use crate::state::journal::Journal;
 use crate::state::spool::{Reader, Spool};
 use crate::state::temporaries::Temporaries;
@@ -33,7 +31,7 @@ pub(crate) struct RunsSink {
     batch: String,
     temporaries: Temporaries,
     spool: Spool,
-    committed: Committed,
+    committer: Arc<Committer>,
     runs_under_way: SortedMap<u32, Run>,
     /// Tasks that were committed, and whose end the sink hasn't heard yet.
     told: SortedSet<u32>,
@@ -78,11 +76,11 @@ impl RunsSink {
         Self {
             runs,
             job,
-            root: outlet.root.clone(),
+            root: outlet.committer.project.root.clone(),
             batch: outlet.directory.id().to_string(),
             temporaries: outlet.directory.temporaries(),
             spool: outlet.directory.spool(),
-            committed: outlet.committed.clone(),
+            committer: Arc::clone(&outlet.committer),
             runs_under_way: SortedMap::new(),
             told: SortedSet::new(),
             journal: outlet.directory.journal().clone(),
@@ -96,16 +94,16 @@ impl RunsSink {
         let plan = self.runs.plan(run).map_err(|error| io::Error::other(error.problem))?;
         super::check_project(&self.root)?;
         let output = self.runs.output();
-        let path = at(&self.root, self.runs.target(run));
+        let path = self.runs.target(run);
         let target = match output.kind {
             OutputKind::File | OutputKind::Film { .. } => {
-                std::fs::create_dir_all(folder_of(&path)).map_err(|error| named(&path, &error))?;
+                std::fs::create_dir_all(folder_of(&at(&self.root, &path))).map_err(|error| named(&path, &error))?;
                 Target::of(output.kind, path)
             }
             OutputKind::Folder => Target::Folder(path),
         };
         let targets = SortedMap::from([(output.name.to_owned(), target)]);
-        let outputs = Outputs::new(targets, PathBuf::new(), self.batch.clone(), self.temporaries.clone(), None);
+        let outputs = Outputs::new(targets, self.root.clone(), self.batch.clone(), self.temporaries.clone(), None);
         let sink = plan.sink(Box::new(outputs.clone()))?;
         Ok(Open { sink, outputs })
     }
@@ -159,10 +157,11 @@ impl RunsSink {
     }
 
     /// Takes over the output of a task's run from an earlier batch, which has made it already.
-    fn take_over(&mut self, task: TaskId, files: &[PlacedFile]) {
-        self.committed.add(task, files);
-        commit::note(&self.journal, task, files);
-        self.in_place.insert(task.index / self.runs.group());
+    fn take_over(&mut self, task: TaskId, files: &ReusedFiles) -> io::Result<()> {
+        if self.in_place.insert(task.index / self.runs.group()) {
+            self.committer.record(task, &self.committer.commit_reused(task, files)?);
+        }
+        Ok(())
     }
 
     fn tasks_of(&self, number: u32) -> impl Iterator<Item = TaskId> + use<> {
@@ -181,18 +180,9 @@ impl RunsSink {
 
     fn finish_run(&self, run: u32, Open { sink, outputs }: Open) -> io::Result<()> {
         sink.finish()?;
-        let leaves = self.runs.leaves(run).map_err(io::Error::other)?;
-        let folder = at(&self.root, &leaves.folder);
-        let mut files = Vec::new();
-        for path in outputs.commit()? {
-            let content = PlacedContent::File(hash_of(&path)?);
-            // Path below the task's folder, as for the outputs of a command.
-            let place = path.strip_prefix(&folder).unwrap_or(&path).as_os_str().len();
-            files.push(placed(path.strip_prefix(&self.root).unwrap_or(&path).to_owned(), place, content));
-        }
+        let anchor = self.runs.leaves(run).map_err(io::Error::other)?.target(b"").as_os_str().len() as u32;
         let last = self.tasks_of(run).last().expect("a run has a task");
-        self.committed.add(last, &files);
-        commit::note(&self.journal, last, &files);
+        self.committer.record(last, &self.committer.commit(last, outputs.finish(anchor)?)?);
         Ok(())
     }
 }
@@ -204,10 +194,7 @@ impl JobSink for RunsSink {
         let (number, index) = (task.index / group, task.index % group);
         let mut run = self.take_run(number);
         let added = match self.reuse.files_of(task) {
-            Some(files) => {
-                self.take_over(task, &files);
-                self.count_down(number, &mut run)
-            }
+            Some(files) => self.take_over(task, &files).and(self.count_down(number, &mut run)),
             None => self.add(number, index, &mut run),
         };
         self.told.insert(task.index);

@@ -1,18 +1,20 @@
 //! Finds the inputs that have changed since a batch started.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use titan_collections::{SortedMap, SortedSet};
 use titan_manager::journal::Past;
+use titan_proto::files::BlobId;
 
 use super::{File, Kind, Snapshot, Source, list_job};
 use crate::batch::{Batch, InputSpec};
-use crate::files::Input;
 use crate::files::contents::hash_of;
 use crate::files::listing::{self, Local, LocalKind};
+use crate::files::store::VersionStore;
+use crate::files::{Input, path_of};
 use crate::python::Dependencies;
 
-/// The paths that differ from the snapshot. Files that the batch itself has written do not count.
+/// The paths that differ from the snapshot. Outputs of the batch count only if they were edited afterwards.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct InputChanges {
     /// Files that were modified or deleted.
@@ -20,6 +22,28 @@ pub struct InputChanges {
     pub added: SortedSet<Vec<u8>>,
     /// Those of `modified` whose old content only hosts may still have.
     pub unavailable: SortedSet<Vec<u8>>,
+    /// The stored copies of the outputs that were edited. Without them, successors get the edits.
+    pub outdated_copies: Vec<PathBuf>,
+}
+
+impl InputChanges {
+    fn add_edited_outputs(&mut self, root: &Path, store: &VersionStore, past: &Past) {
+        let mut versions: SortedMap<&[u8], Vec<BlobId>> = SortedMap::new();
+        for file in past.placed().flat_map(|(_, files)| files).filter(|file| !file.content.is_symlink()) {
+            versions.entry(&file.path).or_default().extend(file.content.blob());
+        }
+        let (mut outdated, mut replaced) = (SortedSet::new(), SortedSet::new());
+        for (path, blobs) in versions.into_iter().filter(|(_, it)| it.iter().any(|blob| store.path(*blob).exists())) {
+            match hash_of(&root.join(path_of(path))).ok() {
+                Some(now) if !blobs.contains(&now) => {
+                    self.modified.insert(path.to_vec());
+                    outdated.extend(blobs);
+                }
+                now => replaced.extend(blobs.into_iter().filter(|blob| Some(*blob) != now)),
+            }
+        }
+        self.outdated_copies = outdated.difference(&replaced).map(|blob| store.path(*blob)).collect();
+    }
 }
 
 impl Snapshot {
@@ -42,6 +66,7 @@ impl Snapshot {
             changes.added.extend(current.into_keys().filter(|place| !outputs.contains(&place[..])));
         }
         changes.unavailable.retain(|place| changes.modified.contains(place));
+        changes.add_edited_outputs(&batch.root, &VersionStore::of_batch(directory), past);
         if let (Some(key), Ok(current)) = (self.venv, Dependencies::read(&batch.root))
             && key != current.key
             && changes.modified.is_empty()
@@ -64,7 +89,11 @@ fn is_unchanged(file: &File, local: &Local) -> bool {
 }
 
 fn outputs(past: &Past) -> SortedSet<&[u8]> {
-    past.placed().flat_map(|(_, files)| files).map(|file| &file.path[..]).collect()
+    past.placed()
+        .flat_map(|(_, files)| files)
+        .filter(|file| file.content.blob().is_some())
+        .map(|file| &file.path[..])
+        .collect()
 }
 
 /// Returns the per-task inputs without placeholders that were modified after the batch started. They are not in the snapshot.

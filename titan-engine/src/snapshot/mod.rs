@@ -5,7 +5,9 @@
 //!
 //! - This file: the stored snapshot, and the listings that agents get from it.
 //! - `take`: creates it. `hashes`: remembers hashes between batches. `changes`: compares it with the current files.
+//! - `aliases`: compares it with those of earlier batches.
 
+mod aliases;
 mod changes;
 mod hashes;
 mod take;
@@ -27,6 +29,7 @@ use titan_proto::id::JobId;
 use crate::batch::Batch;
 use crate::files::contents::{HashedFile, Listing, ListingBuilder};
 use crate::files::listing::Stamp;
+use crate::files::store::VersionStore;
 use crate::state::dir::SNAPSHOT;
 pub use changes::{InputChanges, modified_task_inputs};
 pub use take::{list_job, take};
@@ -50,6 +53,9 @@ struct Set {
     jobs: Vec<JobId>,
     /// Sorted by place.
     files: Vec<File>,
+    /// See [`Listing::aliases`].
+    #[serde(skip)]
+    aliases: Vec<BlobId>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -73,6 +79,15 @@ enum Source {
     Stored(u64),
     /// In the original file, at this absolute path.
     Original(Vec<u8>),
+}
+
+/// A file that the snapshot refers to without having a copy.
+#[derive(Debug)]
+pub struct Original<'a> {
+    pub path: &'a Path,
+    pub(crate) bytes: u64,
+    pub(crate) mtime_ns: i64,
+    pub(crate) blob: BlobId,
 }
 
 impl Snapshot {
@@ -104,19 +119,12 @@ impl Snapshot {
         self.sets.iter().find(|set| set.jobs.binary_search(&job).is_ok())
     }
 
-    /// Returns true if the tasks of a job get a file at this path, or files below it.
-    pub fn has_files_at(&self, job: JobId, place: &[u8]) -> bool {
-        let Some(Set { files, .. }) = self.set(job) else { return false };
-        let next = |place: &[u8]| files.get(files.partition_point(|file| &file.place[..] < place));
-        let below = [place, b"/"].concat();
-        next(place).is_some_and(|file| file.place == place && file.kind != Kind::Directory)
-            || next(&below).is_some_and(|file| file.place.starts_with(&below))
-    }
-
     /// Returns the files whose contents are not in the batch directory.
-    pub fn original_files(&self) -> impl Iterator<Item = &Path> {
-        self.sets.iter().flat_map(|set| &set.files).filter_map(|file| match &file.kind {
-            Kind::File { source: Source::Original(path), .. } => Some(Path::new(OsStr::from_bytes(path))),
+    pub fn originals(&self) -> impl Iterator<Item = Original<'_>> {
+        self.sets.iter().flat_map(|set| &set.files).filter_map(|file| match file.kind {
+            Kind::File { source: Source::Original(ref path), bytes, blob, .. } => {
+                Some(Original { path: Path::new(OsStr::from_bytes(path)), bytes, mtime_ns: file.mtime_ns, blob })
+            }
             _ => None,
         })
     }
@@ -124,20 +132,20 @@ impl Snapshot {
     /// Describes a job's files for an agent. A local agent reads them where they are.
     pub(crate) fn listing(&self, job: JobId, root: &Path, directory: &Path, is_local: bool) -> Listing {
         let data: Arc<Path> = directory.join(SNAPSHOT).join(DATA).into();
-        let mut listing = ListingBuilder::default();
+        let (mut listing, store) = (ListingBuilder::default(), VersionStore::of_batch(directory));
         for File { place, mode, mtime_ns, kind } in self.set(job).into_iter().flat_map(|set| &set.files) {
             let (kind, blob) = match kind {
                 Kind::Directory => (EntryKind::Folder, None),
                 Kind::Link { target } => (EntryKind::Link { target: target.clone() }, None),
                 &Kind::File { bytes, blob, ref source, .. } => {
-                    let (path, offset) = match source {
-                        Source::Stored(offset) => (Arc::clone(&data), *offset),
-                        Source::Original(path) => (at(root, OsStr::from_bytes(path)).into(), 0),
+                    let (path, offset, store) = match source {
+                        Source::Stored(offset) => (Arc::clone(&data), *offset, None),
+                        Source::Original(path) => (at(root, OsStr::from_bytes(path)).into(), 0, Some(store.clone())),
                     };
                     let content = if is_local {
                         Content::LocalBlob { blob, path: path.as_os_str().as_bytes().to_vec(), offset }
                     } else {
-                        listing.offer(blob, HashedFile { path, offset, bytes, stamp: None });
+                        listing.offer(blob, HashedFile { path, offset, bytes, stamp: None, store });
                         Content::Blob(blob)
                     };
                     (EntryKind::File { bytes, content }, Some(blob))
@@ -145,7 +153,7 @@ impl Snapshot {
             };
             listing.add(Entry { place: place.clone(), mode: *mode, mtime_ns: *mtime_ns, kind }, blob);
         }
-        listing.finish()
+        Listing { aliases: self.set(job).map(|set| set.aliases.clone()).unwrap_or_default(), ..listing.finish() }
     }
 }
 

@@ -14,7 +14,7 @@ use titan_proto::id::JobId;
 
 use super::hashes::HashCache;
 use super::{DATA, File, Kind, MANIFEST, MAX_STORED_BYTES, Set, Snapshot, Source, own_directories, write_checked};
-use crate::batch::{Batch, Job};
+use crate::batch::{self, Batch, Job};
 use crate::files::contents::{cannot, hash_unchanged};
 use crate::files::listing::{Local, LocalKind, Stamp};
 use crate::files::project::{self, SharedFiles};
@@ -66,6 +66,10 @@ pub fn take(batch: &Batch, directory: &Path, listed: &mut dyn FnMut(&Job, &Share
         fs::rename(&new, &current).map(|()| snapshot).map_err(cannot_store)
     };
     let snapshot = take().inspect_err(|_| drop(fs::remove_dir_all(&new)))?;
+    if matches!(batch.kind, batch::Kind::File(_)) && batch.jobs.iter().any(|job| job.sync.is_some()) {
+        // This copy outlasts the batch. Without it, `--reuse` only runs more tasks.
+        let _ = fs::copy(current.join(MANIFEST), directory.join(MANIFEST));
+    }
     // Nothing waits for this: after a power failure, the checksums reveal what is missing.
     let paths = [current.join(DATA), current.join(MANIFEST), current];
     let _ = std::thread::Builder::new()
@@ -138,7 +142,7 @@ fn describe(sets: Vec<(Vec<JobId>, Vec<Local>)>, stored: &Stored, root: &Path) -
             Some(pool) => pool.install(|| files.into_par_iter().map(describe).collect()),
             None => files.into_iter().map(describe).collect(),
         };
-        Ok(Set { jobs, files: files? })
+        Ok(Set { jobs, files: files?, aliases: Vec::new() })
     };
     let sets = sets.into_iter().map(describe_set).collect::<Result<Vec<Set>, String>>()?;
     cache.save(sets.iter().flat_map(|set| &set.files).filter_map(|file| match &file.kind {

@@ -22,6 +22,7 @@ use super::temporaries::{Temporaries, remove_left};
 use super::{Stored, mailbox, make_folders};
 use crate::batch::Job;
 use crate::ending;
+use crate::files::store::VersionStore;
 use crate::intake::Intake;
 use crate::state::spool::{Damaged, Spool};
 use crate::system::System;
@@ -35,7 +36,7 @@ pub const KEPT: &str = "kept";
 
 /// Subdirectory with the snapshot of the shared inputs.
 pub const SNAPSHOT: &str = "snapshot";
-/// Subdirectory with the results whose files could not be written to their destinations, named by task.
+/// Subdirectory with the results whose files are not all at their paths, named by task.
 pub const UNDELIVERED: &str = "undelivered";
 /// Subdirectory with the local files that tasks have replaced without having been sent them.
 pub const REPLACED: &str = "replaced";
@@ -342,6 +343,7 @@ impl BatchDir {
             }
             if state != BatchState::Failed && !matches!(verdict.end, End::Halted(_)) {
                 let _ = fs::remove_file(self.path.join(crate::intake::STDIN));
+                VersionStore::of_batch(&self.path).trim();
             }
             let _ = fs::remove_file(self.path.join(UNSURE));
             // A batch that was halted may be resumed, and needs its input again.

@@ -5,12 +5,13 @@ use std::path::Path;
 use sha2::{Digest, Sha256};
 use titan_collections::{SortedMap, SortedSet};
 use titan_config::Error;
-use titan_manager::journal::{Aside, Entry, JobName};
+use titan_manager::journal::{Aside, Entry, JobName, Why};
 use titan_manager::{Lifecycle, Record};
-use titan_proto::id::{AttemptId, TaskId};
+use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::message::KeptFiles;
 
 use super::view;
+use crate::batch::Batch;
 
 /// Returns the name under which hosts keep a batch's files. It does not reveal the batch's secret.
 pub(crate) fn kept_key(secret: u64) -> u64 {
@@ -31,6 +32,10 @@ pub struct Leftovers {
     pub reports: Vec<(String, KeptFiles)>,
     /// The attempt that completed each task.
     completed: SortedMap<TaskId, Option<AttemptId>>,
+    /// Tasks with an attempt that was lost with its agent, whose files may not have been reported.
+    lost: SortedSet<TaskId>,
+    /// Jobs whose attempts continue each other's work, so that none is superseded.
+    checkpointed: SortedSet<JobId>,
 }
 
 /// Totals of the kept files.
@@ -58,14 +63,35 @@ impl Leftovers {
             Entry::Manager { record: Record::Ended { end, .. }, .. } if end.state == Lifecycle::Completed => {
                 leftovers.completed.insert(end.task, end.attempt);
             }
+            Entry::Aside { aside: Aside::InVain { task, why: Why::Lost, .. }, .. } => drop(leftovers.lost.insert(task)),
             _ => {}
         })?;
         Ok(leftovers)
     }
 
-    /// Returns true if another attempt has completed the task, so that this one's files are of little interest.
-    pub fn is_superseded(&self, task: TaskId, attempt: AttemptId) -> bool {
+    /// Takes into account which jobs of the batch have checkpoints.
+    #[must_use]
+    pub fn of(self, batch: &Batch) -> Self {
+        let jobs = batch.jobs.iter().zip((0..).map(JobId)).filter(|(job, _)| job.checkpoint.is_some());
+        Self { checkpointed: jobs.map(|(_, id)| id).collect(), ..self }
+    }
+
+    fn is_earlier(&self, task: TaskId, attempt: AttemptId) -> bool {
         self.completed.get(&task).is_some_and(|counted| *counted != Some(attempt))
+    }
+
+    /// Returns true if another attempt has done the whole task again, so that this one's files are of little interest.
+    pub fn is_superseded(&self, task: TaskId, attempt: AttemptId) -> bool {
+        self.is_earlier(task, attempt) && !self.checkpointed.contains(&task.job)
+    }
+
+    /// Returns the number of completed tasks with a checkpoint whose earlier attempts have left files.
+    pub fn continued_tasks(&self) -> u64 {
+        let reported = self.reports.iter().filter(|(_, kept)| self.is_earlier(kept.task, kept.attempt));
+        let lost = self.lost.iter().filter(|task| self.completed.contains_key(task));
+        let tasks =
+            reported.map(|(_, kept)| &kept.task).chain(lost).filter(|task| self.checkpointed.contains(&task.job));
+        tasks.collect::<SortedSet<_>>().len() as u64
     }
 
     /// Adds up the files of all attempts that are not superseded, on the hosts with a selected name.

@@ -249,7 +249,8 @@ fn chunk_command(path: &Path, Chunk { header_bytes, body }: &Chunk) -> Vec<u8> {
 /// Returns the files of a task, without those that all tasks are given. A task that runs in a folder of its own is also given its stdin.
 /// Fails with a sentence if a value makes an invalid path.
 pub fn files(job: &Job, values: &[Vec<u8>], number: u64, in_scratch: bool) -> Result<TaskFiles, String> {
-    let mut files = TaskFiles { is_synced: job.sync.is_some(), ..TaskFiles::default() };
+    let shared = if job.after.is_empty() { Vec::new() } else { job.base.clone() };
+    let mut files = TaskFiles { shared, is_synced: job.sync.is_some(), ..TaskFiles::default() };
     job.checkpoint.iter().try_for_each(|checkpoint| checkpoint.place(values, number).map(drop))?;
     for input in &job.inputs {
         match input {

@@ -3,11 +3,12 @@
 use std::path::{Path, PathBuf};
 
 use titan_collections::SortedSet;
-use titan_manager::journal::Past;
+use titan_manager::journal::{Past, PlacedContent};
 use titan_proto::id::{JobId, TaskId};
 
-use crate::batch::{Batch, Job, Stdin, Values};
-use crate::files::{Committed, listing};
+use crate::batch::{Batch, InputSpec, Job, Stdin, Values};
+use crate::files::order::TaskOrder;
+use crate::files::{Committed, Location, listing, path_of};
 use crate::tasks::command;
 
 /// The input files of a set of tasks.
@@ -20,8 +21,8 @@ pub struct Inputs {
 
 /// Returns the files that the unfinished tasks of a batch need, besides its snapshot. All of their values must be in the log.
 pub fn of_unfinished(batch: &Batch, past: &mut Past) -> Inputs {
-    let made = Committed::of_past(past);
-    let mut needed = Needed::new(&batch.root, &made);
+    let mut needed = Needed::new(&batch.root);
+    needed.add_versions(batch, past);
     for (job, id) in batch.jobs.iter().zip((0..).map(JobId)) {
         for task in (0..past.taken(id)).map(|index| TaskId { job: id, index }) {
             if let Some(values) = past.values(task).filter(|_| !past.is_told(task)) {
@@ -37,8 +38,7 @@ pub fn of_unfinished(batch: &Batch, past: &mut Past) -> Inputs {
 /// Returns the files that the tasks of added values need. `first` is the index of the first task. Fails if a value
 /// makes an invalid path.
 pub fn of_added(batch: &Batch, job: &Job, added: &[Vec<Vec<u8>>], first: u32) -> Result<Inputs, String> {
-    let made = Committed::default();
-    let mut needed = Needed::new(&batch.root, &made);
+    let mut needed = Needed::new(&batch.root);
     for (values, index) in added.iter().zip(first..) {
         command::files(job, values, u64::from(index) + 1, job.has_files())?;
         needed.add(job, values, index);
@@ -48,8 +48,7 @@ pub fn of_added(batch: &Batch, job: &Job, added: &[Vec<Vec<u8>>], first: u32) ->
 
 /// Returns the files that the services of a batch are given.
 pub fn of_services(batch: &Batch) -> SortedSet<PathBuf> {
-    let made = Committed::default();
-    let mut needed = Needed::new(&batch.root, &made);
+    let mut needed = Needed::new(&batch.root);
     batch.jobs.iter().filter(|job| job.service.is_some()).for_each(|job| needed.add_array(job));
     needed.inputs.files
 }
@@ -57,14 +56,30 @@ pub fn of_services(batch: &Batch) -> SortedSet<PathBuf> {
 /// The files that tasks are given.
 struct Needed<'a> {
     root: &'a Path,
-    /// Files that jobs have left here.
-    made: &'a Committed,
     inputs: Inputs,
 }
 
 impl<'a> Needed<'a> {
-    fn new(root: &'a Path, made: &'a Committed) -> Self {
-        Self { root, made, inputs: Inputs::default() }
+    fn new(root: &'a Path) -> Self {
+        Self { root, inputs: Inputs::default() }
+    }
+
+    /// Adds the outputs that later tasks may get without naming their paths.
+    fn add_versions(&mut self, batch: &Batch, past: &Past) {
+        let of_job = |input: &InputSpec| if let InputSpec::OfJob(job) = input { Some(*job) } else { None };
+        let named: SortedSet<JobId> = batch.jobs.iter().flat_map(|job| &job.inputs).filter_map(of_job).collect();
+        let are_inherited = batch.has_inheriting_jobs();
+        let committed = Committed::restore(TaskOrder::default(), past);
+        for job in batch.jobs_feeding_others() {
+            let versions = committed.lock();
+            let needed = versions.of_job(job).filter(|(_, version)| match (version.content, &version.location) {
+                (PlacedContent::Folder | PlacedContent::Deleted, _) | (_, Location::Unplaced) => false,
+                (PlacedContent::Symlink(_) | PlacedContent::UnchangedSymlink(_), _) => named.contains(&job),
+                (_, location) => are_inherited || named.contains(&job) || *location != Location::AtPath,
+            });
+            let paths = needed.map(|(path, version)| self.root.join(path_of(version.written_at(path))));
+            self.inputs.files.extend(paths.filter(|path| path.exists()));
+        }
     }
 
     /// Adds the files that the tasks of an array are given.
@@ -80,13 +95,12 @@ impl<'a> Needed<'a> {
             return;
         }
         let of_task = command::files(job, values, u64::from(index) + 1, job.has_files()).unwrap_or_default();
-        let of_jobs = self.made.of(&of_task.of_jobs);
         if let Some(chunk) = of_task.chunk.filter(|_| job.stdin != Stdin::PipeChunk) {
             let path = self.root.join(chunk.path);
             let set = if path.exists() { &mut self.inputs.files } else { &mut self.inputs.missing };
             set.insert(path);
         }
-        for input in of_task.inputs.iter().chain(&of_jobs) {
+        for input in &of_task.inputs {
             let paths = listing::named_paths(self.root, std::slice::from_ref(input)).unwrap_or_default();
             for path in paths {
                 let set = if path.exists() { &mut self.inputs.files } else { &mut self.inputs.missing };

@@ -252,8 +252,9 @@ fn is_known_by_its_rules(job: &Job) -> bool {
 
 /// Returns the jobs that a job waits for without being given their files.
 fn followed(batch: &Batch, job: &Job) -> Vec<JobId> {
+    let returns_files = |other: JobId| batch.jobs.get(other.0 as usize).is_some_and(Job::returns_files);
     let is_given =
-        |other: JobId| job.inputs.iter().any(|input| matches!(input, InputSpec::OfJob(job) if *job == other));
+        |other: JobId| job.inputs.contains(&InputSpec::OfJob(other)) || (job.sync.is_some() && returns_files(other));
     let is_service = |other: JobId| batch.jobs.get(other.0 as usize).is_some_and(|job| job.service.is_some());
     job.after.iter().map(|after| after.job).filter(|job| !is_given(*job) && !is_service(*job)).collect()
 }

@@ -67,21 +67,57 @@ pub enum Entry {
     ServiceFiles { job: JobId, digest: BlobId },
     /// The user has added a host. A new name is appended to the hosts of [`Entry::Began`].
     HostAdded(AddedHost),
-    /// An output of a task was saved under another name.
-    Renamed(RenamedOutput),
+    /// Something that [`Entry::Placed`] does not say about the outputs of a task.
+    Output(OutputNote),
 }
 
-/// An output whose path was taken.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct RenamedOutput {
-    /// The task that wrote it.
+/// A fact about one path among a task's outputs.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OutputNote {
+    /// The task.
     pub task: TaskId,
-    /// The path that was taken.
+    /// The local path.
     pub path: Vec<u8>,
-    /// Where it is instead.
-    pub saved_as: Vec<u8>,
-    /// The task that wrote the path first; `None` if the file was edited locally.
-    pub other: Option<TaskId>,
+    /// The fact.
+    pub kind: NoteKind,
+}
+
+/// The kinds of [`OutputNote`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum NoteKind {
+    /// The file was saved under another name, because of a conflict.
+    Renamed {
+        /// Where it is instead.
+        saved_as: Vec<u8>,
+        /// The path that was taken: its own, or that of a file that it belongs with.
+        taken: Vec<u8>,
+        /// The task that wrote that path first; `None` if the file is the user's.
+        other: Option<TaskId>,
+    },
+    /// The file is not in the project, because something is in the way.
+    Unplaced {
+        /// See [`PlacedFile::anchor`].
+        anchor: u32,
+        /// What it is.
+        content: PlacedContent,
+        /// What is in the way.
+        reason: String,
+    },
+    /// Further tasks of the job for which the same holds need not log it.
+    Remark(Remark),
+}
+
+/// A way in which a path may differ from what the user expects of a local run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Remark {
+    /// Independent tasks wrote it, and one version stands for all.
+    Shared,
+    /// The task deleted it, but the local file stays.
+    Deleted,
+    /// It is a declared output that was only sent to the task.
+    NotWritten,
+    /// It is the glob pattern of a declared output that may also cover older files.
+    Collection,
 }
 
 /// A host that was added while the batch ran.
@@ -223,12 +259,17 @@ impl Traffic {
 impl Entry {
     /// Returns true if a release that writes this batch format, 3 or later, can read the entry.
     pub fn exists_in_format(&self, format: u8) -> bool {
-        let is_from_format_4 = matches!(
-            self,
-            Self::Manager { record: Record::Saved(_), .. }
-                | Self::Aside { aside: Aside::StrayProcesses { .. }, .. }
-                | Self::Renamed(_)
-        );
+        let is_from_format_4 = match self {
+            Self::Manager { record, .. } => matches!(record, Record::Saved(_)),
+            Self::Aside { aside, .. } => matches!(aside, Aside::StrayProcesses { .. }),
+            Self::Placed { files, .. } => files.iter().any(|file| {
+                matches!(
+                    file.content,
+                    PlacedContent::Symlink(_) | PlacedContent::UnchangedSymlink(_) | PlacedContent::Deleted
+                )
+            }),
+            entry => matches!(entry, Self::Output(_)),
+        };
         format >= 4 || !is_from_format_4
     }
 
@@ -291,10 +332,39 @@ pub struct PlacedFile {
 pub enum PlacedContent {
     /// A file of that content.
     File(BlobId),
-    /// A link.
+    /// A symlink with an unknown target, as formats up to 3 have it.
     Link,
     /// A folder.
     Folder,
     /// A file of that content, which the task was given and has not changed. Another task's version replaces it.
     UnchangedInput(BlobId),
+    /// A symlink, with the hash of its target.
+    Symlink(BlobId),
+    /// Like [`Self::UnchangedInput`], for a symlink.
+    UnchangedSymlink(BlobId),
+    /// An input that the task has deleted. The local file stays, but the task's successors do not get it.
+    Deleted,
+}
+
+impl PlacedContent {
+    /// Returns the hash of a file or symlink. It is zero for [`Self::Link`].
+    pub fn blob(self) -> Option<BlobId> {
+        match self {
+            Self::File(blob) | Self::UnchangedInput(blob) | Self::Symlink(blob) | Self::UnchangedSymlink(blob) => {
+                Some(blob)
+            }
+            Self::Link => Some(BlobId::default()),
+            Self::Folder | Self::Deleted => None,
+        }
+    }
+
+    /// Returns true for a symlink.
+    pub fn is_symlink(self) -> bool {
+        matches!(self, Self::Link | Self::Symlink(_) | Self::UnchangedSymlink(_))
+    }
+
+    /// Returns true for an input that is among the outputs although the task has not changed it.
+    pub fn is_unchanged(self) -> bool {
+        matches!(self, Self::UnchangedInput(_) | Self::UnchangedSymlink(_))
+    }
 }

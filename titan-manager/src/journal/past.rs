@@ -11,7 +11,7 @@ use titan_proto::id::{AttemptId, Epoch, JobId, TaskId};
 use titan_proto::message::ResultSummary;
 use titan_proto::time::Timestamp;
 
-use super::entry::{AddedHost, Aside, Boot, Entry, JobName, PlacedFile, RenamedOutput, Why};
+use super::entry::{AddedHost, Aside, Boot, Entry, JobName, OutputNote, PlacedFile, Why};
 use crate::control::{Control, Controls, Values};
 use crate::effect::{End, Kept, Record, TaskEnd, Verdict};
 use crate::event::HostId;
@@ -69,8 +69,10 @@ pub struct Past {
     pub resumed_ms: u64,
     /// The warnings of its hosts.
     pub warnings: Warnings,
-    /// Outputs that were saved under other names.
-    pub renamed: SortedSet<RenamedOutput>,
+    /// The notes about the outputs of each task.
+    pub output_notes: SortedMap<TaskId, Vec<OutputNote>>,
+    /// The files that tasks had put in place before they were run again.
+    pub withdrawn_files: Vec<PlacedFile>,
     host_counts: SortedMap<HostId, HostCounts>,
     /// Number of attempts that failed by themselves or were lost while they ran.
     wasted_attempts: u64,
@@ -228,7 +230,7 @@ impl Past {
             Entry::Aside { aside: Aside::KeptFiles { .. }, .. } => self.has_kept_files = true,
             Entry::Aside { aside: Aside::InVain { why: Why::Lost, .. }, .. } => self.wasted_attempts += 1,
             Entry::Aside { aside, .. } => drop(self.warnings.insert(&aside)),
-            Entry::Renamed(output) => drop(self.renamed.insert(output)),
+            Entry::Output(note) => self.output_notes.entry(note.task).or_default().push(note),
             Entry::Identified { .. } | Entry::Jobs(_) => {}
             Entry::Reopened { task } => self.reopen(task),
             Entry::Placed { task, files } => self.placed.entry(task).or_default().extend(files),
@@ -284,7 +286,7 @@ impl Past {
             Record::Appended { request, first, values } => self.add_appended(request, first, values),
             Record::Over { attempt } => drop(self.noted.insert(attempt)),
             Record::Kept(kept) => {
-                self.placed.remove(&kept.task);
+                self.withdraw_files(kept.task);
                 self.superseded.remove(&kept.task);
                 let task = self.task(kept.task);
                 task.tried += 1;
@@ -497,8 +499,13 @@ impl Past {
     /// Lets a task run again, because its result isn't there.
     pub fn reopen(&mut self, task: TaskId) {
         self.task(task).state = PastState::Open;
-        self.placed.remove(&task);
+        self.withdraw_files(task);
         self.schedule.reopen_services();
+    }
+
+    fn withdraw_files(&mut self, task: TaskId) {
+        self.withdrawn_files.extend(self.placed.remove(&task).unwrap_or_default());
+        self.output_notes.remove(&task);
     }
 
     /// Returns the state in which a task has finished running. Its output files may not be in place yet.

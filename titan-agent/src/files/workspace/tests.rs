@@ -3,6 +3,7 @@ use std::process::Command;
 use sha2::{Digest, Sha256};
 
 use super::*;
+use crate::files::changes::Role;
 
 struct Fixture {
     sources: tempfile::TempDir,
@@ -67,7 +68,12 @@ fn whatever_a_task_does_the_next_one_gets_the_original_inputs() {
         fixture.workspace.add(&own, &[b"results".to_vec()], &[]).unwrap();
         fixture.sh(script);
         let changes = fixture.workspace.scan();
-        let places: Vec<_> = changes.written.iter().map(|change| String::from_utf8_lossy(&change.place)).collect();
+        let places: Vec<_> = changes
+            .written
+            .iter()
+            .filter(|change| change.role == Role::Result)
+            .map(|change| String::from_utf8_lossy(&change.place))
+            .collect();
         assert_eq!(places, written, "{script}");
         assert!(fixture.workspace.reset(&changes), "{script}");
         fixture.workspace.fill(&shared, &[]).unwrap();
@@ -110,4 +116,31 @@ fn an_input_is_never_written_through_a_symlink_that_leaves_the_directory() {
         .unwrap();
     fixture.workspace.add(&fixture.entries(&[("data/x", "X")]), &[], &[]).unwrap();
     assert_eq!((fixture.sh("cat data/x"), fs::read_dir(outside).unwrap().count()), ("X".to_owned(), 0));
+}
+
+#[test]
+fn a_removal_hides_a_shared_input_from_one_task_only() {
+    let mut fixture = Fixture::new();
+    let shared = fixture.entries(&PROJECT);
+    fixture.workspace.fill(&shared, &[]).unwrap();
+    let original = fixture.state();
+    let removals = ["deep", "pkg", "pkg/b.py"].map(|place| Entry::directory(place.into()).into_removal());
+    fixture.workspace.add(&removals, &[], &[]).unwrap();
+    assert_eq!(fixture.sh("ls -A | xargs; rm a.py"), "a.py empty\n");
+    let changes = fixture.workspace.scan();
+    assert_eq!((&changes.written[..], &changes.removed[..]), (&[][..], &shared[..1]));
+    assert!(fixture.workspace.reset(&changes));
+    fixture.workspace.fill(&shared, &[]).unwrap();
+    assert_eq!(fixture.state(), original);
+}
+
+#[test]
+fn a_write_in_the_clock_tick_of_the_copy_is_noticed() {
+    let mut fixture = Fixture::new();
+    fixture.workspace.fill(&fixture.entries(&PROJECT), &[]).unwrap();
+    fixture.workspace.start(&fixture.sources.path().join("marker")).unwrap();
+    fixture.sh("printf Z > a.py");
+    // With a coarse clock, the copy would already have had this stamp.
+    fixture.workspace.stamps[0] = Some(stamp(&fixture.workspace.path.join("a.py").metadata().unwrap()));
+    assert!(fixture.workspace.scan().at(b"a.py").is_some());
 }

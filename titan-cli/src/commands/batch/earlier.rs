@@ -55,8 +55,8 @@ pub(crate) fn warn(batch: &Batch, batch_dir: Option<&Path>, resumed: Option<&Bat
             ));
         } else if is_newer {
             to_stderr(&format!(
-                "titan: batch {} is a newer run of {name}; the remaining tasks of the resumed batch will overwrite the \
-                 newer outputs",
+                "titan: batch {} is a newer run of {name}; the remaining tasks of the resumed batch will save their \
+                 outputs beside the newer ones",
                 other.id
             ));
         }

@@ -17,7 +17,9 @@ use clap::Args;
 use titan_collections::SortedSet;
 use titan_config::text::{counted, printable};
 use titan_config::toml_file::Problems;
+use titan_engine::batch::job::task_order;
 use titan_engine::batch::{Batch, InputSpec, Job, Kind, Printing, Run, Values};
+use titan_engine::files::order::Extent;
 use titan_engine::tasks::kernels::KernelRuns;
 use titan_proto::id::JobId;
 
@@ -178,11 +180,11 @@ fn only(mut file: BatchFile, name: Option<&str>) -> Result<BatchFile, Failure> {
         };
         (0..other.array().count() as u32).flat_map(of_task).collect()
     };
-    let of_others = |input: &InputSpec| match input {
-        InputSpec::OfJob(other) => outputs_of(&file.entries[other.0 as usize]),
-        _ => Vec::new(),
-    };
-    let named: Vec<InputSpec> = file.entries[place].job.inputs.iter().flat_map(of_others).collect();
+    let (job, order) = (&file.entries[place].job, task_order(file.entries.iter().map(|entry| (&entry.job, 1))));
+    let given = order.ancestors(JobId(place as u32)).iter().filter(|(other, extent)| {
+        (job.sync.is_some() && **extent == Extent::All) || job.inputs.contains(&InputSpec::OfJob(**other))
+    });
+    let named: Vec<InputSpec> = given.flat_map(|(other, _)| outputs_of(&file.entries[other.0 as usize])).collect();
     let services = needed_services(&file.entries, place);
     let mut entries: Vec<Option<Entry>> = std::mem::take(&mut file.entries).into_iter().map(Some).collect();
     let mut take = |place: usize| entries[place].take().expect("each is there once");

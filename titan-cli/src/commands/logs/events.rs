@@ -130,7 +130,7 @@ impl Names {
             | Entry::Told { .. }
             | Entry::Downloaded { .. }
             | Entry::Jobs(_)
-            | Entry::Renamed(_)
+            | Entry::Output(_)
             | Entry::Changed { .. }
             | Entry::CancelRequested
             | Entry::ServiceFiles { .. }

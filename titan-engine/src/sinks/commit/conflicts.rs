@@ -1,122 +1,238 @@
-//! Decides what happens to an output whose path is taken: by another task of the batch, or by a local edit. Both versions survive.
+//! Decides what happens to an output whose path is taken.
+//!
+//! A task may replace a file from before the batch, the version that it was given, and a version of a predecessor. Any
+//! other file is a *conflict*: it stays, and the task's version gets another name, as do the files that belong with it.
 
-use std::ffi::OsStr;
+use std::fs::Metadata;
+use std::iter::successors;
 use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, OnceLock};
-use std::{fs, io};
 
-use titan_config::paths::{at, folder_of};
-use titan_manager::journal::{JobName, PlacedContent};
-use titan_proto::files::{Entry, EntryKind};
+use titan_collections::{SortedMap, SortedSet};
+use titan_config::paths::at;
+use titan_manager::journal::{NoteKind, PlacedContent};
 use titan_proto::id::TaskId;
 
-use crate::files::contents::hash_of;
-use crate::files::listing::Stamp;
-use crate::files::{Committed, Conflict};
-use crate::snapshot::Snapshot;
-use crate::state::dir::REPLACED;
-use crate::state::leftovers::file_label;
-use crate::state::{disk, make_folders};
+use super::backup::Replaced;
+use super::{Base, Committer, Declared, NewFile, companions};
+use crate::files::contents::content_at;
+use crate::files::listing::{Stamp, mtime_ns};
+use crate::files::{Author, bytes_of, path_of};
 
 /// Maximum length of a file name.
 const MAX_NAME_BYTES: usize = 255;
 
-/// What is known about the files that are already in place.
-#[derive(Debug, Default)]
-pub(crate) struct Conflicts {
-    pub(crate) committed: Committed,
-    pub(crate) batch: String,
-    pub(crate) job_names: Arc<[JobName]>,
-    /// When the batch started. `None` on a host, where nobody edits files.
-    pub(crate) began_ms: Option<u64>,
-    /// The batch directory, and its snapshot once that was needed.
-    pub(crate) directory: PathBuf,
-    pub(crate) snapshot: OnceLock<Snapshot>,
-}
-
-#[derive(Debug, PartialEq, Eq)]
-pub(super) enum Resolution {
-    Write,
-    /// The file that is there serves for this task too.
+#[derive(Debug)]
+pub(super) enum Decision {
+    Write {
+        replaced: Option<Replaced>,
+        /// True if an independent task has written the path too, without a conflict.
+        is_shared: bool,
+        /// Journals of the replaced database, which would corrupt the new one.
+        stale_journals: Vec<Replaced>,
+    },
+    /// The task has not changed the file, and somebody else has.
     Skip,
-    /// Both versions are kept.
-    Rename(Conflict),
+    /// See [`NoteKind::Renamed`].
+    Rename { saved_as: PathBuf, taken: PathBuf, other: Option<TaskId> },
 }
 
-impl Conflicts {
-    /// Decides about a file or symlink of a task. Local edits are protected only if the task `is_synced`.
-    pub(super) fn resolve(
-        &self,
-        root: &Path,
-        (task, is_synced): (TaskId, bool),
-        target: &Path,
-        entry: &Entry,
-        content: PlacedContent,
-    ) -> Resolution {
-        let (place, owner) = (at(root, target), self.committed.owner_of_file(root, target));
-        let other = owner.filter(|(owner, _)| *owner != task);
-        let Some(metadata) = (is_synced || other.is_some()).then(|| fs::symlink_metadata(&place).ok()).flatten() else {
-            return Resolution::Write;
-        };
-        let rename = |other| self.rename(task, target, other);
-        match (other, content) {
-            (Some(_), PlacedContent::UnchangedInput(_)) => return Resolution::Skip,
-            // A symlink such as `latest` holds no work.
-            (Some((_, PlacedContent::Link)), PlacedContent::Link) if metadata.is_symlink() => return Resolution::Write,
-            (Some((_, existing)), _) if existing == content => return Resolution::Skip,
-            (Some((_, PlacedContent::UnchangedInput(_))) | None, _) => {}
-            (Some((other, _)), _) => return rename(Some(other)),
+/// A decision, and the state of the destination that it rests on.
+pub(super) type Planned = (Decision, Option<Stamp>);
+
+/// Decides about the files of one task.
+pub(super) struct Judge<'a> {
+    committer: &'a Committer,
+    task: TaskId,
+    /// The batch and the task, for file names.
+    label: String,
+    files: &'a [NewFile],
+    paths: SortedSet<&'a [u8]>,
+    bases: &'a SortedMap<PathBuf, Base>,
+    /// The inodes of the files that were confirmed. Two of a task's paths may be spellings of the same local one.
+    inodes: SortedSet<u64>,
+}
+
+/// What is at a local path now.
+struct Existing {
+    metadata: Metadata,
+    /// `None` for a file that cannot be read.
+    content: Option<PlacedContent>,
+    author: Author,
+    /// Whether it is the version that the task was given; `None` if it was given none, or has not changed it.
+    is_base: Option<bool>,
+    is_recent: bool,
+}
+
+impl Existing {
+    fn is_replaceable(&self) -> bool {
+        match self.author {
+            Author::Own => true,
+            // A predecessor that was retried may have written it after the task had started.
+            Author::Predecessor(_) => self.is_base != Some(false),
+            Author::Independent(_) => false,
+            Author::User => self.is_base == Some(true) || !self.is_recent,
         }
-        let began_ns = self.began_ms.filter(|_| is_synced).map(|ms| ms.cast_signed().saturating_mul(1_000_000));
-        if began_ns.is_none_or(|began_ns| Stamp::of(&metadata).changed_ns < began_ns) {
-            return Resolution::Write;
-        }
-        // An interrupted commit, or an earlier attempt of the same task, may have written it.
-        let is_ours = match &entry.kind {
-            EntryKind::Link { target } => {
-                fs::read_link(&place).is_ok_and(|existing| existing.as_os_str().as_bytes() == target)
-            }
-            _ => {
-                metadata.is_file()
-                    && hash_of(&place)
-                        .map(PlacedContent::File)
-                        .is_ok_and(|it| it == content || owner == Some((task, it)))
-            }
-        };
-        if is_ours { Resolution::Write } else { rename(None) }
     }
 
-    pub(super) fn rename(&self, task: TaskId, target: &Path, other: Option<TaskId>) -> Resolution {
-        Resolution::Rename(Conflict { task, path: target.to_owned(), saved_as: self.other_name(target, task), other })
+    fn task(&self) -> Option<TaskId> {
+        if let Author::Predecessor(task) | Author::Independent(task) = self.author { Some(task) } else { None }
+    }
+}
+
+impl<'a> Judge<'a> {
+    pub(super) fn new(
+        committer: &'a Committer,
+        task: TaskId,
+        label: String,
+        files: &'a [NewFile],
+        bases: &'a SortedMap<PathBuf, Base>,
+    ) -> Self {
+        let paths = files.iter().map(|file| bytes_of(&file.path)).collect();
+        Self { committer, task, label, files, paths, bases, inodes: SortedSet::new() }
     }
 
-    /// Saves a local file that a synced task is about to replace without having seen it. The task may have meant to append to it.
-    pub(super) fn back_up(&self, root: &Path, task: TaskId, target: &Path, content: PlacedContent) -> io::Result<()> {
-        let (place, backup) = (at(root, target), self.directory.join(REPLACED).join(target));
-        let is_older = self.began_ms.is_some() && self.committed.owner(target).is_none();
-        if !is_older || !fs::symlink_metadata(&place).is_ok_and(|metadata| metadata.is_file()) || backup.exists() {
-            return Ok(());
+    /// Decides about all files, in their order. If one is renamed, so are those that belong with it.
+    pub(super) fn plan(&self) -> Vec<Planned> {
+        let (mut plan, mut conflicts) = (Vec::new(), SortedMap::new());
+        for file in self.files {
+            let (stamp, decision) = (stamp_of(file), self.decide(file));
+            if let Decision::Rename { taken, other, .. } = &decision {
+                conflicts.entry(self.main_file(&file.path)).or_insert((taken.clone(), *other));
+            }
+            plan.push((decision, stamp));
         }
-        let snapshot = self.snapshot.get_or_init(|| Snapshot::read(&self.directory).unwrap_or_default());
-        if snapshot.has_files_at(task.job, target.as_os_str().as_bytes())
-            || hash_of(&place).is_ok_and(|hash| PlacedContent::File(hash) == content)
+        for (file, (decision, _)) in self.files.iter().zip(&mut plan) {
+            if let (Decision::Write { .. }, Some((taken, other))) =
+                (&decision, conflicts.get(self.main_file(&file.path)))
+                && !file.content.is_unchanged()
+            {
+                *decision = self.rename(file, taken, *other);
+            }
+        }
+        plan
+    }
+
+    /// Decides again if the destination has changed since the plan. This comes right before the rename.
+    pub(super) fn confirm(&mut self, file: &NewFile, (decision, stamp): Planned) -> Decision {
+        self.inodes.extend(file.temporary.symlink_metadata().map(|metadata| metadata.ino()));
+        if matches!(decision, Decision::Write { .. }) && stamp != stamp_of(file) { self.decide(file) } else { decision }
+    }
+
+    fn decide(&self, file: &NewFile) -> Decision {
+        // A new leader commits all results again, and must reach the same outcome in any order.
+        if let Some(NoteKind::Renamed { taken, other, .. }) =
+            self.committer.committed.lock().note_of(self.task, &file.path)
         {
-            return Ok(());
+            return self.rename(file, path_of(taken), *other);
         }
-        make_folders(folder_of(&backup))?;
-        let copy = || {
-            fs::copy(&place, &backup).and_then(|_| disk::sync(&backup)).inspect_err(|_| drop(fs::remove_file(&backup)))
-        };
-        fs::hard_link(&place, &backup).or_else(|_| copy())
+        let mut decision = self.decide_by_path(file);
+        let Decision::Write { stale_journals, replaced, .. } = &mut decision else { return decision };
+        if !matches!(file.content, PlacedContent::File(_)) {
+            return decision;
+        }
+        let database = companions::database(&file.path);
+        let companions = database.map_or_else(|| companions::journals(&file.path).into(), |it| vec![it.to_owned()]);
+        for path in companions.into_iter().filter(|path| !self.paths.contains(bytes_of(path))) {
+            let local = at(&self.committer.project.root, &path);
+            let Some(metadata) = local.symlink_metadata().ok().filter(Metadata::is_file) else { continue };
+            let is_database = companions::is_database(if database.is_some() { &local } else { &file.temporary });
+            let existing = self.examine(&path, &local, metadata);
+            if !existing.is_replaceable() {
+                // Names alone do not overrule what the user has asked for.
+                if is_database || file.declared == Declared::No {
+                    return self.rename(file, &path, existing.task());
+                }
+            } else if database.is_none() && replaced.is_some() && (is_database || existing.is_base == Some(true)) {
+                let is_unseen = existing.author == Author::User;
+                stale_journals.push(Replaced { path, file: local, version: existing.content, is_unseen });
+            }
+        }
+        decision
     }
 
-    /// Inserts the batch and the task before the extension, so that programs and ignore rules still recognize the file.
-    fn other_name(&self, target: &Path, task: TaskId) -> PathBuf {
-        let name = target.file_name().unwrap_or_default().as_bytes();
-        let stem = Path::new(OsStr::from_bytes(name)).file_stem().unwrap_or_default().as_bytes();
-        let suffix = [b".", file_label(&self.batch, &self.job_names, task).as_bytes(), &name[stem.len()..]].concat();
-        let stem = &stem[..stem.len().min(MAX_NAME_BYTES.saturating_sub(suffix.len()))];
-        target.with_file_name(OsStr::from_bytes(&[stem, &suffix].concat()))
+    fn decide_by_path(&self, file: &NewFile) -> Decision {
+        let write = |replaced, is_shared| Decision::Write { replaced, is_shared, stale_journals: Vec::new() };
+        let replaced = |version, is_unseen| {
+            Some(Replaced { path: file.path.clone(), file: file.destination.clone(), version, is_unseen })
+        };
+        let Ok(metadata) = file.destination.symlink_metadata() else { return write(None, false) };
+        let is_touched =
+            self.is_recent(&file.path, &metadata) || self.committer.committed.lock().is_written(bytes_of(&file.path));
+        if is_touched && file.content.is_unchanged() {
+            return Decision::Skip;
+        }
+        // The usual case of a rerun needs no hash.
+        if !is_touched && metadata.is_file() && file.declared != Declared::No {
+            return write(replaced(None, false), false);
+        }
+        let existing = self.examine(&file.path, &file.destination, metadata);
+        let (is_symlink, is_independent) =
+            (existing.metadata.is_symlink(), matches!(existing.author, Author::Independent(_)));
+        let is_unseen = existing.author == Author::User && existing.is_base != Some(true);
+        let is_same_kind = existing.metadata.is_file() || (is_symlink && file.content.is_symlink());
+        if existing.content.and_then(PlacedContent::blob) == file.content.blob() {
+            let could_have_appended = !is_symlink && existing.metadata.len() > 0 && existing.is_base != Some(true);
+            write(None, is_independent && could_have_appended)
+        } else if is_symlink && is_same_kind && existing.task().is_some() {
+            // A symlink such as `latest` holds no work.
+            write(None, is_independent)
+        } else if existing.is_replaceable() && (is_same_kind || !is_unseen) {
+            let version = existing.content.filter(|_| existing.author != Author::User);
+            write(replaced(version, is_unseen && file.declared == Declared::No), false)
+        } else {
+            self.rename(file, &file.path, existing.task())
+        }
     }
+
+    fn examine(&self, path: &Path, file: &Path, metadata: Metadata) -> Existing {
+        let content = content_at(file).ok();
+        let author = match content {
+            _ if self.inodes.contains(&metadata.ino()) => Author::Independent(self.task),
+            Some(content) => {
+                self.committer.committed.lock().author(self.task, &self.committer.project.root, path, content)
+            }
+            None => Author::User,
+        };
+        let is_base = self.bases.get(path).map(|base| match *base {
+            Base::Content(base) => content == Some(base),
+            Base::Metadata { bytes, mtime_ns: modified } => (bytes, modified) == (metadata.len(), mtime_ns(&metadata)),
+        });
+        Existing { is_recent: self.is_recent(path, &metadata), metadata, content, author, is_base }
+    }
+
+    /// Returns true if a file, or the symlink to it at `path`, has changed since the batch started.
+    fn is_recent(&self, path: &Path, metadata: &Metadata) -> bool {
+        let project = &self.committer.project;
+        let Some(began_ns) = project.began_ms.map(|ms| ms.cast_signed().saturating_mul(1_000_000)) else {
+            return false;
+        };
+        let link = at(&project.root, path).symlink_metadata();
+        link.iter().chain([metadata]).any(|metadata| Stamp::of(metadata).changed_ns >= began_ns)
+    }
+
+    /// Returns the file that a path belongs to, which may be itself.
+    fn main_file<'p>(&self, path: &'p Path) -> &'p Path {
+        let above = |path: &&'p Path| {
+            let written = companions::main_file(path).filter(|main| self.paths.contains(bytes_of(main)));
+            written.or_else(|| companions::database(path))
+        };
+        successors(Some(path), above).last().unwrap_or(path)
+    }
+
+    /// Inserts the label before the extension of the main file, so that programs still recognize it and its companions.
+    fn rename(&self, file: &NewFile, taken: &Path, other: Option<TaskId>) -> Decision {
+        let name = file.path.file_name().unwrap_or_default().as_bytes();
+        let stem = self.main_file(&file.path).file_stem().unwrap_or_default().as_bytes();
+        let (stem, extension) = name.split_at(stem.len().min(name.len()));
+        let suffix = [b".", self.label.as_bytes(), extension].concat();
+        let stem = &stem[..stem.len().min(MAX_NAME_BYTES.saturating_sub(suffix.len()))];
+        let saved_as = file.path.with_file_name(path_of(&[stem, &suffix].concat()));
+        Decision::Rename { saved_as, taken: taken.to_owned(), other }
+    }
+}
+
+fn stamp_of(file: &NewFile) -> Option<Stamp> {
+    file.destination.symlink_metadata().ok().map(|metadata| Stamp::of(&metadata))
 }

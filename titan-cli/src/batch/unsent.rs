@@ -1,0 +1,111 @@
+//! Recognizes from a task's error messages that it lacks a local file which was not sent to it.
+
+use std::path::Path;
+
+use titan_collections::SortedSet;
+use titan_config::pattern::shell;
+use titan_config::text::printable;
+use titan_engine::batch::{Batch, Job, Kind};
+use titan_engine::files::listing::{self, LocalKind};
+use titan_engine::snapshot::list_job;
+use titan_engine::tasks::command;
+use titan_engine::tasks::spec::workdir;
+use titan_proto::command::Workdir;
+use titan_proto::files::parents;
+
+use crate::progress::examples::Example;
+
+/// How programs say that a file or module does not exist, in lowercase.
+const NOT_FOUND: [&str; 9] = [
+    "no such file",
+    "not found",
+    "no module named",
+    "cannot open",
+    "can't open",
+    "does not exist",
+    "cannot find",
+    "no rule to make",
+    "not a git repository",
+];
+
+/// Returns a hint if a task has failed because it lacks a file that exists locally.
+pub(super) fn hint(batch: &Batch, job: &Job, example: &Example) -> Option<String> {
+    let is_error = |line: &&str| NOT_FOUND.iter().any(|text| line.to_lowercase().contains(text));
+    let errors = example.stderr.lines().rev().filter(is_error);
+    let missing: Vec<String> = errors.flat_map(|error| missing_paths(&batch.root, &example.command, error)).collect();
+    if missing.is_empty() || workdir(batch, job) != Workdir::Scratch {
+        return None;
+    }
+    let own = command::files(job, &example.values, u64::from(example.index) + 1, true).unwrap_or_default().inputs;
+    let inputs =
+        [list_job(batch, job, None).unwrap_or_default().files, listing::list(&batch.root, &own).unwrap_or_default()];
+    let files = inputs.iter().flatten().filter(|local| local.kind != LocalKind::Folder && !local.is_outer_link());
+    let sent: SortedSet<&[u8]> = files.flat_map(|local| parents(&local.place).chain([&local.place[..]])).collect();
+    let path = missing.into_iter().find(|path| !sent.contains(path.trim_start_matches("./").as_bytes()))?;
+    let (shown, word) =
+        (printable(&path), printable(&String::from_utf8_lossy(&shell::for_paste(&[path.into_bytes()]))));
+    let remedy = match (&batch.kind, &job.sync) {
+        (Kind::File(_), None) => "add it to 'inputs', or set sync = true to send the whole directory".to_owned(),
+        (Kind::File(_), Some(_)) => "add it to 'shared_inputs'".to_owned(),
+        (_, None) => format!("add --sync to send the current directory, or --base {word}"),
+        (_, Some(_)) => format!("add --base {word}"),
+    };
+    Some(format!("'{shown}' exists on this machine, but was not sent to the tasks: {remedy}"))
+}
+
+/// Finds the local paths that an error message may complain about, the most likely first.
+fn missing_paths(root: &Path, command: &str, error: &str) -> Vec<String> {
+    let is_separator = |c: char| c.is_whitespace() || "'\"‘’`:=,;()[]".contains(c);
+    let quoted = error.split(['\'', '"', '‘', '’']).skip(1).step_by(2);
+    let arguments = command
+        .split(is_separator)
+        .filter(|word| error.split(is_separator).any(|named| Path::new(named).ends_with(word)));
+    let paths = error.split(is_separator).filter(|word| word.contains(['/', '.']));
+    let module = error.split_once("No module named '").and_then(|(_, rest)| rest.split(['.', '\'']).next());
+    let modules = module.into_iter().flat_map(|name| [name.to_owned(), format!("{name}.py"), format!("src/{name}")]);
+    let is_inner =
+        |path: &String| !path.starts_with('/') && !["", ".", "./"].contains(&path.as_str()) && !path.contains("..");
+    // A Node.js package needs the others too.
+    let is_installed =
+        |name: &str| ["node_modules", "node_modules/.bin"].iter().any(|it| root.join(it).join(name).exists());
+    let program = error.rsplit(": ").nth(1).filter(|_| error.ends_with("not found"));
+    let packages = quoted.clone().chain(program).map(|name| name.split('/').next().unwrap_or(name));
+    let node = packages.filter(|name| !["", ".", ".."].contains(name) && is_installed(name)).map(|_| "node_modules");
+    let candidates =
+        arguments.chain(quoted).chain(paths).chain(node).map(str::to_owned).chain(modules).filter(is_inner);
+    let whole = |path: String| {
+        if path.trim_start_matches("./").starts_with("node_modules/") { "node_modules".to_owned() } else { path }
+    };
+    candidates.filter(|path| root.join(path).exists()).map(whole).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_missing_path_is_found_in_the_messages_of_common_programs() {
+        let root = tempfile::tempdir().unwrap();
+        for name in ["train.py", "util.py", "my data.csv", "run.sh"] {
+            std::fs::write(root.path().join(name), "").unwrap();
+        }
+        let missing = |error| missing_paths(root.path(), "python3 train.py --lr 1", error).into_iter().next();
+        assert_eq!(
+            missing("python3: can't open file '/tmp/t/1/train.py': [Errno 2] No such file").unwrap(),
+            "train.py"
+        );
+        assert_eq!(missing("ModuleNotFoundError: No module named 'util'").unwrap(), "util.py");
+        assert_eq!(
+            missing("FileNotFoundError: [Errno 2] No such file or directory: 'my data.csv'").unwrap(),
+            "my data.csv"
+        );
+        assert_eq!(missing("sh: 0: cannot open run.sh: No such file").unwrap(), "run.sh");
+        assert_eq!(missing("ModuleNotFoundError: No module named 'numpy'"), None);
+        for name in ["node_modules/chalk", "node_modules/.bin/tsc"] {
+            std::fs::create_dir_all(root.path().join(name)).unwrap();
+        }
+        for error in ["Error: Cannot find module 'chalk/index'", "sh: 1: tsc: not found"] {
+            assert_eq!(missing(error).unwrap(), "node_modules");
+        }
+    }
+}

@@ -1,0 +1,68 @@
+//! The ways in which the project differs from the result of running the same tasks locally, one after another.
+
+use std::path::Path;
+
+use titan_config::paths::at;
+use titan_manager::journal::{NoteKind, Remark};
+use titan_proto::files::without_escapes;
+use titan_proto::id::TaskId;
+
+use super::committed::Versions;
+use super::path_of;
+use super::stale::StaleSearch;
+
+/// An output that was saved under another name.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Conflict {
+    pub task: TaskId,
+    pub path: Vec<u8>,
+    pub saved_as: Vec<u8>,
+    /// The path that was taken: `path`, or that of a file that it belongs with.
+    pub taken: Vec<u8>,
+    /// The task that wrote that path first; `None` if the file is the user's.
+    pub other: Option<TaskId>,
+}
+
+#[derive(Debug, Default)]
+pub struct OutputReport {
+    pub conflicts: Vec<Conflict>,
+    /// Outputs that are not in the project, each with what is in the way.
+    pub unplaced: Vec<(TaskId, Vec<u8>, String)>,
+    /// Paths that independent tasks have written, where one version stands for all.
+    pub shared: Vec<Vec<u8>>,
+    /// Local files that tasks have deleted in their directories.
+    pub deleted: Vec<Vec<u8>>,
+    /// Declared outputs that were only sent to their tasks.
+    pub not_written: Vec<Vec<u8>>,
+    /// Files from before the batch that its declared outputs cover.
+    pub stale: Vec<Vec<u8>>,
+}
+
+impl OutputReport {
+    /// Older files are looked for only if the batch `has_finished`, since its tasks may yet replace them.
+    pub(crate) fn new(versions: &Versions, root: &Path, has_finished: bool) -> Self {
+        let (mut report, mut search) = (Self::default(), StaleSearch::new(root, versions));
+        for (&(task, ref path), note) in &versions.misplaced {
+            match note.clone() {
+                NoteKind::Renamed { saved_as, taken, other } => {
+                    report.conflicts.push(Conflict { task, path: path.to_vec(), saved_as, taken, other });
+                }
+                NoteKind::Unplaced { reason, .. } => report.unplaced.push((task, path.to_vec(), reason)),
+                NoteKind::Remark(_) => {}
+            }
+        }
+        for ((remark, path), task) in &versions.remarks {
+            let is_rewritten = || versions.jobs_at(path).any(|job| job > task.job);
+            let exists = || at(root, path_of(path)).symlink_metadata().is_ok();
+            match remark {
+                Remark::Shared => report.shared.push(path.to_vec()),
+                Remark::Deleted if exists() && !is_rewritten() => report.deleted.push(path.to_vec()),
+                Remark::NotWritten => report.not_written.push(without_escapes(path)),
+                Remark::Collection if has_finished => search.add(path),
+                Remark::Deleted | Remark::Collection => {}
+            }
+        }
+        report.stale = search.found.into_iter().filter(|path| report.deleted.binary_search(path).is_err()).collect();
+        report
+    }
+}

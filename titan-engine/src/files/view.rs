@@ -1,0 +1,173 @@
+//! The files that a task gets beside the snapshot: its own inputs, overlaid with the changes of its predecessors.
+//!
+//! The task's declarations select the paths. Of each path, it gets the newest version that a predecessor has written,
+//! whatever other tasks have done to the project since.
+
+use std::fs;
+use std::path::Path;
+
+use titan_collections::{SortedMap, SortedSet};
+use titan_config::paths::at;
+use titan_manager::journal::PlacedContent;
+use titan_proto::files::{Entry, OutputPattern, is_inside, parents};
+use titan_proto::id::{JobId, TaskId};
+
+use super::committed::{Key, Location, Version, Versions};
+use super::contents::{Contents, Listing, cannot, changed};
+use super::listing::{Local, LocalKind, place_of};
+use super::{Input, TaskFiles, path_of};
+
+#[derive(Debug, Default)]
+pub(crate) struct View {
+    /// Inputs that are read as they are now.
+    pub(crate) inputs: Vec<Input>,
+    /// The versions of predecessors by their paths in the task directory, with the local paths that they were written to.
+    inherited: SortedMap<Vec<u8>, (Vec<u8>, PlacedContent)>,
+}
+
+impl View {
+    pub(crate) fn of_inputs(inputs: Vec<Input>) -> Self {
+        Self { inputs, inherited: SortedMap::new() }
+    }
+
+    pub(crate) fn of(task: TaskId, files: &TaskFiles, versions: &Versions) -> Self {
+        let mut view = Self::of_inputs(files.inputs.clone());
+        if versions.order.has_predecessors(task.job) {
+            view.add_jobs(task, files, versions);
+            files.shared.iter().chain(&files.inputs).for_each(|input| view.add_input(task, input, versions));
+        }
+        view
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.inputs.is_empty() && self.inherited.is_empty()
+    }
+
+    /// Adds the paths that the jobs in `of_jobs` have written. A synced task gets those of all its predecessors.
+    fn add_jobs(&mut self, task: TaskId, files: &TaskFiles, versions: &Versions) {
+        let jobs: Vec<JobId> = match files.is_synced {
+            true => versions.order.ancestors(task.job).keys().copied().collect(),
+            false => files.of_jobs.clone(),
+        };
+        let written =
+            jobs.into_iter().filter_map(|job| versions.order.related(task, job)).flat_map(|it| versions.of_tasks(it));
+        let mut added = SortedSet::new();
+        for (path, &Version { anchor, .. }) in written.filter(|(path, it)| added.insert((*path, it.anchor))) {
+            for (rank, version) in newest(versions, task, path).into_iter().enumerate() {
+                let (source, anchor) = (version.written_at(path), anchor as usize);
+                // Versions that conflict with the first appear under the names that they have in the project.
+                let place = match version.location {
+                    _ if rank == 0 => path[anchor..].to_vec(),
+                    Location::SavedAs(_) => source[anchor..].to_vec(),
+                    _ => continue,
+                };
+                if version.content.is_symlink() && !files.is_synced {
+                    // The task may lack the target, so it gets that instead.
+                    self.inputs.push(Input { text: source.to_vec(), is_glob: false, anchor, place: Some(place) });
+                } else {
+                    self.inherited.insert(place, (source.to_vec(), version.content));
+                }
+            }
+        }
+    }
+
+    /// Adds the paths that a declared input covers.
+    fn add_input(&mut self, task: TaskId, input: &Input, versions: &Versions) {
+        let is_whole_project = input.text == b".";
+        let pattern = OutputPattern { text: input.text.clone(), is_glob: input.is_glob };
+        let prefix = if is_whole_project { &[][..] } else { pattern.literal_prefix() };
+        for path in versions.paths_from(prefix) {
+            let named = parents(path).chain([&path[..]]).find(|above| is_match(&pattern, above));
+            let place = match named {
+                _ if is_whole_project => path.to_vec(),
+                Some(named) => match place_of(input, named) {
+                    top if top.is_empty() => path.get(named.len() + 1..).unwrap_or_default().to_vec(),
+                    top => [&top, &path[named.len()..]].concat(),
+                },
+                None => continue,
+            };
+            match newest(versions, task, path).first().filter(|_| is_inside(&place)) {
+                // A symlink that is named stands for its target.
+                Some(version) if version.content.is_symlink() && named == Some(path) => {
+                    drop(self.inherited.remove(&place))
+                }
+                Some(version) => {
+                    drop(self.inherited.insert(place, (version.written_at(path).to_vec(), version.content)))
+                }
+                None => {}
+            }
+        }
+    }
+
+    /// Describes the files for an agent. `locals` is the listing of [`Self::inputs`].
+    pub(crate) fn describe(
+        &self,
+        mut locals: Vec<Local>,
+        root: &Path,
+        contents: &Contents,
+        is_local: bool,
+    ) -> Result<Listing, String> {
+        locals.retain(|local| !self.inherited.contains_key(&local.place));
+        for (place, (source, content)) in &self.inherited {
+            locals.push(locate(place.clone(), &at(root, path_of(source)), *content, contents)?);
+        }
+        locals.sort_by(|one, other| one.place.cmp(&other.place));
+        contents.describe(locals, is_local, &|place| self.inherited.contains_key(place))
+    }
+}
+
+/// Like a shell, a pattern matches a hidden name only if it has one.
+fn is_match(pattern: &OutputPattern, path: &[u8]) -> bool {
+    let hidden = |path: &[u8]| path.split(|byte| *byte == b'/').filter(|name| name.starts_with(b".")).count();
+    pattern.matches(path) && hidden(path) <= hidden(&pattern.text)
+}
+
+/// Returns the versions of a path that predecessors of a task have written and no other predecessor has replaced. There
+/// are several if independent tasks have written the path; the first is then the one that the project has.
+fn newest<'v>(versions: &'v Versions, task: TaskId, path: &Key) -> Vec<&'v Version> {
+    let jobs: Vec<_> = versions.predecessors_at(task, path).collect();
+    let (mut newest, mut replaced) = (Vec::new(), SortedSet::new());
+    for (position, tasks) in jobs.iter().enumerate() {
+        for (author, version) in versions.of_path(path, tasks) {
+            let is_replaced = jobs[position + 1..].iter().any(|later| {
+                let Some(successors) = versions.order.related(author, later.start().job) else { return false };
+                let both = *successors.start().max(later.start())..=*successors.end().min(later.end());
+                !both.is_empty() && versions.of_path(path, &both).any(|(_, later)| !later.content.is_unchanged())
+            });
+            if is_replaced { replaced.extend(version.content.blob()) } else { newest.push(version) }
+        }
+    }
+    newest.sort_by_key(|Version { content, location, .. }| {
+        let is_replaced = content.blob().is_some_and(|blob| replaced.contains(&blob));
+        (content.is_unchanged(), *content == PlacedContent::Deleted, *location != Location::AtPath, is_replaced)
+    });
+    newest
+}
+
+/// Finds a version where it was written, or else in the store. If the user has edited its only copy, that takes its place.
+fn locate(place: Vec<u8>, source: &Path, content: PlacedContent, contents: &Contents) -> Result<Local, String> {
+    let read = |path: &Path, metadata: std::io::Result<fs::Metadata>| {
+        let local = metadata.and_then(|metadata| Local::new(place.clone(), path.to_owned(), &metadata));
+        local.map_err(|error| cannot(path, &error))?.ok_or_else(|| changed(path))
+    };
+    let without_file =
+        |Entry { place, mode, mtime_ns, .. }, kind| Local { place, path: source.to_owned(), mode, mtime_ns, kind };
+    let directory = Entry::directory(place.clone());
+    match content {
+        PlacedContent::Deleted => Ok(without_file(directory.into_removal(), LocalKind::Folder)),
+        PlacedContent::Folder if source.is_dir() => read(source, source.metadata()),
+        PlacedContent::Folder => Ok(without_file(directory, LocalKind::Folder)),
+        PlacedContent::Symlink(blob) | PlacedContent::UnchangedSymlink(blob) => {
+            let target = fs::read(contents.store.path(blob)).map_err(|error| cannot(source, &error))?;
+            Ok(without_file(directory, LocalKind::Link { target }))
+        }
+        PlacedContent::Link => read(source, source.symlink_metadata()),
+        PlacedContent::File(blob) | PlacedContent::UnchangedInput(blob) => {
+            let (current, stored) = (read(source, source.metadata()), contents.store.path(blob));
+            match current.as_ref().map(|local| &local.kind) {
+                Ok(&LocalKind::File { stamp }) if contents.blob(source, stamp) == Ok(blob) => current,
+                _ => read(&stored, stored.metadata()).or(current),
+            }
+        }
+    }
+}

@@ -1,0 +1,98 @@
+use std::os::unix::fs::symlink;
+
+use sha2::{Digest, Sha256};
+use titan_proto::capture::{Channel, header};
+use titan_proto::files::{self, BlobId, Content, EntryKind, encode_entry};
+
+use super::*;
+use crate::files::Output;
+use crate::state::any_batch;
+
+const TASK: TaskId = TaskId { job: JobId(0), index: 3 };
+
+struct Fixture {
+    batch: BatchDir,
+    root: PathBuf,
+    directory: tempfile::TempDir,
+}
+
+impl Fixture {
+    fn new() -> Self {
+        let directory = tempfile::tempdir().unwrap();
+        let root = directory.path().join("root");
+        fs::create_dir(&root).unwrap();
+        Self { batch: any_batch(&directory.path().join("batches")), root, directory }
+    }
+
+    /// Commits as a new process would. Every existing file counts as recent.
+    fn commit(&self, patterns: &[&str], records: &[Vec<u8>]) -> io::Result<Commit> {
+        let outputs = patterns.iter().map(|it| Output::new(it.as_bytes(), it.contains('*')).unwrap()).collect();
+        let project = Project { root: self.root.clone(), began_ms: Some(0), ..Project::default() };
+        let committer = Committer::new(project, Committed::default(), &self.batch);
+        committer.commit_result(TASK, &mut &records.concat()[..], &TaskFiles { outputs, ..TaskFiles::default() })
+    }
+}
+
+fn record(channel: Channel, bytes: &[u8]) -> Vec<u8> {
+    [&header(channel, bytes.len() as u32)[..], bytes].concat()
+}
+
+fn entry(place: &str, kind: EntryKind) -> Vec<u8> {
+    record(
+        Channel::Entry,
+        &encode_entry(&files::Entry { place: place.into(), mode: 0o644, mtime_ns: 0, kind }).unwrap(),
+    )
+}
+
+fn file(place: &str, content: &[u8]) -> Vec<u8> {
+    let kind = EntryKind::File { bytes: content.len() as u64, content: Content::Follows };
+    [entry(place, kind), record(Channel::Content, content)].concat()
+}
+
+#[test]
+fn a_commit_that_is_repeated_after_a_crash_has_the_same_outcome() {
+    let fixture = Fixture::new();
+    let hash = |content: &[u8]| PlacedContent::File(BlobId(Sha256::digest(content).into()));
+    for _ in 0..2 {
+        let commit = fixture.commit(&["out/*"], &[file("out/a", b"one"), file("out/b", b"")]).unwrap();
+        let listed: Vec<_> = commit.files.iter().map(|file| (&file.path[..], file.content)).collect();
+        assert_eq!(listed, [(&b"out/a"[..], hash(b"one")), (b"out/b", hash(b""))]);
+    }
+    assert_eq!(fs::read(fixture.root.join("out/a")).unwrap(), b"one");
+    assert_eq!(fs::read_dir(fixture.root.join("out")).unwrap().count(), 2);
+}
+
+#[test]
+fn nothing_is_written_through_a_symlink_that_a_host_may_have_left() {
+    let fixture = Fixture::new();
+    let link = || entry("out/l", EntryKind::Link { target: b"..".to_vec() });
+    fixture.commit(&["out"], &[link()]).unwrap();
+    for pattern in ["out", "out/*", "**"] {
+        let commit = fixture.commit(&[pattern], &[file("out/l/.bashrc", b"evil")]).unwrap();
+        assert!(commit.files.is_empty() && !commit.is_whole(), "{commit:?}");
+    }
+    fs::remove_file(fixture.root.join("out/l")).unwrap();
+    assert!(!fixture.commit(&["out"], &[link(), file("out/l/.bashrc", b"evil")]).unwrap().is_whole());
+    assert!(!fixture.root.join(".bashrc").exists());
+}
+
+#[test]
+fn a_symlink_that_the_user_has_named_is_followed() {
+    let fixture = Fixture::new();
+    let elsewhere = fixture.directory.path().join("elsewhere");
+    fs::create_dir(&elsewhere).unwrap();
+    symlink(&elsewhere, fixture.root.join("mine")).unwrap();
+    symlink(elsewhere.join("c"), fixture.root.join("dangling")).unwrap();
+    for (pattern, path) in [("mine", "mine/a"), ("mine/*", "mine/b"), ("dangling", "dangling")] {
+        fixture.commit(&[pattern], &[file(path, b"new")]).unwrap();
+    }
+    assert_eq!(fs::read_dir(&elsewhere).unwrap().count(), 3);
+}
+
+#[test]
+fn a_commit_that_fails_leaves_nothing() {
+    let fixture = Fixture::new();
+    fs::create_dir(fixture.root.join("b")).unwrap();
+    assert!(fixture.commit(&["a", "b"], &[file("a/deep/file", b"one"), file("b", b"two")]).is_err());
+    assert_eq!(fs::read_dir(&fixture.root).unwrap().count(), 1);
+}

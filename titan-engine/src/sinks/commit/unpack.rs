@@ -1,0 +1,300 @@
+//! Writes the files in a command's result under temporary names, and describes them as a [`ChangeSet`].
+
+use std::fs::{self, File, Metadata, OpenOptions, Permissions};
+use std::io::{self, BufWriter, Read, Write};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, symlink};
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use sha2::{Digest, Sha256};
+use titan_collections::{SortedMap, SortedSet};
+use titan_config::paths::{at, folder_of, named};
+use titan_manager::journal::{NoteKind, PlacedContent, PlacedFile, Remark};
+use titan_proto::capture::Channel;
+use titan_proto::files::{BlobId, Content, Entry, EntryKind, EntryReader};
+use titan_proto::id::TaskId;
+
+use super::{Base, ChangeSet, Committer, Declared, NewFile, follow_symlink};
+use crate::files::contents::symlink_content;
+use crate::files::{Output, TaskFiles, bytes_of, path_of};
+use crate::state::disk::sync_folders_of;
+use crate::state::spool::each_record;
+
+/// Bytes read at once.
+const READ_BYTES: usize = 256 << 10;
+
+/// Permissions that a host may give: not set-user-id and its like. This user's umask applies to them as it does to
+/// those of a local program's files.
+const MODES: u32 = 0o777;
+
+pub(super) struct Unpacker<'a> {
+    committer: &'a Committer,
+    task: TaskId,
+    declarations: &'a TaskFiles,
+    /// The outputs that the user has declared: none if `--sync` downloads everything.
+    outputs: Vec<(&'a Output, Arrived)>,
+    incoming: Vec<Incoming>,
+    /// The content of the last incoming file, while it arrives.
+    open: Option<(BufWriter<File>, Sha256)>,
+    /// The inputs that the task has changed or deleted, with their anchors.
+    removed: SortedMap<PathBuf, (u32, Base)>,
+    created_directories: SortedSet<PathBuf>,
+}
+
+/// What has arrived for a declared output.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Arrived {
+    Nothing,
+    Directory,
+    UnchangedFile,
+    WrittenFile,
+}
+
+/// A file, symlink or directory in the result.
+struct Incoming {
+    /// A directory has no temporary.
+    temporary: Option<PathBuf>,
+    path: PathBuf,
+    /// The error says what is in the way.
+    destination: Result<PathBuf, String>,
+    anchor: u32,
+    content: PlacedContent,
+    declared: Declared,
+    mode: u32,
+    modified: SystemTime,
+}
+
+impl<'a> Unpacker<'a> {
+    pub(super) fn new(committer: &'a Committer, task: TaskId, declarations: &'a TaskFiles) -> Self {
+        let declared = declarations.outputs.iter().filter(|_| declarations.has_declared_outputs());
+        let outputs = declared.map(|output| (output, Arrived::Nothing)).collect();
+        let (incoming, open, removed, created_directories) = Default::default();
+        Self { committer, task, declarations, outputs, incoming, open, removed, created_directories }
+    }
+
+    pub(super) fn read(&mut self, result: &mut impl Read) -> io::Result<ChangeSet> {
+        let mut reader = EntryReader::default();
+        each_record(result, READ_BYTES, |channel, bytes| {
+            match (channel, &mut self.open, self.incoming.last()) {
+                (Channel::Content, Some((file, hash)), Some(last)) => {
+                    hash.update(bytes);
+                    file.write_all(bytes).map_err(|error| named(&last.path, &error))?;
+                }
+                (Channel::Entry, ..) => {
+                    reader.push(bytes).map_err(io::Error::other)?.iter().try_for_each(|it| self.add(it))?
+                }
+                _ => {}
+            }
+            Ok(true)
+        })?;
+        self.close()?;
+        self.change_set()
+    }
+
+    fn add(&mut self, entry: &Entry) -> io::Result<()> {
+        self.close()?;
+        let place = entry.removed_place().unwrap_or(&entry.place);
+        let output = self.declarations.outputs.iter().find(|output| output.pattern.covers(place));
+        let output =
+            output.ok_or_else(|| io::Error::other("received a file that is not among the declared outputs"))?;
+        let path = output.target(place);
+        let anchor = (bytes_of(&path).len() - place.len()) as u32;
+        // The hash of an output is filled in when it is complete.
+        let blob = entry.blob().unwrap_or_default();
+        let content = match &entry.kind {
+            EntryKind::Folder => PlacedContent::Folder,
+            EntryKind::Link { target } => match (symlink_content(target), self.given_symlink(&path)) {
+                (content, Some(given)) if content.blob() == Some(given) => PlacedContent::UnchangedSymlink(given),
+                (content, _) => content,
+            },
+            EntryKind::File { content: Content::FollowsUnchanged, .. } => PlacedContent::UnchangedInput(blob),
+            EntryKind::File { .. } => PlacedContent::File(blob),
+        };
+        if entry.removed_place().is_some() {
+            let base = match (&entry.kind, entry.blob()) {
+                (&EntryKind::File { bytes, .. }, None) => Base::Metadata { bytes, mtime_ns: entry.mtime_ns },
+                _ => Base::Content(content),
+            };
+            self.removed.insert(path, (anchor, base));
+            return Ok(());
+        }
+        let arrived = match content {
+            PlacedContent::Folder => Arrived::Directory,
+            // A synced task sends only what it has written.
+            _ if content.is_unchanged() && !self.declarations.is_synced => Arrived::UnchangedFile,
+            _ => Arrived::WrittenFile,
+        };
+        for (_, most) in self.outputs.iter_mut().filter(|(output, _)| output.pattern.covers(place)) {
+            *most = arrived.max(*most);
+        }
+        crate::sinks::check_project(&self.committer.project.root)?;
+        let declared = match output.named() {
+            _ if self.outputs.is_empty() => Declared::No,
+            named if named == path => Declared::ByName,
+            _ => Declared::ByPattern,
+        };
+        let cannot = |error| named(&path, &error);
+        let destination = self.prepare(&path, &output.named(), content).map_err(cannot)?;
+        let temporary = self.create(entry, destination.as_deref().ok()).map_err(cannot)?;
+        let (mode, modified) = (entry.mode, entry.modified());
+        self.incoming.push(Incoming { temporary, path, destination, anchor, content, declared, mode, modified });
+        Ok(())
+    }
+
+    /// Returns the hash of the symlink that the task was given at a path.
+    fn given_symlink(&self, path: &Path) -> Option<BlobId> {
+        if let (_, Base::Content(PlacedContent::Symlink(blob))) = self.removed.get(path)? { Some(*blob) } else { None }
+    }
+
+    /// Creates the directories for a path, and returns its destination or what is in the way.
+    ///
+    /// In the `named` part of the path, which the user has written, symlinks are followed and an obstacle is an error.
+    /// Below it, a symlink may be a host's, and could lead anywhere.
+    fn prepare(&mut self, path: &Path, named: &Path, content: PlacedContent) -> io::Result<Result<PathBuf, String>> {
+        let root = &self.committer.project.root;
+        let (local, named) = (at(root, path), at(root, named));
+        let obstacle = |at: &Path, problem: &str| {
+            let reason = match at.strip_prefix(root).unwrap_or(at) {
+                _ if at == local => format!("{problem} with that name already exists"),
+                above if at.is_symlink() => format!("{} is a symlink", above.display()),
+                above => format!("{} is not a directory", above.display()),
+            };
+            if named.starts_with(at) { Err(io::Error::other(reason)) } else { Ok(Err(reason)) }
+        };
+        let mut directory = PathBuf::new();
+        for name in if content == PlacedContent::Folder { &local } else { folder_of(&local) } {
+            directory.push(name);
+            match if named.starts_with(&directory) { directory.metadata() } else { directory.symlink_metadata() } {
+                Ok(metadata) if metadata.is_dir() => {}
+                Ok(_) => return obstacle(&directory, "a file or symlink"),
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                    fs::create_dir(&directory)?;
+                    self.created_directories.insert(directory.clone());
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        match local.symlink_metadata() {
+            _ if content == PlacedContent::Folder => Ok(Ok(local)),
+            Ok(metadata) if metadata.is_dir() => obstacle(&local, "a directory"),
+            Ok(metadata) if metadata.is_symlink() && local == named && !content.is_symlink() => {
+                // A task that was given the symlink has replaced it on purpose.
+                let is_replaced = self.given_symlink(path).is_some();
+                Ok(Ok(if is_replaced { local } else { follow_symlink(&local) }))
+            }
+            _ => Ok(Ok(local)),
+        }
+    }
+
+    /// Creates the temporary of a file or symlink. Without a destination, that is in the batch directory.
+    fn create(&mut self, entry: &Entry, destination: Option<&Path>) -> io::Result<Option<PathBuf>> {
+        let destination = destination.map_or_else(|| self.committer.backups.directory.join("output"), Path::to_owned);
+        let (temporary, temporaries) = (self.committer.temporary_for(&destination), &self.committer.temporaries);
+        match &entry.kind {
+            EntryKind::Folder => return Ok(None),
+            EntryKind::Link { target } => temporaries.make(&temporary, || symlink(path_of(target), &temporary))?,
+            EntryKind::File { .. } => {
+                let mode = mode_for(&destination, entry.mode);
+                let create = || OpenOptions::new().write(true).create_new(true).mode(mode).open(&temporary);
+                self.open = Some((BufWriter::new(temporaries.make(&temporary, create)?), Sha256::new()));
+            }
+        }
+        Ok(Some(temporary))
+    }
+
+    fn close(&mut self) -> io::Result<()> {
+        let (Some((mut file, hash)), Some(last)) = (self.open.take(), self.incoming.last_mut()) else { return Ok(()) };
+        if let PlacedContent::File(blob) | PlacedContent::UnchangedInput(blob) = &mut last.content {
+            *blob = BlobId(hash.finalize().into());
+        }
+        file.flush()
+            .and_then(|()| file.get_ref().set_modified(last.modified))
+            .map_err(|error| named(&last.path, &error))
+    }
+
+    fn change_set(&self) -> io::Result<ChangeSet> {
+        let has_successors = self.committer.project.feeding.contains(&self.task.job);
+        let mut changes = ChangeSet { notes: self.remarks(), ..ChangeSet::default() };
+        let parents: SortedSet<&[u8]> = self.incoming.iter().map(|it| bytes_of(folder_of(&it.path))).collect();
+        // A directory with contents is implied by them.
+        let recorded =
+            self.incoming.iter().filter(|it| it.temporary.is_some() || !parents.contains(bytes_of(&it.path)));
+        for &Incoming { ref temporary, ref path, ref destination, anchor, content, declared, .. } in recorded.clone() {
+            match (temporary.clone(), destination.clone()) {
+                (Some(temporary), Ok(destination)) => {
+                    changes.files.push(NewFile {
+                        temporary,
+                        path: path.clone(),
+                        destination,
+                        anchor,
+                        content,
+                        declared,
+                    });
+                }
+                (None, Ok(_)) => changes.others.push(PlacedFile { path: bytes_of(path).to_vec(), anchor, content }),
+                (temporary, Err(reason)) => {
+                    if let Some(temporary) = temporary.as_ref().filter(|_| has_successors) {
+                        self.committer.backups.store(content, temporary)?;
+                    }
+                    temporary.iter().for_each(|temporary| self.committer.discard(temporary));
+                    changes.notes.push((bytes_of(path).to_vec(), NoteKind::Unplaced { anchor, content, reason }));
+                }
+            }
+        }
+        let written: SortedSet<&[u8]> = recorded.map(|it| bytes_of(&it.path)).collect();
+        for (path, &(anchor, base)) in &self.removed {
+            changes.bases.insert(path.clone(), base);
+            if !written.contains(bytes_of(path)) {
+                let deleted = PlacedFile { path: bytes_of(path).to_vec(), anchor, content: PlacedContent::Deleted };
+                let is_file = !matches!(base, Base::Content(PlacedContent::Folder));
+                changes.notes.extend(is_file.then(|| (deleted.path.clone(), NoteKind::Remark(Remark::Deleted))));
+                changes.others.extend(has_successors.then_some(deleted));
+            }
+        }
+        Ok(changes)
+    }
+
+    /// Returns the remarks about declared outputs where old files could pass for results.
+    fn remarks(&self) -> Vec<(Vec<u8>, NoteKind)> {
+        let remark = |(output, arrived): &(&Output, Arrived)| {
+            let named = at(&self.committer.project.root, output.named());
+            let remark = match arrived {
+                Arrived::Nothing | Arrived::UnchangedFile => Remark::NotWritten,
+                _ if named.is_dir() && !self.created_directories.contains(&named) => Remark::Collection,
+                _ => return None,
+            };
+            Some((output.local_pattern(), NoteKind::Remark(remark)))
+        };
+        self.outputs.iter().filter_map(remark).collect()
+    }
+
+    /// Gives the directories their times and permissions, once their files are in place.
+    pub(super) fn finish_directories(&self) -> io::Result<()> {
+        for incoming in self.incoming.iter().rev() {
+            let (None, Ok(directory)) = (&incoming.temporary, &incoming.destination) else { continue };
+            let finish = || {
+                let directory = File::open(directory)?;
+                directory.set_modified(incoming.modified)?;
+                // Permissions are only taken away. The owner keeps all, or the next run could not write.
+                let now = directory.metadata()?.mode();
+                directory.set_permissions(Permissions::from_mode(now & (incoming.mode | !MODES) | 0o700))
+            };
+            finish().map_err(|error| named(&incoming.path, &error))?;
+        }
+        sync_folders_of(&self.created_directories)
+    }
+
+    /// Removes the temporaries, and the new directories that are empty.
+    pub(super) fn undo(&self) {
+        self.incoming.iter().filter_map(|it| it.temporary.as_ref()).for_each(|it| self.committer.discard(it));
+        self.created_directories.iter().rev().for_each(|directory| drop(fs::remove_dir(directory)));
+    }
+}
+
+/// Returns the permissions for a file that was made with `made_with` on its host. Whoever couldn't read or write the
+/// file that it replaces can't do that afterwards, as when a program writes into a file that is there.
+fn mode_for(place: &Path, made_with: u32) -> u32 {
+    let before = fs::metadata(place).ok().filter(Metadata::is_file).map_or(MODES, |data| data.mode());
+    let may_run = (before & 0o444) >> 2;
+    made_with & MODES & (before | may_run | 0o700)
+}
