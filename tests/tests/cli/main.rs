@@ -53,6 +53,10 @@ mod explore;
 #[cfg(target_os = "linux")]
 mod failover;
 #[cfg(target_os = "linux")]
+mod file_model;
+#[cfg(target_os = "linux")]
+mod file_oracle;
+#[cfg(target_os = "linux")]
 mod follow;
 #[cfg(target_os = "linux")]
 mod gnu_parallel;

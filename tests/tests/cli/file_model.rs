@@ -1,0 +1,341 @@
+//! The rules of `docs/guides/projects.md` on files, one situation at a time. `file_oracle` combines them at random.
+
+use std::fs;
+
+use titan_prerequisites::{has_programs, require};
+use titan_tests::cli::batches::{self, id};
+use titan_tests::cli::hosts::{THREE_HOSTS, kill_leader, write_cluster};
+use titan_tests::cli::{Desk, Outcome, PATIENCE, Running};
+use titan_tests::rig::wait_until;
+
+const PLACES: [&str; 2] = ["--local", "--cluster c.toml"];
+const PYTHON: &str = "/usr/bin/python3";
+
+fn desk() -> Desk {
+    let desk = Desk::new();
+    write_cluster(&desk, &["alpha"], 1);
+    desk
+}
+
+/// Runs a script on the host, once per value. `$P` is the local project.
+fn map(desk: &Desk, options: &str, script: &str, values: &str) -> Outcome {
+    desk.sh(&format!("$titan map --cluster c.toml --env P=$PWD {options} -s ': {{}}; {script}' ::: {values}"))
+}
+
+/// Writes `b.toml` from the name, the keys and the script of each job. `$P` is the local project.
+fn write_jobs(desk: &Desk, defaults: &str, jobs: &[(&str, &str, &str)]) {
+    let tables =
+        jobs.iter().map(|(name, keys, script)| format!("[[job]]\nname = '{name}'\n{keys}\nshell = '{script}'"));
+    let project = desk.path("").display().to_string();
+    desk.write(
+        "b.toml",
+        format!("[defaults]\nenv = {{ P = '{project}' }}\n{defaults}\n{}", tables.collect::<Vec<_>>().join("\n")),
+    );
+}
+
+const PIPELINE: [(&str, &str, &str); 3] = [
+    ("load", "", "echo raw > data"),
+    ("clean", "after = ['load']", "sed -i s/raw/clean/ data"),
+    ("report", "after = ['clean']", "cp data report"),
+];
+
+#[test]
+fn a_change_to_the_file_of_a_predecessor_is_a_newer_version() {
+    let declared = [
+        ("load", "outputs = ['data']", PIPELINE[0].2),
+        ("clean", "after = ['load']\ninputs = ['data']\noutputs = ['data']", PIPELINE[1].2),
+        ("report", "after = ['clean']\nshared_inputs = ['data']\noutputs = ['report']", PIPELINE[2].2),
+    ];
+    for (defaults, jobs) in [("sync = true", PIPELINE), ("", declared)] {
+        let desk = desk();
+        desk.write("data", "last week");
+        write_jobs(&desk, defaults, &jobs);
+        desk.run("batch b.toml --cluster c.toml").expect(0).never_says("saved as");
+        assert_eq!(desk.text("data") + &desk.text("report"), "clean\nclean\n");
+    }
+}
+
+#[test]
+fn with_each_a_task_gets_the_files_of_its_own_predecessor() {
+    let desk = desk();
+    desk.write("model", "last week");
+    let score = "array = { n = [1, 2] }\nafter = [{ job = 'train', each = true }]";
+    write_jobs(
+        &desk,
+        "sync = true",
+        &[("train", "array = { n = [1, 2] }", "echo {n} > model"), ("score", score, "cat model* > score{n}")],
+    );
+    desk.run("batch b.toml --cluster c.toml").expect(0).says("model was written by task train 1");
+    assert_eq!(desk.text("score1") + &desk.text("score2"), "1\n2\n");
+}
+
+#[test]
+fn large_files_stay_available_to_other_tasks_after_they_are_replaced() {
+    for place in PLACES {
+        let desk = Desk::new();
+        write_cluster(&desk, &["alpha"], 2);
+        desk.write("data", vec![b'x'; 33 << 20]);
+        let wait = "until test -e $P/done; do sleep 0.05; done";
+        write_jobs(
+            &desk,
+            "sync = true",
+            &[
+                ("one", "", "echo 1 >> data"),
+                ("two", "after = ['one']", "echo 2 >> data; touch done"),
+                ("wait", "sync = false", wait),
+                ("late", "after = ['one', 'wait']", "tail -c3 data > late"),
+                ("later", "after = ['wait']", "tail -c3 data > later"),
+            ],
+        );
+        desk.run(&format!("batch b.toml -j2 {place}")).expect(0);
+        assert_eq!(desk.sh("cat late later; tail -c5 data").text(), "x1\nxxxx1\n2\n");
+        assert!(desk.sh("find ~/.local/state -size +16M").text().is_empty());
+    }
+}
+
+#[test]
+fn versions_survive_a_handover_and_a_new_leader() {
+    let desk = Desk::new();
+    write_cluster(&desk, &THREE_HOSTS, 1);
+    desk.write("old", "");
+    let wait = |name: &str| format!("touch $P/../{name}.started; until test -e $P/../{name}; do sleep 0.05; done");
+    write_jobs(
+        &desk,
+        "sync = true",
+        &[
+            ("load", "", "echo raw > data; ln -s data link; rm old"),
+            ("other", "after = ['load']", "echo other > data"),
+            ("clean", "after = ['load']", &format!("{}; mv data clean", wait("a"))),
+            ("check", "after = ['load']", &wait("b")),
+            ("hold", "after = ['clean']", &wait("c")),
+            ("report", "after = ['hold']", "ls -d clean data link old | xargs > report"),
+            ("late", "after = ['check']", "cat link > late"),
+        ],
+    );
+    let running = Running::start(&mut desk.titan("batch b.toml --cluster c.toml"));
+    wait_until(PATIENCE, "data is replaced", || fs::read(desk.path("data")).is_ok_and(|it| it == b"other\n"));
+    desk.run("detach").expect(0);
+    running.wait();
+    desk.write("../a", "");
+    wait_until(PATIENCE, "clean has completed", || desk.path("../c.started").exists());
+    kill_leader(&desk);
+    desk.sh("touch ../b ../c; $titan attach").expect(0);
+    assert_eq!(
+        ["data", "clean", "report", "late"].map(|it| desk.text(it)),
+        ["other\n", "raw\n", "clean link\n", "raw\n"]
+    );
+}
+
+#[test]
+fn a_retry_gets_an_edited_output_of_its_predecessor() {
+    let desk = desk();
+    write_jobs(
+        &desk,
+        "sync = true",
+        &[PIPELINE[0], ("clean", "after = ['load']", "grep fixed data && echo more >> data")],
+    );
+    desk.run("batch b.toml").expect(1);
+    desk.write("data", "fixed\n");
+    desk.run("resume --retry-failed --inputs old").expect(1).says("changed since the batch started: data");
+    desk.run("resume --retry-failed").expect(0);
+    assert_eq!(desk.text("data"), "fixed\nmore\n");
+}
+
+#[test]
+fn after_a_conflict_all_files_of_the_task_are_available_together() {
+    let desk = desk();
+    map(&desk, "--sync", "mkdir run; echo {} | tee run/settings > run/best{}", "1 2").expect(0).says("titan fetch");
+    desk.run("fetch map 2").expect(0);
+    assert_eq!(desk.sh(&format!("cd {}-2/run; grep . *", id(&desk))).text(), "best2:2\nsettings:2\n");
+    assert_eq!(desk.text("run/best2"), "2\n");
+}
+
+#[test]
+fn a_journal_never_lands_beside_another_version_of_its_database() {
+    for (values, expected) in [
+        ("a.db \"a.db a.db-wal\"", "a.ID-2.db:2 a.ID-2.db-wal:2 a.db:1"),
+        ("a.db a.db-wal", "a.ID-2.db-wal:2 a.db:1"),
+        ("a.db-wal a.db", "a.ID-2.db:2 a.db-wal:1"),
+        ("a.bam \"a.bam a.bam.bai\"", "a.ID-2.bam:2 a.ID-2.bam.bai:2 a.bam:1"),
+    ] {
+        let desk = desk();
+        map(&desk, "--sync", "f={}; echo {#} | tee $f", values).expect(0).says("belongs with");
+        let listed = desk.sh(&format!("grep . a.* | sed s/{}/ID/ | LC_ALL=C sort -t: -k1,1 | xargs", id(&desk)));
+        assert_eq!(listed.text().trim(), expected);
+    }
+}
+
+#[test]
+fn the_old_journal_of_a_replaced_database_is_moved_away() {
+    let desk = desk();
+    desk.sh("echo old | tee a.db > a.db-wal").expect(0);
+    map(&desk, "--sync", "echo new > a.db; rm a.db-wal", "1").expect(0).says("a.db-wal");
+    assert!(!desk.path("a.db-wal").exists() && batches::newest(&desk).join("replaced/a.db-wal").exists());
+}
+
+#[test]
+fn identical_appends_and_deletions_are_reported() {
+    let desk = desk();
+    desk.write("input", "");
+    let outcome = map(&desk, "--sync", "echo row >> all.csv; touch done; rm input", "1 2").expect(0);
+    outcome.says("several tasks wrote the same files: all.csv\n").says("deleted still exist locally: input\n");
+}
+
+#[test]
+fn a_local_edit_survives_in_every_mode() {
+    for options in ["-i f -o f", "-o f", "--base f -o f", "--sync -o f", "--sync --checkpoint f"] {
+        let desk = desk();
+        desk.write("f", "draft\n");
+        map(&desk, options, "echo mine >> $P/f; echo final > f", "1").expect(0).says("f was edited locally");
+        assert_eq!(desk.text("f") + &desk.text(&format!("f.{}-1", id(&desk))), "draft\nmine\nfinal\n", "{options}");
+    }
+}
+
+#[test]
+fn an_edit_that_the_task_has_seen_is_not_a_conflict() {
+    for place in PLACES {
+        let desk = desk();
+        desk.write("f", "broken\n");
+        desk.sh(&format!("$titan map {place} -i {{}} -o {{}} -s 'grep fixed {{}} && echo more >> {{}}' ::: f"))
+            .expect(1);
+        desk.write("f", "fixed\n");
+        desk.run("resume --retry-failed").expect(0);
+        assert_eq!(desk.text("f"), "fixed\nmore\n");
+    }
+}
+
+#[test]
+fn a_render_does_not_replace_an_image_that_was_edited_meanwhile() {
+    let desk = Desk::new();
+    let running = desk.start_faulty(&desk.block("0.."), "run mandelbrot -v --size 32x32 -o a.png");
+    desk.write("a.png", "mine");
+    desk.unblock();
+    running.wait().expect(0).says("a.png was edited locally");
+    assert_eq!(desk.text("a.png"), "mine");
+    assert!(desk.read(&format!("a.{}-1.png", id(&desk))).starts_with(b"\x89PNG"));
+}
+
+#[test]
+fn a_local_symlink_survives() {
+    let desk = desk();
+    desk.sh("mkdir d; echo old > real; ln -s real named; ln -s ../real d/inner; ln -s real latest").expect(0);
+    map(&desk, "-i named -o named", "echo new >> named", "1").expect(0);
+    map(&desk, "-o d", "mkdir d; echo other > d/inner", "1").expect(0).says("is saved as d/inner.");
+    map(&desk, "--sync", "ln -sfn mine $P/latest; ln -sfn theirs latest", "1").expect(0).says("is saved as latest.");
+    assert_eq!(desk.sh("readlink named d/inner latest; cat real").text(), "real\n../real\nmine\nold\nnew\n");
+}
+
+#[test]
+fn paths_through_a_symlink_in_the_project_are_inputs_and_outputs_like_others() {
+    let desk = desk();
+    desk.sh("mkdir data; echo data > .gitignore; echo in > data/a; ln -s data alias").expect(0);
+    map(&desk, "--sync -i alias/a -o alias/b", "cp alias/a alias/b", "1").expect(0).says_times(1, "titan:");
+    assert_eq!(desk.text("data/b"), "in\n");
+}
+
+#[test]
+fn a_file_that_was_sent_as_an_input_is_not_called_unsent() {
+    let desk = desk();
+    desk.write(".gitignore", "data");
+    desk.write("data/a", "x\n");
+    map(&desk, "--sync -i data/{}", "echo y >> data/{}", "a").expect(0).never_says("not sent");
+    assert_eq!(desk.text("data/a"), "x\ny\n");
+    map(&desk, "--sync -i data/{}", "cd /; cat data/{}", "a").expect(1).never_says("not sent");
+}
+
+#[test]
+fn files_in_caches_and_repositories_are_kept_for_fetch() {
+    let desk = desk();
+    desk.write(".git/config", "mine");
+    let script = "mkdir target node_modules; touch target/CACHEDIR.TAG; echo 42 | tee target/a node_modules/b .git/config > result";
+    map(&desk, "--sync --base .git", script, "1").expect(0).says("kept 4 files");
+    assert_eq!(desk.text("result") + &desk.text(".git/config"), "42\nmine");
+    assert_eq!(
+        desk.sh("$titan fetch map >&2; cd *-1; cat target/a node_modules/b .git/config").text(),
+        "42\n".repeat(3)
+    );
+}
+
+#[test]
+fn a_file_that_cannot_be_placed_is_kept_and_reaches_successors() {
+    let desk = desk();
+    desk.sh("echo results > .gitignore; ln -s ../home results").expect(0);
+    write_jobs(
+        &desk,
+        "sync = true",
+        &[("a", "", "mkdir results; echo 1 > results/x"), ("b", "after = ['a']", "cp results/x y")],
+    );
+    desk.run("batch b.toml --cluster c.toml")
+        .expect(0)
+        .says("did not write results/x of task a 1: results is a symlink");
+    assert_eq!(desk.sh("$titan fetch b >&2; cat y *-a-1/results/x").text(), "1\n1\n");
+    assert!(!desk.path("results/x").exists());
+}
+
+#[test]
+fn the_files_from_before_a_checkpointed_retry_are_reported_and_fetched() {
+    let desk = desk();
+    let script = "echo x >> step; wc -l < step >> metrics; grep -q 2 metrics";
+    map(&desk, "--sync --checkpoint step --retries 1", script, "1")
+        .expect(0)
+        .says("continued from a checkpoint")
+        .says("titan fetch");
+    assert_eq!(desk.sh("$titan fetch map >&2; cat *-1/metrics metrics").text(), "1\n2\n");
+}
+
+#[test]
+fn a_mapped_write_on_tmpfs_is_downloaded_and_undone() {
+    let memory = tempfile::tempdir_in("/dev/shm");
+    if !has_programs(&[PYTHON]) || !require(memory.is_ok(), "a writable /dev/shm") {
+        return;
+    }
+    let memory = memory.unwrap();
+    let code =
+        "import mmap, sys; f = open(\"t\", \"r+b\"); m = mmap.mmap(f.fileno(), 0); print(m[:].decode()); m[0] = 88";
+    for (options, values) in [("--cluster c.toml --sync", "1 2"), ("--base t -o t", "1 2"), ("--sync -i t", "1")] {
+        let desk = desk();
+        desk.write("t", "aa");
+        let line =
+            format!("TMPDIR={} $titan map -j1 {options} {PYTHON} -c '{code}' ::: {values}", memory.path().display());
+        assert_eq!(desk.sh(&line).expect(0).text(), "aa\n".repeat(values.split(' ').count()), "{options}");
+        assert_eq!(desk.text("t"), "Xa", "{options}");
+    }
+}
+
+#[test]
+fn an_output_that_was_only_sent_along_is_reported() {
+    for options in ["--sync -o a.out", "--base a.out -o a.out", "-i a.out -o a.out", "--sync -o a.out\\*"] {
+        let desk = desk();
+        desk.write("a.out", "last week\n");
+        map(&desk, options, "true", "1")
+            .expect(0)
+            .says("did not write these outputs, which are as they were before: a.out");
+        map(&desk, options, "echo last week > a.out", "1").expect(0).never_says("did not write");
+    }
+}
+
+#[test]
+fn files_of_an_earlier_run_among_the_outputs_are_reported() {
+    for options in ["-o table", "-o table/part\\*", "--sync -o table"] {
+        let desk = desk();
+        let run = |values| map(&desk, options, "mkdir -p table; echo {} > table/part{}", values).expect(0);
+        run("1 2 3").never_says("did not write");
+        run("1 2").says("files that this batch did not write: table/part3\n");
+        run("1 2 3").never_says("did not write");
+    }
+}
+
+#[test]
+fn reuse_is_not_defeated_by_the_outputs_of_the_batch() {
+    let desk = desk();
+    write_jobs(&desk, "sync = true", &PIPELINE);
+    let reused = |before: &str| {
+        let summary = desk.sh(&format!("{before}; $titan batch --reuse --json b.toml")).expect(0).json().pop().unwrap();
+        assert_eq!(desk.text("data") + &desk.text("report"), "clean\nclean\n", "{before}");
+        summary["reused"].as_u64().unwrap()
+    };
+    assert_eq!(
+        ["true", "true", "true", "rm report", "touch source", "echo mine > data"].map(reused),
+        [0, 3, 3, 2, 0, 0]
+    );
+}
