@@ -76,3 +76,41 @@ fn tasks_wait_for_a_device_that_another_job_occupies_and_say_why() {
     fs::write(&processes, "GPU-bbbb, 1, python\n").unwrap();
     assert_eq!(running.wait().expect(0).text(), "0\n");
 }
+
+/// GPU 0 has three MIG instances, of which the second is busy. GPU 1 is in MIG mode without instances. GPUs 2 and 3 are whole.
+const NVIDIA_SMI_WITH_MIG: &str = r#"#!/bin/sh
+case "$1" in
+--query-gpu=index,mig.mode.current) printf '0, Enabled\n1, Enabled\n2, Disabled\n3, [N/A]\n';;
+--query-gpu=*) for gpu in 0 1 2 3; do echo "$gpu, GPU-$gpu$gpu, 40960, 9, A100"; done;;
+--query-compute-apps=*) echo 'GPU-00, 1, /usr/bin/blender';;
+-L) echo 'GPU 0: A100 (UUID: GPU-00)
+  MIG 3g.20gb     Device  0: (UUID: MIG-11)
+  MIG 1g.5gb      Device  1: (UUID: MIG-22)
+  MIG 1g.5gb      Device  2: (UUID: MIG-GPU-00/9/0)'
+    for gpu in 1 2 3; do echo "GPU $gpu: A100 (UUID: GPU-$gpu$gpu)"; done;;
+'') echo '| MIG devices:                                                                |
+|  0    2   0   0  |     11MiB / 19968MiB | 42      0 |  3   0    2    0    0 |
+|                  |      0MiB / 32767MiB |           |                       |
+|  0    8   0   1  |    700MiB /  4864MiB | 14      0 |  1   0    0    0    0 |
+|  0    9   0   2  |      4MiB /  4864MiB | 14      0 |  1   0    0    0    0 |
+| Processes:                                                                  |
+|    0    8    0          1      C   /usr/bin/blender                  690MiB |';;
+esac
+"#;
+
+#[test]
+fn mig_instances_are_devices_that_are_selected_by_uuid() {
+    let with_mig = |host_keys| {
+        let desk = desk(host_keys);
+        desk.write("bin/nvidia-smi", NVIDIA_SMI_WITH_MIG);
+        desk
+    };
+    let desk = with_mig("");
+    assert_eq!(devices(&desk, "", "--gpus 1", 4), "2 3 MIG-11 MIG-GPU-00/9/0");
+    assert_eq!(devices(&desk, "", "--gpus 2", 1), "2,3 2,3 2,3 2,3");
+    let table = desk.sh(&format!("{WITH_GPUS} $titan hosts --cluster c.toml")).expect(0).text();
+    assert!(table.contains("A100 MIG 3g.20gb (19.5 GiB)") && table.contains("1 in use"), "{table}");
+
+    let inherited = "CUDA_VISIBLE_DEVICES=2,MIG-22,MIG-1";
+    assert_eq!(devices(&with_mig("gpus = [0]"), inherited, "--gpus 1", 1), "MIG-11 MIG-11 MIG-11 MIG-11");
+}

@@ -1,5 +1,7 @@
 //! Finds the GPUs of a host through the vendors' tools, `nvidia-smi` and `rocm-smi`.
 
+use super::mig::Partitions;
+
 /// A shell script whose output [`Inventory::parse`] reads. A broken driver can make the tools hang, hence the timeout.
 pub const SCRIPT: &str = r#"(
 PATH="$PATH:/usr/lib/wsl/lib:/opt/rocm/bin"
@@ -7,6 +9,9 @@ query() { if timeout 9 true; then timeout 20 "$@"; else "$@"; fi 2>/dev/null </d
 if command -v nvidia-smi >/dev/null; then
 echo '[nvidia]'; query nvidia-smi --query-gpu=index,uuid,memory.total,memory.used,name --format=csv,noheader,nounits
 echo '[processes]'; query nvidia-smi --query-compute-apps=gpu_uuid,pid,process_name --format=csv,noheader,nounits
+echo '[mig]'; query nvidia-smi --query-gpu=index,mig.mode.current --format=csv,noheader
+list=$(query nvidia-smi -L)
+if [ "${list#*MIG-}" != "$list" ]; then echo "$list"; query nvidia-smi | tr -s '|' ' ' | grep '^ [0-9]'; fi
 fi
 if command -v rocm-smi >/dev/null; then echo '[amd]'; query rocm-smi --showproductname --showmeminfo vram --csv; fi
 )"#;
@@ -24,15 +29,17 @@ pub enum Vendor {
     Amd,
 }
 
-/// A GPU.
+/// A GPU, or a MIG instance of one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Device {
     /// Its maker.
     pub vendor: Vendor,
-    /// Its number in the vendor's tool.
+    /// The physical GPU's number in the vendor's tool.
     pub index: u32,
-    /// Its UUID; empty if unknown.
+    /// The physical GPU's UUID; empty if unknown.
     pub uuid: String,
+    /// Its own UUID, if it is a MIG instance.
+    pub mig_uuid: Option<String>,
     /// Its model.
     pub name: String,
     /// Its total memory; 0 if unknown.
@@ -47,6 +54,11 @@ impl Device {
     /// Returns true if somebody's job uses the device.
     pub fn is_in_use(&self) -> bool {
         self.jobs().next().is_some() || self.has_memory_in_use()
+    }
+
+    /// Returns the name that selects it. CUDA selects a MIG instance only by UUID.
+    pub(super) fn id(&self) -> String {
+        self.mig_uuid.clone().unwrap_or_else(|| self.index.to_string())
     }
 
     pub(super) fn jobs(&self) -> impl Iterator<Item = &(i32, String)> {
@@ -71,24 +83,34 @@ impl Inventory {
     /// Parses the lines that [`SCRIPT`] prints. Warnings and errors of the tools are skipped.
     pub fn parse<'l>(lines: impl Iterator<Item = &'l str>) -> Self {
         let (mut inventory, mut section, mut header) = (Self::default(), "", Vec::new());
+        let mut partitions = Partitions::default();
         for line in lines.map(str::trim) {
             match (section, line) {
-                (_, "[nvidia]" | "[processes]" | "[amd]") => (section, inventory.has_tool) = (line, true),
+                (_, "[nvidia]" | "[processes]" | "[mig]" | "[amd]") => (section, inventory.has_tool) = (line, true),
                 ("[nvidia]", _) => inventory.devices.extend(nvidia_device(line)),
                 ("[processes]", _) => drop(inventory.add_process(line)),
+                ("[mig]", _) => drop(partitions.read(line)),
                 ("[amd]", _) if line.starts_with("device,") => header = line.split(',').collect(),
                 ("[amd]", _) => inventory.devices.extend(amd_device(&header, line)),
                 _ => {}
             }
         }
+        let split = |device: Device| match device.vendor {
+            Vendor::Nvidia => partitions.split(device),
+            Vendor::Amd => vec![device],
+        };
+        inventory.devices = inventory.devices.into_iter().flat_map(split).collect();
         inventory
+    }
+
+    pub(super) fn has_mig(&self) -> bool {
+        self.devices.iter().any(|device| device.mig_uuid.is_some())
     }
 
     fn add_process(&mut self, line: &str) -> Option<()> {
         let mut fields = line.splitn(3, ',').map(str::trim);
         let (uuid, pid, path) = (fields.next()?, fields.next()?.parse().ok()?, fields.next()?);
-        let name = path.split(' ').next()?.rsplit('/').next()?;
-        self.devices.iter_mut().find(|device| device.uuid == uuid)?.processes.push((pid, name.to_owned()));
+        self.devices.iter_mut().find(|device| device.uuid == uuid)?.processes.push((pid, program_name(path)));
         Some(())
     }
 
@@ -99,6 +121,10 @@ impl Inventory {
     }
 }
 
+pub(super) fn program_name(command: &str) -> String {
+    command.split(' ').next().and_then(|path| path.rsplit('/').next()).unwrap_or_default().to_owned()
+}
+
 fn nvidia_device(line: &str) -> Option<Device> {
     let mut fields = line.splitn(5, ',').map(str::trim);
     let (index, uuid) = (fields.next()?.parse().ok()?, fields.next()?.to_owned());
@@ -106,7 +132,16 @@ fn nvidia_device(line: &str) -> Option<Device> {
     let mut mebibytes = || Some(fields.next()?.parse::<u64>().unwrap_or(0).saturating_mul(1 << 20));
     let (memory_bytes, used_bytes) = (mebibytes()?, mebibytes()?);
     let name = fields.next()?.to_owned();
-    Some(Device { vendor: Vendor::Nvidia, index, uuid, name, memory_bytes, used_bytes, processes: Vec::new() })
+    Some(Device {
+        vendor: Vendor::Nvidia,
+        index,
+        uuid,
+        mig_uuid: None,
+        name,
+        memory_bytes,
+        used_bytes,
+        processes: Vec::new(),
+    })
 }
 
 /// The columns are found by name: their order and capitalization differ between ROCm versions.
@@ -117,6 +152,7 @@ fn amd_device(header: &[&str], line: &str) -> Option<Device> {
         vendor: Vendor::Amd,
         index: column("device")?.strip_prefix("card")?.parse().ok()?,
         uuid: String::new(),
+        mig_uuid: None,
         name: column("Card Series").unwrap_or("AMD GPU").to_owned(),
         memory_bytes: bytes("VRAM Total Memory (B)"),
         used_bytes: bytes("VRAM Total Used Memory (B)"),

@@ -4,6 +4,7 @@
 //! task waits here if other tasks hold the devices, and returns to the manager's queue if other processes do.
 
 pub mod detect;
+mod mig;
 #[cfg(test)]
 mod tests;
 mod visibility;
@@ -170,6 +171,11 @@ impl Gpus {
         let used = |name: &String| held.get(name).copied().unwrap_or(0);
         let mut free: Vec<(&str, String)> =
             allowed.ids.iter().map(|id| (id.as_str(), canonical(&survey.inventory, id))).collect();
+        // A CUDA process cannot combine MIG instances, so a task with several devices waits for physical GPUs if there are enough.
+        let is_physical = |id: &str| !id.starts_with("MIG-");
+        if count > 1 && allowed.ids.iter().filter(|id| is_physical(id)).count() >= count {
+            free.retain(|(id, _)| is_physical(id));
+        }
         free.retain(|(_, name)| {
             used(name) + thousandths_each <= WHOLE_GPU && !(wish.skips_occupied && survey.occupied.contains_key(name))
         });
@@ -185,7 +191,7 @@ impl Survey {
     /// `own` are the agent's processes, and `held` the devices that its tasks held during the query.
     fn of(inventory: Inventory, own: &SortedSet<i32>, held: &SortedSet<String>) -> Self {
         let occupant = |device: &Device| {
-            let is_held = held.contains(&device.index.to_string());
+            let is_held = held.contains(&device.id());
             // In a container, the agent's own processes are listed under IDs that do not exist there.
             let may_be_own = |pid: &i32| own.contains(pid) || (is_held && !crate::machine::has_process(*pid));
             match device.jobs().find(|(pid, _)| !may_be_own(pid)) {
@@ -196,8 +202,7 @@ impl Survey {
                 None => None,
             }
         };
-        let occupied =
-            inventory.usable().filter_map(|device| Some((device.index.to_string(), occupant(device)?))).collect();
+        let occupied = inventory.usable().filter_map(|device| Some((device.id(), occupant(device)?))).collect();
         Self { inventory, occupied }
     }
 }

@@ -28,16 +28,37 @@ pub(super) struct Allowed {
     is_inherited: bool,
 }
 
-/// Finds a device by its number, or by a prefix of its UUID.
-pub(super) fn resolve<'i>(inventory: &'i Inventory, id: &str) -> Option<&'i Device> {
-    inventory
-        .usable()
-        .find(|device| device.index.to_string() == id || (id.starts_with("GPU-") && device.uuid.starts_with(id)))
+/// Finds the devices with a number, or with a prefix of a UUID. Those of a GPU in MIG mode match all its instances.
+fn resolve<'i>(inventory: &'i Inventory, id: &'i str) -> impl Iterator<Item = &'i Device> {
+    inventory.usable().filter(move |device| {
+        device.index.to_string() == id
+            || [&device.uuid].into_iter().chain(&device.mig_uuid).any(|uuid| uuid.starts_with(id))
+    })
 }
 
 /// Returns the same name for all spellings of a device.
 pub(super) fn canonical(inventory: &Inventory, id: &str) -> String {
-    resolve(inventory, id).map_or_else(|| id.to_owned(), |device| device.index.to_string())
+    resolve(inventory, id).next().map_or_else(|| id.to_owned(), Device::id)
+}
+
+/// Replaces each GPU in MIG mode with its instances.
+fn expand_mig(inventory: &Inventory, ids: Vec<String>) -> Vec<String> {
+    if !inventory.has_mig() {
+        return ids;
+    }
+    let mut expanded = Vec::new();
+    for id in ids {
+        let mut found: Vec<String> = resolve(inventory, &id).map(Device::id).collect();
+        // An unknown UUID may be another spelling. An unknown number is dropped: Slurm may number the instances of a job.
+        if found.is_empty() && id.starts_with("MIG-") {
+            found.push(id);
+        } else if resolve(inventory, &id).any(|device| device.mig_uuid.is_none()) {
+            found = vec![id];
+        }
+        found.retain(|id| !expanded.contains(id));
+        expanded.extend(found);
+    }
+    expanded
 }
 
 /// Parses a list as CUDA does: it ends before the first invalid item, such as `-1` or Slurm's `NoDevFiles`.
@@ -54,7 +75,7 @@ fn parse_list(text: &str) -> Vec<String> {
 impl Allowed {
     /// Intersects the inherited list with the configured one. Without either, takes the first `declared` devices, or all detected.
     pub(super) fn of(inventory: &Inventory, declared: Option<u32>, variables: Variables<'_>) -> Self {
-        let list = |name: &str| variables(name).map(|text| parse_list(&text));
+        let list = |name: &str| variables(name).map(|text| expand_mig(inventory, parse_list(&text)));
         let vendor = inventory.usable().next().map(|device| device.vendor);
         let is_rocm =
             vendor.map_or_else(|| list(ROCR).is_some() && list(CUDA).is_none(), |vendor| vendor == Vendor::Amd);
@@ -79,10 +100,11 @@ impl Allowed {
                 inherited
             }
             (Some(only), None, _) | (None, Some(only), _) => only,
-            (None, None, Some(declared)) => (0..declared).map(|index| index.to_string()).collect(),
-            (None, None, None) => {
-                inventory.usable().filter(is_compute).map(|device| device.index.to_string()).collect()
+            (None, None, Some(declared)) if inventory.has_mig() => {
+                inventory.usable().take(declared as usize).map(Device::id).collect()
             }
+            (None, None, Some(declared)) => (0..declared).map(|index| index.to_string()).collect(),
+            (None, None, None) => inventory.usable().filter(is_compute).map(Device::id).collect(),
         };
         Self { ids, is_rocm, is_inherited }
     }
