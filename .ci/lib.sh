@@ -67,6 +67,8 @@ install_test_programs() {
     fi
     compgen -G "$TITAN_TEST_WHEELS/numpy-*" >/dev/null ||
         /usr/bin/python3 -m pip download --quiet --only-binary :all: --dest "$TITAN_TEST_WHEELS" 'numpy==2.2.*'
+    compgen -G "$TITAN_TEST_WHEELS/setuptools-*" >/dev/null ||
+        /usr/bin/python3 -m pip download --quiet --only-binary :all: --dest "$TITAN_TEST_WHEELS" 'setuptools==80.*'
     .ci/roots busybox
 }
 

@@ -12,6 +12,14 @@ case "$1" in
 esac
 "#;
 
+/// Returns a wheel of setuptools, which `.ci/run` downloads. `None` if the test is skipped.
+pub fn setuptools_wheel() -> Option<PathBuf> {
+    let mut wheels = std::fs::read_dir(numpy_wheels()?).ok()?.flatten();
+    let wheel = wheels.find(|wheel| wheel.file_name().to_string_lossy().starts_with("setuptools-"));
+    require(wheel.is_some(), "a wheel of setuptools (pip download -d $TITAN_TEST_WHEELS setuptools)")
+        .then_some(wheel?.path())
+}
+
 /// Returns the directory with a wheel of numpy for `/usr/bin/python3`, which `.ci/run` downloads. `None` if the test is skipped.
 pub fn numpy_wheels() -> Option<PathBuf> {
     let directory = std::env::var_os("TITAN_TEST_WHEELS").map(PathBuf::from).filter(|directory| directory.is_dir());

@@ -24,6 +24,8 @@ use crate::files::archive::Unpacker;
 const DIRECTORY: &str = "venvs";
 /// Marks an environment as complete. Its modification time is that of the last use.
 const COMPLETE: &str = ".titan-complete";
+/// Where an archive is unpacked. Its files are then renamed into place, because tasks may be using the environment.
+const STAGING: &str = ".titan-staging";
 /// Time without use after which an environment is deleted.
 const MAX_AGE: Duration = Duration::from_hours(30 * 24);
 /// Maximum number of lines of a failed command's output that are reported.
@@ -68,7 +70,7 @@ pub(crate) struct Installer {
     build: Option<Build>,
 }
 
-/// An environment that is being installed.
+/// An environment that is being installed or updated.
 struct Build {
     path: PathBuf,
     site_packages: PathBuf,
@@ -91,19 +93,23 @@ impl Installer {
         // Hosts that share a home directory install it only once.
         let lock = File::create(path.with_added_extension("lock"))?;
         lock.lock()?;
-        if path.join(COMPLETE).exists() {
-            return publish(&path, &links).map(|()| Reply::Done);
-        }
-        remove_unused(&directory);
-        cache::remove(&path);
-        self.run(r#""$1" -m venv --without-pip "$2""#, &[Path::new(&python.executable), &path])?;
+        let reply = if path.join(COMPLETE).exists() {
+            publish(&path, &links)?;
+            Reply::Done
+        } else {
+            remove_unused(&directory);
+            cache::remove(&path);
+            self.run(r#""$1" -m venv --without-pip "$2""#, &[Path::new(&python.executable), &path])?;
+            Reply::Missing { has_uv: self.run(&format!("{FIND_UV}; command -v uv"), &[]).is_ok() }
+        };
         let site_packages =
             cache::children(&path.join("lib")).map(|it| it.join("site-packages")).find(|it| it.is_dir());
-        let site_packages =
-            site_packages.ok_or_else(|| io::Error::other("the new environment has no site-packages"))?;
-        let unpacker = Ok(Unpacker::new(&site_packages));
+        let site_packages = site_packages.ok_or_else(|| io::Error::other("the environment has no site-packages"))?;
+        let staging = path.join(STAGING);
+        cache::remove(&staging);
+        let unpacker = fs::create_dir(&staging).map(|()| Unpacker::new(&staging));
         self.build = Some(Build { path, site_packages, links, unpacker, _lock: lock });
-        Ok(Reply::Missing { has_uv: self.run(&format!("{FIND_UV}; command -v uv"), &[]).is_ok() })
+        Ok(reply)
     }
 
     pub(crate) fn install_locked(&self, lock: &str) -> io::Result<()> {
@@ -124,18 +130,27 @@ impl Installer {
 
     pub(crate) fn finish(&mut self) -> io::Result<()> {
         let Build { path, site_packages, links, unpacker, _lock: lock } = self.build.take().ok_or_else(not_open)?;
+        let (staging, is_cached) = (path.join(STAGING), path.join(COMPLETE).exists());
         let finish = || {
             unpacker?.finish()?;
-            for script in cache::children(&site_packages.join("bin")).filter(|script| script.is_file()) {
-                let installed = path.join("bin").join(script.file_name().unwrap_or_default());
-                fs::write(&installed, with_portable_shebang(&fs::read(&script)?))?;
-                fs::set_permissions(installed, Permissions::from_mode(0o755))?;
-                fs::remove_file(script)?;
+            let scripts: Vec<_> = cache::children(&staging.join("bin")).filter(|script| script.is_file()).collect();
+            for script in &scripts {
+                fs::set_permissions(script, Permissions::from_mode(0o755))?;
+                fs::write(script, with_portable_shebang(&fs::read(script)?))?;
             }
-            sync_file_system(&path).unwrap_or_else(|| fsync_tree(&path).and_then(|()| sync(&lock)))?;
+            if is_cached {
+                fsync_tree(&staging)?;
+            }
+            for script in &scripts {
+                fs::rename(script, path.join("bin").join(script.file_name().unwrap_or_default()))?;
+            }
+            merge(&staging, &site_packages)?;
+            if !is_cached {
+                sync_file_system(&path).unwrap_or_else(|| fsync_tree(&path).and_then(|()| sync(&lock)))?;
+            }
             publish(&path, &links)
         };
-        finish().inspect_err(|_| cache::remove(&path))
+        finish().inspect_err(|_| cache::remove(if is_cached { &staging } else { &path }))
     }
 
     /// Runs a script after the host's setup, and returns its output.
@@ -163,6 +178,17 @@ impl Installer {
         let last = lines[lines.len().saturating_sub(MAX_ERROR_LINES)..].join(" / ");
         if status.success() { Ok(printed) } else { Err(io::Error::other(format!("{last} ({status})"))) }
     }
+}
+
+/// Moves a file or a directory. An existing directory keeps its other files.
+fn merge(from: &Path, to: &Path) -> io::Result<()> {
+    if from.is_symlink() || !from.is_dir() || !to.is_dir() {
+        return fs::rename(from, to);
+    }
+    for entry in fs::read_dir(from)?.collect::<io::Result<Vec<_>>>()? {
+        merge(&entry.path(), &to.join(entry.file_name()))?;
+    }
+    fs::remove_dir(from)
 }
 
 /// Calls `fsync` on everything below a path, without following symlinks.

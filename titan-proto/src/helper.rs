@@ -30,7 +30,7 @@ pub enum Request {
     InstallLocked { lock: String },
     /// The next part of an archive that is unpacked into the environment's `site-packages`. It has no answer.
     Data(Bytes),
-    /// Completes the environment. Answered by [`Reply::Done`].
+    /// Completes the environment, or adds the archive to a cached one, which an agent of 0.3.0 refuses. Answered by [`Reply::Done`].
     FinishVenv,
 }
 

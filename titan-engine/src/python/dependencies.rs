@@ -1,7 +1,6 @@
 //! Finds a project's dependency files, and the Python version that they ask for.
 
 use std::fs;
-use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
@@ -13,11 +12,15 @@ use titan_config::Error;
 use titan_config::paths::named;
 use titan_proto::files::BlobId;
 use titan_proto::helper::Python;
-use toml::Table;
+use toml::Value;
+
+use super::foreign_lock::{ForeignLock, PIPENV, POETRY};
+use super::pyproject::{self, PROJECT, get, items, read_toml, text};
 
 pub(super) const LOCK: &str = "uv.lock";
-pub(super) const PROJECT: &str = "pyproject.toml";
 const REQUIREMENTS: &str = "requirements.txt";
+const SETUP: &str = "setup.py";
+const SETTINGS: &str = "uv.toml";
 const PINNED_VERSION: &str = ".python-version";
 /// Maximum number of files that the key covers.
 const MAX_FILES: usize = 1_000;
@@ -27,54 +30,124 @@ const MAX_FILES: usize = 1_000;
 pub struct Dependencies {
     /// The hash of the dependency files, and of the files that they refer to.
     pub key: BlobId,
+    /// The key in a batch of release 0.3.0. New batches do not share its environments, which may have other versions.
+    legacy_key: BlobId,
+    /// The canonical path of the directory that tasks get a copy of.
     pub(super) root: PathBuf,
-    /// The files that uv resolves. There is at least one.
+    /// The directory of the dependency files: `root`, or the nearest project above it.
+    pub(super) directory: PathBuf,
+    /// The content of `pyproject.toml`.
+    pub(super) project: Value,
+    /// The files that uv reads by itself.
     pub(super) files: Vec<&'static str>,
-    pub(super) requires_python: Option<VersionSpecifiers>,
+    pub(super) foreign_lock: Option<ForeignLock>,
+    pub(super) is_package: bool,
+    /// If false, a cached environment is complete, and uv need not run.
+    pub(super) may_have_local_packages: bool,
+    requires_python: Option<VersionSpecifiers>,
     /// The leading numbers of the preferred Python version.
     pinned: Vec<u32>,
 }
 
 impl Dependencies {
     pub fn read(root: &Path) -> Result<Self, Error> {
-        let project = read_project(root)?;
-        let has = |name: &str| root.join(name).is_file();
-        let files = match has(LOCK) && has(PROJECT) {
+        let root = fs::canonicalize(root).map_err(|error| Error::asked(named(root, &error)))?;
+        let nearest = root.ancestors().find(|above| above.join(PROJECT).is_file());
+        for directory in [root.as_path()].into_iter().chain(nearest) {
+            let found = Self::read_directory(&root, directory)?;
+            if !found.files.is_empty() || found.is_package || directory.join(PIPENV).is_file() {
+                return Ok(found);
+            }
+        }
+        let hint = match ForeignLock::read(&root) {
+            Some(lock) => format!("to use {}, {}", lock.file, lock.export_hint()),
+            None => format!("list the dependencies in {REQUIREMENTS}, for example with 'pip freeze'"),
+        };
+        Err(Error::asked(format!(
+            "cannot build a Python environment: found no {LOCK}, {REQUIREMENTS} or {PROJECT} with a [project] table, \
+             and no {SETUP}, in {}; {hint}",
+            root.display()
+        )))
+    }
+
+    fn read_directory(root: &Path, directory: &Path) -> Result<Self, Error> {
+        let project = read_toml(&directory.join(PROJECT))?;
+        let has = |name: &str| directory.join(name).is_file();
+        let workspace = pyproject::workspace(directory).filter(|_| has(PROJECT)).unwrap_or_default();
+        let own_files = match has(LOCK) && has(PROJECT) {
             true => vec![LOCK],
-            false => [(PROJECT, project.contains_key("project")), (REQUIREMENTS, has(REQUIREMENTS))]
+            false => [(PROJECT, project.get("project").is_some()), (REQUIREMENTS, has(REQUIREMENTS))]
                 .into_iter()
                 .filter_map(|(name, is_used)| is_used.then_some(name))
                 .collect(),
         };
-        if files.is_empty() {
-            let problem = format!(
-                "cannot build a Python environment: found no {LOCK}, {REQUIREMENTS} or {PROJECT} with a [project] table"
-            );
-            let remedy =
-                format!("export the dependencies to {REQUIREMENTS}, for example with 'pip freeze' or 'poetry export'");
-            return Err(Error::asked(format!("{problem} in {}", root.display())).with_remedy(remedy));
+        let sources = get(&project, "tool.uv.sources").and_then(Value::as_table);
+        let paths = sources.into_iter().flatten().filter_map(|(_, source)| text(source, "path"));
+        let starts = own_files.iter().copied().chain([PROJECT, PINNED_VERSION, SETTINGS]).chain(paths);
+        let own = hash_files(directory, starts.map(PathBuf::from).collect())?;
+
+        let lock_path = directory.join(&workspace.root).join(LOCK);
+        let is_locked = has(PROJECT) && lock_path.is_file();
+        let is_package = pyproject::is_package(directory, &project);
+        let mut starts = workspace.members;
+        starts.extend([PROJECT, LOCK, PINNED_VERSION, SETTINGS].map(|name| workspace.root.join(name)));
+        starts.extend([SETUP, "setup.cfg", POETRY, PIPENV].map(PathBuf::from));
+        if is_locked {
+            starts.extend(locked_directories(&read_toml(&lock_path)?).map(|path| workspace.root.join(path)));
+        } else if is_package {
+            starts.extend(named_requirements(directory));
         }
-        let requires_python = project.get("project").and_then(|project| project.get("requires-python")?.as_str());
+        let other = hash_files(directory, starts)?;
+
+        let foreign_lock = if is_locked { None } else { ForeignLock::read(directory) };
         let invalid = |error| {
             Error::asked(format!("{PROJECT}: invalid requires-python: {error}").lines().next().unwrap_or_default())
         };
-        let pinned = fs::read_to_string(root.join(PINNED_VERSION)).unwrap_or_default();
+        let pinned = fs::read_to_string(directory.join(PINNED_VERSION))
+            .or_else(|_| fs::read_to_string(lock_path.with_file_name(PINNED_VERSION)))
+            .unwrap_or_default();
         let numbers = pinned.split(|c: char| !c.is_ascii_digit()).filter_map(|number| number.parse().ok());
-        let sources = project.get("tool").and_then(|tool| tool.get("uv")?.get("sources")?.as_table());
-        let sources = sources.into_iter().flatten().filter_map(|(_, source)| source.get("path")?.as_str());
-        let starts = files.iter().copied().chain([PROJECT, PINNED_VERSION, "uv.toml"]).chain(sources);
         Ok(Self {
-            key: hash_files(root, starts.map(PathBuf::from).collect())?,
+            key: BlobId(Sha256::digest([own.hash.0, other.hash.0].concat()).into()),
+            legacy_key: own.hash,
             root: root.to_owned(),
-            files,
-            requires_python: requires_python.map(str::parse).transpose().map_err(invalid)?,
+            directory: directory.to_owned(),
+            files: if is_locked { vec![LOCK] } else { own_files },
+            may_have_local_packages: is_package
+                || own.has_directories
+                || other.has_directories
+                || foreign_lock.is_some(),
+            foreign_lock,
+            is_package,
+            requires_python: text(&project, "project.requires-python").map(str::parse).transpose().map_err(invalid)?,
             pinned: numbers.take(2).collect(),
+            project,
         })
+    }
+
+    /// Returns true if the dependency files have not changed since a batch stored this key.
+    pub fn matches(&self, key: BlobId) -> bool {
+        key == self.key || key == self.legacy_key
     }
 
     /// Returns the file to name in messages.
     pub fn main_file(&self) -> &'static str {
-        self.files[self.files.len() - 1]
+        match (self.files.last().copied(), &self.foreign_lock) {
+            (None | Some(PROJECT), Some(lock)) => lock.file,
+            (Some(file), _) => file,
+            (None, None) if self.directory.join(SETUP).is_file() => SETUP,
+            (None, None) => PROJECT,
+        }
+    }
+
+    /// Describes what a lock file states and the environment lacks, unless the file has been exported.
+    pub(super) fn warning(&self) -> Option<String> {
+        self.foreign_lock.as_ref().filter(|_| !self.files.contains(&REQUIREMENTS))?.warning()
+    }
+
+    /// Returns which local interpreters uv may use. The version in `.python-version` need not exist on this machine.
+    pub(super) fn python_request(&self) -> String {
+        self.requires_python.as_ref().map_or_else(|| "any".to_owned(), ToString::to_string)
     }
 
     /// Chooses among a host's interpreters, which are in order of preference.
@@ -102,28 +175,43 @@ impl Dependencies {
     }
 }
 
-/// Reads the `pyproject.toml` in a directory. Without one, the table is empty.
-pub(super) fn read_project(directory: &Path) -> Result<Table, Error> {
-    let path = directory.join(PROJECT);
-    match fs::read_to_string(&path) {
-        Ok(text) => text
-            .parse()
-            .map_err(|error: toml::de::Error| Error::asked(format!("{}: {}", path.display(), error.message()))),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Table::new()),
-        Err(error) => Err(Error::asked(named(&path, &error))),
-    }
+/// Returns the paths of the local packages in a `uv.lock`.
+fn locked_directories(lock: &Value) -> impl Iterator<Item = &str> {
+    items(lock, "package").iter().filter_map(|it| text(it, "source.editable").or_else(|| text(it, "source.directory")))
+}
+
+/// Returns the requirements files that a build backend may read.
+fn named_requirements(directory: &Path) -> Vec<PathBuf> {
+    let read = |name| String::from_utf8_lossy(&fs::read(directory.join(name)).unwrap_or_default()).into_owned();
+    let configuration = [PROJECT, SETUP, "setup.cfg"].map(read).join("\n");
+    let words = configuration.split(|c: char| c.is_whitespace() || "'\":,".contains(c)).map(Path::new);
+    let names = words.filter(|path| is_requirements_file(path));
+    names.flat_map(|name| [name.to_owned(), Path::new("requirements").join(name)]).collect()
+}
+
+fn is_requirements_file(path: &Path) -> bool {
+    path.extension().is_some_and(|extension| extension == "txt" || extension == "in")
+}
+
+struct HashedFiles {
+    hash: BlobId,
+    /// Whether they may refer to a package in a local directory.
+    has_directories: bool,
 }
 
 /// Hashes these paths and the local files that they refer to: included requirements, wheels, and the metadata of local packages.
-fn hash_files(root: &Path, mut pending: Vec<PathBuf>) -> Result<BlobId, Error> {
-    let mut hashes = SortedMap::new();
+fn hash_files(root: &Path, mut pending: Vec<PathBuf>) -> Result<HashedFiles, Error> {
+    let (mut hashes, mut has_directories) = (SortedMap::new(), false);
     while let Some(path) = pending.pop().filter(|_| hashes.len() < MAX_FILES) {
         let Ok(real) = fs::canonicalize(root.join(&path)) else { continue };
         if real.is_dir() {
-            pending.extend([PROJECT, "setup.py", "setup.cfg"].map(|name| path.join(name)));
+            has_directories = true;
+            pending.extend([PROJECT, SETUP, "setup.cfg"].map(|name| path.join(name)));
         } else if real.is_file() && !hashes.contains_key(&real) {
             let content = fs::read(&real).map_err(|error| Error::asked(named(&path, &error)))?;
-            if path.extension().is_some_and(|extension| extension == "txt" || extension == "in") {
+            has_directories |=
+                ["file:", "@ .", "@ /"].iter().any(|url| memchr::memmem::find(&content, url.as_bytes()).is_some());
+            if is_requirements_file(&path) {
                 // Without the zeros, the ASCII characters of UTF-16 are readable.
                 let text = String::from_utf8_lossy(&content).replace(['\0', '\u{fffd}', '\u{feff}'], "");
                 pending.extend(text.lines().filter_map(referenced_path).map(|name| path.with_file_name("").join(name)));
@@ -134,7 +222,8 @@ fn hash_files(root: &Path, mut pending: Vec<PathBuf>) -> Result<BlobId, Error> {
     }
     let mut hashes: Vec<_> = hashes.into_values().collect();
     hashes.sort();
-    Ok(BlobId(hashes.iter().fold(Sha256::new(), Digest::chain_update).finalize().into()))
+    let hash = BlobId(hashes.iter().fold(Sha256::new(), Digest::chain_update).finalize().into());
+    Ok(HashedFiles { hash, has_directories })
 }
 
 /// Returns the path that a line of a requirements file may refer to.
@@ -173,6 +262,14 @@ mod tests {
         };
         assert_eq!(key("six==1"), key("six==1"));
         assert_ne!(key("six==1"), key("six==2"));
+    }
+
+    #[test]
+    fn the_key_of_release_0_3_0_still_matches_but_is_not_used_for_new_batches() {
+        let old = BlobId(Sha256::digest(Sha256::digest("requirements.txtsix")).into());
+        let dependencies = Dependencies::read(project(&[(REQUIREMENTS, "six"), (SETUP, "")]).path()).unwrap();
+        assert!(dependencies.matches(old));
+        assert_ne!(dependencies.key, old);
     }
 
     #[test]

@@ -4,17 +4,29 @@
 //! host is sent the unpacked wheels for its platform.
 //!
 //! - This file: the requests to the hosts.
-//! - `dependencies`: the project's dependency files. `uv`: runs uv. `sources`: the packages that are part of the project.
+//! - `dependencies`, `pyproject`, `foreign_lock`: the project's dependency files.
+//! - `artifacts`: runs the steps `resolve`, `wheels` and `layer` once per `target`. `backend`: builds a local package.
+//! - `uv`: runs uv.
 
+mod artifacts;
+mod backend;
 mod dependencies;
-mod sources;
+mod foreign_lock;
+mod layer;
+mod pyproject;
+mod resolve;
+mod target;
 mod uv;
+mod wheels;
 
+use std::cell::RefCell;
 use std::path::{Path, PathBuf};
+use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use titan_agent::files::archive;
+use titan_collections::SortedMap;
 use titan_config::Error;
 use titan_config::cluster::{Host, Reach};
 use titan_manager::Condition;
@@ -26,7 +38,9 @@ use crate::batch::Batch;
 use crate::launch::Launching;
 use crate::launch::helper::{Helper, HelperError, without_allocation};
 use crate::state::dir::BatchDir;
+use artifacts::Artifacts;
 pub use dependencies::Dependencies;
+use target::Target;
 use uv::Uv;
 
 /// Maximum duration of one step on a host. It may download gigabytes, or compile a package.
@@ -56,10 +70,26 @@ impl From<HelperError> for Failure {
     }
 }
 
+/// What the local steps for one target work with.
+struct Context<'a> {
+    dependencies: &'a Dependencies,
+    target: Target,
+    /// A directory for temporary files.
+    scratch: PathBuf,
+    report: &'a dyn Fn(&str),
+}
+
+impl Context<'_> {
+    fn uv(&self, arguments: &[&str]) -> Uv<'_> {
+        Uv::new(&self.dependencies.directory, arguments)
+    }
+}
+
 struct Installation<'a> {
     key: BlobId,
     dependencies: &'a Dependencies,
-    uv: Uv<'a>,
+    directory: &'a BatchDir,
+    artifacts: RefCell<SortedMap<Target, Rc<Artifacts<'a>>>>,
     launching: Launching,
     report: &'a dyn Fn(&str),
 }
@@ -72,15 +102,17 @@ pub(crate) async fn install(
     report: &dyn Fn(&str),
 ) -> Result<(), Error> {
     let dependencies = Dependencies::read(&batch.root)?;
+    dependencies.warning().iter().for_each(|warning| report(warning));
     let name = format!("{}-{}-venv", directory.id(), std::process::id());
     let installation = Installation {
         key,
         dependencies: &dependencies,
-        uv: Uv::new(&dependencies, directory.path()),
+        directory,
+        artifacts: RefCell::default(),
         launching: Launching::new(&batch.cluster, &name, Some(&directory.temporaries()))?,
         report,
     };
-    let install = async |(host, names): (Host, Vec<String>)| match installation.install(&host, names).await {
+    let install = async |(host, names): (Host, Vec<String>)| match Box::pin(installation.install(&host, names)).await {
         Ok(()) => Ok(()),
         Err(Failure::Unreachable(reason)) => {
             report(&format!("{}: cannot install the Python environment: {reason}", host.name));
@@ -123,7 +155,16 @@ fn may_hold(Condition { label, value, negated }: &Condition, host: &Host) -> boo
     holds != *negated || label == "os" || label == "arch"
 }
 
-impl Installation<'_> {
+impl<'a> Installation<'a> {
+    fn artifacts(&self, target: Target) -> Result<Rc<Artifacts<'a>>, Error> {
+        if let Some(artifacts) = self.artifacts.borrow().get(&target) {
+            return Ok(Rc::clone(artifacts));
+        }
+        let artifacts = Rc::new(Artifacts::new(self.dependencies, target.clone(), self.directory, self.report)?);
+        self.artifacts.borrow_mut().insert(target, Rc::clone(&artifacts));
+        Ok(artifacts)
+    }
+
     async fn install(&self, host: &Host, hosts: Vec<String>) -> Result<(), Failure> {
         let mut helper =
             Helper::connect(host, &self.launching).await.map_err(|error| Failure::Unreachable(error.reason))?;
@@ -133,22 +174,44 @@ impl Installation<'_> {
             return Err(HelperError::unexpected().into());
         };
         let python = self.dependencies.choose(&pythons)?;
+        let artifacts = self.artifacts(Target::of(&python).await)?;
         let open = Request::OpenVenv { key: self.key, python: python.clone(), hosts };
-        let Reply::Missing { has_uv } = helper.ask(&open, STEP_TIMEOUT).await? else { return Ok(()) };
-        if self.key != self.dependencies.key {
+        let Reply::Missing { has_uv } = helper.ask(&open, STEP_TIMEOUT).await? else {
+            return self.update(host, &mut helper, &artifacts).await;
+        };
+        if !self.dependencies.matches(self.key) {
             let problem =
                 "the dependency files have changed since the batch started, and the host lacks the old environment";
             return Err(Error::asked(problem).with_remedy("resume with --inputs new").into());
         }
-        let lock = self.uv.lock(&python).await?;
+        let lock = artifacts.lock().await?;
         let (file, version) = (self.dependencies.main_file(), version(&python));
         (self.report)(&format!("{}: installing the packages of {file} for Python {version}", host.name));
-        let tries_itself = has_uv && !lock.has_local_wheels;
+        let tries_itself = has_uv && (!lock.has_local_files || matches!(host.reach, Reach::Local));
         if !tries_itself || !install_locked(&mut helper, &lock.text).await? {
-            send(&mut helper, &self.uv.download(&python).await?).await?;
+            send(&mut helper, artifacts.wheels().await?).await?;
         }
-        send(&mut helper, &lock.project_files).await?;
+        if let Some(layer) = artifacts.layer().await? {
+            send(&mut helper, layer).await?;
+        }
         Ok(helper.ask(&Request::FinishVenv, STEP_TIMEOUT).await.map(drop)?)
+    }
+
+    /// Adds the batch's project layer to a cached environment.
+    async fn update(&self, host: &Host, helper: &mut Helper, artifacts: &Artifacts<'_>) -> Result<(), Failure> {
+        if self.key != self.dependencies.key || !self.dependencies.may_have_local_packages {
+            return Ok(());
+        }
+        let Some(layer) = artifacts.layer().await? else { return Ok(()) };
+        send(helper, layer).await?;
+        match helper.ask(&Request::FinishVenv, STEP_TIMEOUT).await {
+            Err(HelperError::Failed(reason)) => (self.report)(&format!(
+                "{}: using an earlier build of the project's packages, because the agent cannot update them: {reason}",
+                host.name
+            )),
+            reply => drop(reply?),
+        }
+        Ok(())
     }
 }
 

@@ -1,0 +1,39 @@
+"""Activates the project layer of a task's batch when Python starts. layer.rs describes the files."""
+
+import os
+import site
+import sys
+from importlib.machinery import PathFinder
+
+# A setup script without inputs has no copy of the project.
+ROOT = os.environ.get("TITAN_PROJECT_DIR", os.devnull)
+
+
+def read_lines(path):
+    with open(path, "rb") as file:
+        return os.fsdecode(file.read()).splitlines()
+
+
+def find_layer():
+    layers = os.path.join(os.path.dirname(__file__), "titan-layers")
+    own = os.path.join(layers, "batch-" + os.environ.get("TITAN_BATCH_ID", ""))
+    return os.path.join(layers, read_lines(own if os.path.exists(own) else os.path.join(layers, "latest"))[0])
+
+
+class FallbackFinder:
+    """Finds what no other finder does: generated modules, and modules that the build backend has not exposed."""
+
+    @staticmethod
+    def find_spec(name, path=None, target=None):
+        directories = [os.path.realpath(entry) for entry in (SOURCES if path is None else path)]
+        root = os.path.realpath(ROOT)
+        inner = [entry[len(root) :] for entry in directories if (entry + "/").startswith(root + "/")]
+        generated = [os.path.join(LAYER, "generated") + entry for entry in inner]
+        return PathFinder.find_spec(name, [ROOT + entry for entry in inner] + generated, target)
+
+
+LAYER = find_layer()
+SOURCES = [os.path.join(ROOT, source, inner) for source in read_lines(LAYER + "/sources") for inner in ("src", "")]
+for package in sorted(os.listdir(LAYER + "/sites")):
+    site.addsitedir(os.path.join(LAYER, "sites", package))
+sys.meta_path.append(FallbackFinder)

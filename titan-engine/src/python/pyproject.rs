@@ -1,0 +1,93 @@
+//! Reads `pyproject.toml` and other TOML files, and finds a project's workspace.
+
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use fast_glob::glob_match;
+use titan_config::Error;
+use titan_config::paths::named;
+use toml::{Table, Value};
+
+pub(super) const PROJECT: &str = "pyproject.toml";
+
+/// Reads a TOML file. A missing file is an empty table.
+pub(super) fn read_toml(path: &Path) -> Result<Value, Error> {
+    match fs::read_to_string(path) {
+        Ok(text) => text
+            .parse()
+            .map(Value::Table)
+            .map_err(|error: toml::de::Error| Error::asked(format!("{}: {}", path.display(), error.message()))),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Value::Table(Table::new())),
+        Err(error) => Err(Error::asked(named(path, &error))),
+    }
+}
+
+pub(super) fn get<'v>(value: &'v Value, dotted_key: &str) -> Option<&'v Value> {
+    dotted_key.split('.').try_fold(value, |value, key| value.get(key))
+}
+
+pub(super) fn text<'v>(value: &'v Value, dotted_key: &str) -> Option<&'v str> {
+    get(value, dotted_key)?.as_str()
+}
+
+pub(super) fn items<'v>(value: &'v Value, dotted_key: &str) -> &'v [Value] {
+    get(value, dotted_key).and_then(Value::as_array).map_or(&[], Vec::as_slice)
+}
+
+/// Returns true if the project itself is installed, and not only its dependencies.
+pub(super) fn is_package(directory: &Path, project: &Value) -> bool {
+    let declared = ["tool.uv.package", "tool.poetry.package-mode"].iter().find_map(|key| get(project, key)?.as_bool());
+    // A script of this name may do anything else, such as download data.
+    let setup = fs::read(directory.join("setup.py")).unwrap_or_default();
+    let has_setup = ["setuptools", "distutils"].iter().any(|name| String::from_utf8_lossy(&setup).contains(name));
+    declared.unwrap_or(project.get("build-system").is_some() || has_setup)
+}
+
+/// Returns the dependency groups that `uv run` installs.
+pub(super) fn default_groups(project: &Value) -> Vec<&str> {
+    let groups = project.get("dependency-groups").and_then(Value::as_table).into_iter().flat_map(Table::keys);
+    let groups = groups.map(String::as_str).chain(get(project, "tool.uv.dev-dependencies").map(|_| "dev"));
+    match get(project, "tool.uv.default-groups") {
+        Some(Value::Array(names)) => names.iter().filter_map(Value::as_str).collect(),
+        Some(_) => groups.collect(),
+        None => groups.filter(|name| *name == "dev").collect(),
+    }
+}
+
+/// A uv workspace. Its paths are relative to the project.
+#[derive(Default)]
+pub(super) struct Workspace {
+    pub(super) root: PathBuf,
+    pub(super) members: Vec<PathBuf>,
+}
+
+/// Finds the workspace of which the project in a directory is the root or a member.
+pub(super) fn workspace(directory: &Path) -> Option<Workspace> {
+    directory.ancestors().enumerate().find_map(|(depth, above)| {
+        let project = read_toml(&above.join(PROJECT)).ok()?;
+        let workspace = get(&project, "tool.uv.workspace")?;
+        let patterns = |key| {
+            items(workspace, key)
+                .iter()
+                .filter_map(|it| Some(it.as_str()?.trim_start_matches("./").trim_end_matches('/')))
+        };
+        let path = directory.strip_prefix(above).ok()?.to_str()?;
+        let is_in = |key| patterns(key).any(|pattern| glob_match(pattern, path));
+        (depth == 0 || (is_in("members") && !is_in("exclude"))).then(|| {
+            let root = PathBuf::from("../".repeat(depth));
+            let members = patterns("members").flat_map(|pattern| expand(above, pattern)).map(|it| root.join(it));
+            Workspace { members: members.collect(), root }
+        })
+    })
+}
+
+/// Returns the directories that match a glob, relative to `root`.
+fn expand(root: &Path, pattern: &str) -> Vec<PathBuf> {
+    pattern.split('/').fold(vec![PathBuf::new()], |parents, part| {
+        let children = parents.iter().flat_map(|parent| {
+            let names = fs::read_dir(root.join(parent)).into_iter().flatten().flatten().map(|entry| entry.file_name());
+            names.filter(|name| glob_match(part, &*name.to_string_lossy())).map(|name| parent.join(name))
+        });
+        children.filter(|child| root.join(child).is_dir()).collect()
+    })
+}
