@@ -34,6 +34,8 @@ print(sorted({(it.name, it.version, *sorted(entry.name for entry in it.entry_poi
 ";
 const SETUPTOOLS: &str = "[build-system]\nrequires = ['setuptools']\nbuild-backend = 'setuptools.build_meta'\n";
 const UV_BUILD: &str = "[build-system]\nrequires = ['uv_build']\nbuild-backend = 'uv_build'\n";
+/// The shims of a version manager make each search for an interpreter take seconds.
+const SYSTEM_PATH: &str = "PATH=$(dirname $(command -v uv)):/usr/bin:/bin";
 const MAP: &str = "$titan map --cluster c.toml --sync --venv";
 
 fn project() -> Option<Desk> {
@@ -61,7 +63,7 @@ fn publish_source(desk: &Desk, name: &str, tag: &str) {
 }
 
 fn run_task(desk: &Desk, command: &str) -> Outcome {
-    desk.sh(&format!("{MAP} -n0 {command} ::: 1"))
+    desk.sh(&format!("{SYSTEM_PATH} {MAP} -n0 {command} ::: 1"))
 }
 
 /// Runs Python code in a task and with `uv run`, and returns its output. The output and the installed packages must be equal.
@@ -69,9 +71,9 @@ fn compare_with_uv_run(desk: &Desk, directory: &str, code: &str) -> String {
     desk.write(&format!("{directory}/checks/check.py"), format!("{LIST_PACKAGES}{code}"));
     // The task runs first, so that it cannot use what uv leaves in the project.
     let map = MAP.replace("c.toml", &desk.path("c.toml").to_string_lossy());
-    let task = desk.sh(&format!("cd {directory} && {map} python ::: checks/check.py")).expect(0);
+    let task = desk.sh(&format!("{SYSTEM_PATH}; cd {directory} && {map} python ::: checks/check.py")).expect(0);
     let output = task.never_says("uv failed").text();
-    assert_eq!(output, desk.sh(&format!("cd {directory} && uv run checks/check.py")).expect(0).text());
+    assert_eq!(output, desk.sh(&format!("{SYSTEM_PATH}; cd {directory} && uv run checks/check.py")).expect(0).text());
     output.split_once('\n').unwrap().1.to_owned()
 }
 
@@ -138,6 +140,26 @@ fn a_setup_py_project_gets_its_dependencies_and_its_generated_modules() {
 }
 
 #[test]
+fn an_extension_module_is_compiled_again_only_after_its_source_changes() {
+    let Some(desk) = project_with_setuptools().filter(|_| has_programs(&["gcc"])) else { return };
+    let extension = "ext_modules=[Extension('app.fast', ['fast.c'])]";
+    desk.write("setup.py", format!("from setuptools import *\nsetup(name='app', packages=['app'], {extension})"));
+    desk.write(".gitignore", "*.so\n");
+    // Through ctypes, the test needs no Python headers.
+    let load = "ctypes.CDLL(importlib.util.find_spec('app.fast').origin)";
+    desk.write("app/__init__.py", "");
+    desk.write("app/__main__.py", format!("import ctypes, importlib.util\nprint({load}.answer())"));
+    let answer = || run_task(&desk, "python -m app").expect(0).never_says("cannot").text();
+    for number in [1, 2] {
+        desk.write("fast.c", format!("int answer(void) {{ return {number}; }}"));
+        assert_eq!(answer(), format!("{number}\n"));
+    }
+    let built = || desk.sh("stat -c %z app/*.so").expect(0).text();
+    let before = built();
+    assert_eq!((answer().as_str(), built()), ("2\n", before));
+}
+
+#[test]
 fn a_backend_that_cannot_be_downloaded_is_taken_from_a_local_interpreter() {
     let Some((desk, wheel)) = project().zip(setuptools_wheel()) else { return };
     desk.sh(&format!("uv venv ../tools && uv pip install --python ../tools {}", wheel.display())).expect(0);
@@ -146,7 +168,7 @@ fn a_backend_that_cannot_be_downloaded_is_taken_from_a_local_interpreter() {
         "import setuptools; setuptools.setup(name='app', py_modules=['app'], package_dir={'': 'lib'})",
     );
     desk.write("lib/app.py", "print('found')");
-    let outcome = desk.sh(&format!("PATH=$PATH:$PWD/../tools/bin {MAP} python -m ::: app")).expect(0);
+    let outcome = desk.sh(&format!("{SYSTEM_PATH}:$PWD/../tools/bin {MAP} python -m ::: app")).expect(0);
     assert_eq!(outcome.never_says("uv failed").text(), "found\n");
 }
 
@@ -180,7 +202,7 @@ fn a_workspace_member_gets_the_locked_versions_and_the_current_code_of_other_mem
         desk.write(&format!("members/{name}/pyproject.toml"), project);
         desk.write(&format!("members/{name}/src/{name}/__init__.py"), format!("import {needs}"));
     }
-    desk.sh("uv lock && python3 ../build.py greet 3 py3-none-any").expect(0);
+    desk.sh(&format!("{SYSTEM_PATH}; uv lock && python3 ../build.py greet 3 py3-none-any")).expect(0);
     let edit =
         |word| desk.write("members/util/src/util/__init__.py", format!("import greet; greet.main(); print('{word}')"));
     for (word, directory) in [("first", "members/app"), ("second", "members/app"), ("3rd", "members/app/experiments")] {
@@ -197,11 +219,14 @@ fn a_resumed_batch_keeps_its_build_although_a_later_batch_has_another() {
     desk.write("requirements.txt", "-e ../util\n");
     let ready = desk.path("../ready").display().to_string();
     let task = format!("-s 'test -e {ready} || ! echo $TITAN_BATCH_ID && python -c \"import util\"'");
-    let batch = run_task(&desk, &task).expect(1).text();
+    let batch = run_task(&desk, &task).expect(1).text().trim().to_owned();
     desk.write("../ready", "");
     desk.write("../util/src/util/__init__.py", "print('new')");
     assert_eq!(run_task(&desk, &task).expect(0).text(), "new\n");
-    assert_eq!(desk.run(&format!("resume {batch} --retry-failed --inputs old")).expect(0).text(), "old\n");
+    assert_eq!(
+        desk.sh(&format!("{SYSTEM_PATH} $titan resume {batch} --retry-failed --inputs old")).expect(0).text(),
+        "old\n"
+    );
 }
 
 #[test]
@@ -264,7 +289,7 @@ fn a_project_whose_backend_fails_is_imported_from_its_source_with_a_warning() {
         );
         desk.write("src/app/__init__.py", code);
         assert_eq!(
-            desk.sh(&format!("{prepare} && {MAP} --setup app -n0 app ::: 1"))
+            desk.sh(&format!("{SYSTEM_PATH}; {prepare} && {MAP} --setup app -n0 app ::: 1"))
                 .expect(0)
                 .says_times(1, "cannot build the package")
                 .text(),

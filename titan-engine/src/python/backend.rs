@@ -7,6 +7,7 @@ use titan_config::Error;
 use toml::{Table, Value};
 
 use super::Context;
+use super::generated::has_current_extensions;
 use super::pyproject::{PROJECT, read_toml, text};
 use super::uv::Uv;
 use super::wheels::{children, native_builds};
@@ -69,7 +70,7 @@ impl Build<'_> {
         write_file(&file, format!("-e ./{}", inner.display()).as_bytes())?;
         install.clone().arg("-r").arg(file).run_with_backends().await?;
         // Any edit can change the version or the set of modules. Compiling is too slow to repeat for every batch.
-        if native_builds(self.site).next().is_none()
+        if !has_current_extensions(self.source)
             && let Err(error) = install.arg("--offline").arg("-e").arg(self.source).run_with_backends().await
         {
             (self.context.report)(&format!("using the last build of {}: {}", self.source.display(), error.problem));

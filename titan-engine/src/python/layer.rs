@@ -6,7 +6,7 @@
 //! - `titan-layers/batch-ID` and `titan-layers/latest`: the hash of a layer. Batches that run at the same time may differ.
 //! - `titan-layers/HASH/sites/N`: the installed files of a package.
 //! - `titan-layers/HASH/sources`: the packages' directories in the project, one per line.
-//! - `titan-layers/HASH/generated`: modules that the builds have written into the project.
+//! - `titan-layers/HASH/generated`: modules that the builds have written into the project, and git usually ignores.
 
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -14,16 +14,14 @@ use std::{fs, io};
 
 use sha2::{Digest, Sha256};
 use titan_config::Error;
-use titan_proto::files::{BlobId, CACHE_MARKERS};
+use titan_proto::files::BlobId;
 
 use super::wheels::children;
-use super::{Context, backend};
+use super::{Context, backend, generated};
 use crate::state::{make_folders, write_file};
 
 /// A Python expression for the task's copy of the project.
 const TASK_ROOT: &str = "__import__('_titan_project').ROOT";
-/// Number of directories without an `__init__.py` that may lead to a package, as in `src/namespace/package`.
-const MAX_PLAIN_DIRECTORIES: u32 = 2;
 /// Installer records, which differ between equal builds.
 const UNHASHED: [&str; 3] = ["RECORD", "direct_url.json", "uv_cache.json"];
 
@@ -42,7 +40,11 @@ pub(super) async fn build(context: &Context<'_>, packages: &[PathBuf], batch: &s
         }
         if let Ok(inner) = package.strip_prefix(root) {
             relocate(&site, &root.to_string_lossy())?;
-            copy_generated(package, &layer.join("generated").join(inner), MAX_PLAIN_DIRECTORIES)?;
+            for module in generated::modules(package) {
+                let copy = layer.join("generated").join(module.strip_prefix(root).map_err(Error::here)?);
+                make_folders(&copy.with_file_name(""))?;
+                fs::copy(module, copy)?;
+            }
             sources.extend([inner.as_os_str().as_bytes(), b"\n"].concat());
         }
     }
@@ -74,29 +76,6 @@ fn relocate(site: &Path, root: &str) -> io::Result<()> {
             (Some("pth"), Ok(text)) => fs::write(&path, text.lines().map(in_pth).collect::<String>())?,
             (Some("py"), Ok(text)) => fs::write(&path, in_literals(&text))?,
             _ => {}
-        }
-    }
-    Ok(())
-}
-
-/// Copies the extension modules and version modules of a source tree. Backends write them there, and git usually ignores them.
-fn copy_generated(from: &Path, to: &Path, plain_directories: u32) -> io::Result<()> {
-    for entry in fs::read_dir(from).into_iter().flatten().flatten() {
-        let (path, kind, name) = (entry.path(), entry.file_type()?, entry.file_name().to_string_lossy().into_owned());
-        let is_generated = match name.split_once('.') {
-            Some((module, "py")) => module.trim_matches('_').ends_with("version"),
-            Some((_, suffix)) => suffix == "abi3.so" || (suffix.starts_with("cpython-") && suffix.ends_with("so")),
-            None => false,
-        };
-        if kind.is_file() && is_generated {
-            make_folders(to)?;
-            fs::copy(path, to.join(name))?;
-        } else if kind.is_dir()
-            && !name.contains('.')
-            && !CACHE_MARKERS.iter().any(|marker| path.join(marker).exists())
-            && let Some(remaining) = plain_directories.checked_sub(u32::from(!path.join("__init__.py").exists()))
-        {
-            copy_generated(&path, &to.join(name), remaining)?;
         }
     }
     Ok(())

@@ -5,13 +5,14 @@
 //!
 //! - This file: the requests to the hosts.
 //! - `dependencies`, `pyproject`, `foreign_lock`: the project's dependency files.
-//! - `artifacts`: runs the steps `resolve`, `wheels` and `layer` once per `target`. `backend`: builds a local package.
-//! - `uv`: runs uv.
+//! - `artifacts`: runs the steps `resolve`, `wheels` and `layer` once per `target`.
+//! - `backend`: builds a local package. `generated`: what that writes into the project. `uv`: runs uv.
 
 mod artifacts;
 mod backend;
 mod dependencies;
 mod foreign_lock;
+mod generated;
 mod layer;
 mod pyproject;
 mod resolve;
