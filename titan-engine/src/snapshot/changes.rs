@@ -68,7 +68,7 @@ impl Snapshot {
         changes.unavailable.retain(|place| changes.modified.contains(place));
         changes.add_edited_outputs(&batch.root, &VersionStore::of_batch(directory), past);
         if let (Some(key), Ok(current)) = (self.venv, Dependencies::read(&batch.root))
-            && key != current.key
+            && !current.matches(key)
             && changes.modified.is_empty()
         {
             changes.modified.insert(current.main_file().into());

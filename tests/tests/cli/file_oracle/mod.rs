@@ -32,7 +32,7 @@ fn check_seeds(parity: u64, scratch_parent: &Path) {
     if !has_programs(&["git", scenario::PYTHON]) {
         return;
     }
-    let mut counts = BTreeMap::new();
+    let (mut counts, mut failed) = (BTreeMap::new(), Vec::new());
     for seeds in seeds().filter(|seed| seed % 2 == parity).collect::<Vec<_>>().chunks(SEEDS_PER_HOME) {
         let (scratch, desk) = (tempfile::tempdir_in(scratch_parent).unwrap(), Desk::new());
         write_cluster(&desk, &["alpha", "beta"], 1);
@@ -41,11 +41,13 @@ fn check_seeds(parity: u64, scratch_parent: &Path) {
             let scenario = scenario::Scenario::new(*seed);
             let run = run::Run::new(&desk, scratch.path(), &scenario);
             if let Err(violation) = rules::check(&scenario, &run, &mut counts) {
-                panic!("TITAN_FILE_SEEDS={seed}..{}: {violation}\n{scenario}\n{}", seed + 1, run.stderr);
+                failed.push(*seed);
+                println!("=== TITAN_FILE_SEEDS={seed}..{}: {violation}\n{scenario}\n{}", seed + 1, run.stderr);
             }
         }
     }
     println!("checked: {counts:?}");
+    assert!(failed.is_empty(), "these seeds failed: {failed:?}");
 }
 
 #[test]

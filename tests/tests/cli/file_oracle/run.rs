@@ -15,6 +15,8 @@ use super::tree::{self, Tree};
 pub(super) struct Run<'a> {
     desk: &'a Desk,
     pub(super) stderr: String,
+    /// What the `titan fetch` command in the summary has printed.
+    fetch: Value,
     pub(super) summary: Value,
     /// The project before and after.
     pub(super) initial: Tree,
@@ -65,11 +67,10 @@ impl<'a> Run<'a> {
         };
         assert_eq!(outcome.code, 0, "{scenario}\n{}", outcome.stderr);
         let after = |text: &str| outcome.stderr.lines().find_map(|line| Some(line.split_once(text)?.1));
-        if let Some(fetch) = after("download with: titan ") {
-            titan(fetch).expect(0);
-        }
+        let fetch = after("download with: titan ").map(|it| titan(&format!("{it} --json")).expect(0).one_object());
         Self {
             desk,
+            fetch: fetch.unwrap_or_default(),
             summary: outcome.json().pop().unwrap(),
             initial,
             project: tree::read(&desk.path("p")),
@@ -90,7 +91,10 @@ impl<'a> Run<'a> {
     }
 
     pub(super) fn fetched(&self, task: &Task) -> Tree {
-        tree::read(&self.desk.path(&format!("c/{}-{}", self.summary["batch"].as_str().unwrap(), task.name())))
+        let is_own = |it: &&Value| it["job"] == task.job && it["task"] == task.index;
+        let directory =
+            self.fetch["tasks"].as_array().and_then(|tasks| tasks.iter().find(is_own)?["directory"].as_str());
+        directory.map(|name| tree::read(&self.desk.path("c").join(name))).unwrap_or_default()
     }
 
     /// Runs tasks one after another in a plain directory, and returns that.
