@@ -185,7 +185,7 @@ impl Versions {
     }
 
     /// Returns the jobs that have versions of a path, in order.
-    pub(super) fn jobs_at<'a>(&'a self, path: &'a Key) -> impl Iterator<Item = JobId> {
+    fn jobs_at<'a>(&'a self, path: &'a Key) -> impl Iterator<Item = JobId> {
         let first =
             |job: u32| self.of_path(path, &(TaskId { job: JobId(job), index: 0 }..=LAST)).next().map(|it| it.0.job);
         successors(first(0), move |job| first(job.0 + 1))
@@ -200,10 +200,27 @@ impl Versions {
         self.jobs_at(path).take_while(move |job| *job < task.job).filter_map(move |job| self.order.related(task, job))
     }
 
-    /// Returns true if a task has written the file at this path.
-    pub(crate) fn is_written(&self, path: &[u8]) -> bool {
+    fn landed_at(&self, path: &[u8]) -> impl Iterator<Item = Option<TaskId>> {
         let contents = self.landed.range((path.into(), BlobId::default(), None)..);
-        contents.take_while(|(other, ..)| **other == *path).any(|(.., task)| task.is_some())
+        contents.take_while(move |(other, ..)| **other == *path).map(|(.., task)| *task)
+    }
+
+    /// Returns true if the batch has put a file at this path, even if that was an unchanged input.
+    pub(crate) fn has_landed(&self, path: &[u8]) -> bool {
+        self.landed_at(path).next().is_some()
+    }
+
+    /// Returns true if a task has written the file at this path.
+    pub(super) fn is_written(&self, path: &[u8]) -> bool {
+        self.landed_at(path).any(|task| task.is_some())
+    }
+
+    /// Returns true if a successor of a task has written a path.
+    pub(super) fn is_written_after(&self, task: TaskId, path: &Key) -> bool {
+        let successors =
+            self.jobs_at(path).filter(|job| *job > task.job).filter_map(|job| self.order.related(task, job));
+        let mut contents = successors.flat_map(|tasks| self.of_path(path, &tasks)).map(|(_, version)| version.content);
+        contents.any(|content| content != PlacedContent::Deleted && !content.is_unchanged())
     }
 
     /// Returns who wrote `content`, which is at `path` now.

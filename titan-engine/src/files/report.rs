@@ -52,11 +52,12 @@ impl OutputReport {
             }
         }
         for ((remark, path), task) in &versions.remarks {
-            let is_rewritten = || versions.jobs_at(path).any(|job| job > task.job);
             let exists = || at(root, path_of(path)).symlink_metadata().is_ok();
             match remark {
                 Remark::Shared => report.shared.push(path.to_vec()),
-                Remark::Deleted if exists() && !is_rewritten() => report.deleted.push(path.to_vec()),
+                Remark::Deleted if exists() && !versions.is_written_after(*task, path) => {
+                    report.deleted.push(path.to_vec())
+                }
                 Remark::NotWritten => report.not_written.push(without_escapes(path)),
                 Remark::Collection if has_finished => search.add(path),
                 Remark::Deleted | Remark::Collection => {}

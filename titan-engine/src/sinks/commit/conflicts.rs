@@ -159,7 +159,7 @@ impl<'a> Judge<'a> {
         };
         let Ok(metadata) = file.destination.symlink_metadata() else { return write(None, false) };
         let is_touched =
-            self.is_recent(&file.path, &metadata) || self.committer.committed.lock().is_written(bytes_of(&file.path));
+            self.is_recent(&file.path, &metadata) || self.committer.committed.lock().has_landed(bytes_of(&file.path));
         if is_touched && file.content.is_unchanged() {
             return Decision::Skip;
         }

@@ -189,7 +189,12 @@ impl Committer {
         self.store_for_successors(task, file.content, &file.temporary)?;
         let mut path = bytes_of(&file.path).to_vec();
         match decision {
-            Decision::Skip => fs::remove_file(&file.temporary)?,
+            Decision::Skip => {
+                if self.project.feeding.contains(&task.job) {
+                    self.backups.store(file.content, &file.temporary)?;
+                }
+                fs::remove_file(&file.temporary)?;
+            }
             Decision::Write { replaced, is_shared, stale_journals } => {
                 for journal in stale_journals {
                     self.backups.save(&self.project, &journal)?;
@@ -218,7 +223,9 @@ impl Committer {
         match content {
             _ if !self.project.feeding.contains(&task.job) => {}
             _ if content.is_symlink() => self.backups.store(content, path)?,
-            PlacedContent::File(blob) if self.project.extends_snapshot => self.backups.protect(blob, path),
+            PlacedContent::File(blob) | PlacedContent::UnchangedInput(blob) if self.project.extends_snapshot => {
+                self.backups.protect(blob, path)
+            }
             _ => {}
         }
         Ok(())
