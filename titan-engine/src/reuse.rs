@@ -21,7 +21,7 @@ use crate::faults::lock;
 use crate::files::contents::{content_at, hash_of};
 use crate::files::path_of;
 use crate::files::store::VersionStore;
-use crate::snapshot::Snapshot;
+use crate::snapshot::{OutputVersions, Snapshot};
 use crate::state::Stored;
 use crate::state::view;
 use titan_config::paths::folder_of;
@@ -43,10 +43,8 @@ struct Inner {
     known: SortedMap<Identity, Vec<Arc<Vec<PlacedFile>>>>,
     /// Tasks that weren't run, until their sink has been told.
     taken: SortedMap<TaskId, ReusedFiles>,
-    /// The directories of the earlier batches, and then that of this one.
-    directories: Vec<PathBuf>,
-    /// All versions that the earlier batches have written. The directories above them have no hash.
-    outputs: SortedSet<(Vec<u8>, Option<BlobId>)>,
+    /// The directory and the outputs of each earlier batch, and then the directory of this one.
+    batches: Vec<(PathBuf, OutputVersions)>,
     count: u64,
     /// Jobs of which a task has run in this batch.
     run: SortedSet<JobId>,
@@ -60,18 +58,19 @@ impl Reuse {
         let mut known: SortedMap<Identity, Vec<Arc<Vec<PlacedFile>>>> = SortedMap::new();
         // Tasks of later batches, by the names of their jobs.
         let mut newer: SortedMap<String, SortedSet<u32>> = SortedMap::new();
-        let (mut directories, mut outputs) = (Vec::new(), SortedSet::new());
+        let mut earlier = Vec::new();
         for batch in batches.take(MAX_BATCHES) {
             let mut made = Made::default();
             // An error is ignored: what can't be read isn't reused.
             let _ = view::read(&batch.path, |entry| made.take(entry));
-            directories.push(batch.path.clone());
+            let mut outputs = OutputVersions::new();
             let is_written =
                 |file: &&PlacedFile| !file.content.is_unchanged() && file.content != PlacedContent::Deleted;
             for file in made.placed.values().flatten().filter(is_written) {
                 outputs.extend(parents(&file.path).map(|above| (above.to_vec(), None)));
                 outputs.insert((file.path.clone(), file.content.blob()));
             }
+            earlier.push((batch.path.clone(), outputs));
             let mut of_batch: SortedMap<Identity, Vec<Arc<Vec<PlacedFile>>>> = SortedMap::new();
             for (task, identity, files) in made.complete() {
                 let later = newer.get(made.name(task.job));
@@ -91,7 +90,7 @@ impl Reuse {
         }
         let (root, taken) = (root.to_owned(), SortedMap::new());
         let (run, is_resumed) = (SortedSet::new(), false);
-        Self(Some(Arc::new(Mutex::new(Inner { root, known, taken, directories, outputs, count: 0, run, is_resumed }))))
+        Self(Some(Arc::new(Mutex::new(Inner { root, known, taken, batches: earlier, count: 0, run, is_resumed }))))
     }
 
     /// From now on counts all jobs as run, since an earlier titan may have run tasks of any in this batch.
@@ -106,9 +105,9 @@ impl Reuse {
     pub(crate) fn start(&self, batch: &Batch, directory: &Path, snapshot: Option<&mut Snapshot>) {
         let Some(mut inner) = self.0.as_deref().map(lock) else { return };
         if let Some(snapshot) = snapshot {
-            inner.directories.iter().for_each(|earlier| snapshot.add_aliases(batch, earlier, &inner.outputs));
+            inner.batches.iter().for_each(|(earlier, outputs)| snapshot.add_aliases(batch, earlier, outputs));
         }
-        inner.directories.push(directory.to_owned());
+        inner.batches.push((directory.to_owned(), OutputVersions::new()));
     }
 
     /// True if a task needn't run, since an earlier one of the same identity has left files that are still there. Otherwise the task runs.
@@ -147,10 +146,12 @@ impl Inner {
     /// Returns `None` if a file is neither in place nor can be restored.
     fn locate(&self, file: &PlacedFile) -> Option<(PlacedFile, Option<PathBuf>)> {
         let path = self.root.join(path_of(&file.path));
+        let is_output =
+            |blob| self.batches.iter().any(|(_, outputs)| outputs.contains(&(file.path.clone(), Some(blob))));
         let is_in_place = match file.content {
             PlacedContent::File(blob) | PlacedContent::UnchangedInput(blob) => match hash_of(&path).ok()? {
-                now if now != blob && self.outputs.contains(&(file.path.clone(), Some(now))) && !path.is_symlink() => {
-                    let mut copies = self.directories.iter().map(|batch| VersionStore::of_batch(batch).path(blob));
+                now if now != blob && is_output(now) && !path.is_symlink() => {
+                    let mut copies = self.batches.iter().map(|(batch, _)| VersionStore::of_batch(batch).path(blob));
                     let copy = copies.find(|copy| hash_of(copy).is_ok_and(|stored| stored == blob))?;
                     return Some((file.clone(), Some(copy)));
                 }

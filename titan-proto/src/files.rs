@@ -105,6 +105,9 @@ pub fn is_in_repository(place: &[u8]) -> bool {
     place.split(|byte| *byte == b'/').any(|name| name.eq_ignore_ascii_case(b".git"))
 }
 
+/// Suffixes of files that a database applies to itself when it is opened: those of SQLite and DuckDB.
+pub const JOURNAL_SUFFIXES: [&str; 4] = ["-journal", "-wal", "-shm", ".wal"];
+
 /// Files that mark their directory as a cache or a virtual environment.
 pub const CACHE_MARKERS: [&str; 2] = ["CACHEDIR.TAG", "pyvenv.cfg"];
 

@@ -337,3 +337,58 @@ fn reuse_is_not_defeated_by_the_outputs_of_the_batch() {
         [0, 3, 3, 2, 0, 0]
     );
 }
+
+#[test]
+fn reuse_treats_the_outputs_of_other_runs_as_inputs() {
+    let desk = desk();
+    for array in ["array = { n = [1, 2] }", "array = { n = [1] }"] {
+        write_jobs(&desk, "sync = true", &[("a", array, "echo {n} > r{n}"), ("b", "after = ['a']", "cat r? > all")]);
+        desk.run("batch --reuse b.toml").expect(0);
+    }
+    assert_eq!(desk.sh("rm r2; $titan batch --reuse b.toml; cat all").text(), "1\n");
+}
+
+#[test]
+fn a_database_that_is_open_locally_is_sent_with_its_journal_and_not_replaced() {
+    if !has_programs(&[PYTHON]) {
+        return;
+    }
+    let connect = "import os, sqlite3, sys; db = sqlite3.connect('a.db', isolation_level=None)";
+    let insert = "db.execute('insert into t values (1)')";
+    for options in ["--sync", "--base task.py -i a.db -o a.db"] {
+        let desk = desk();
+        desk.write(".gitignore", "*.db-*");
+        desk.write("task.py", format!("{connect}; print(len(list(db.execute('select * from t')))); db.close()"));
+        let create = "db.executescript('pragma journal_mode=wal; create table t(x)')";
+        desk.write("user.py", format!("{connect}; {create}; {insert}; os.system(sys.argv[1]); {insert}"));
+        let line =
+            format!("{PYTHON} user.py '$titan map --cluster c.toml {options} {PYTHON} ::: task.py'; {PYTHON} task.py");
+        assert_eq!(desk.sh(&line).expect(0).says("is saved as").text(), "1\n2\n", "{options}");
+    }
+}
+
+#[test]
+fn a_successor_does_not_get_an_old_journal_with_a_new_database() {
+    let desk = desk();
+    desk.write("a.db", "SQLite format 3\0");
+    desk.write("a.db-wal", "old");
+    write_jobs(
+        &desk,
+        "sync = true",
+        &[("a", "outputs = ['a.db']", "echo >> a.db"), ("b", "after = ['a']", "ls a.* > seen")],
+    );
+    desk.sh("$titan batch b.toml --cluster c.toml --detach && $titan attach")
+        .expect(0)
+        .says("removed the old journals");
+    assert_eq!(desk.text("seen"), "a.db\n");
+}
+
+#[test]
+fn files_above_the_task_directory_are_reported_and_kept() {
+    let desk = desk();
+    map(&desk, "--sync --setup true", "mkdir -p ../results; echo {} > ../results/{}", "1 2")
+        .expect(0)
+        .says("wrote ../results");
+    desk.wait_until_tidy();
+    assert_eq!(desk.sh("$titan fetch map >&2; cat */outside/results/*").text(), "1\n2\n");
+}

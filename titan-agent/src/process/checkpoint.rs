@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use titan_collections::SortedSet;
 use titan_proto::command::{CHECKPOINT_ARCHIVE, Checkpoint};
-use titan_proto::files::Content;
+use titan_proto::files::{Content, JOURNAL_SUFFIXES};
 use titan_proto::id::TaskId;
 
 use super::output::{Budget, Sink};
@@ -112,8 +112,17 @@ impl Periodic {
         let last = state(&saver.root, &saver.checkpoint);
         let has_changed = last != self.initial;
         if saves && last.is_empty() {
-            saver.warn("the task has not created it");
+            saver.warn(if saver.saved.0.is_empty() {
+                "the task has not created it"
+            } else {
+                "the task has deleted it, so the next attempt gets the previous version"
+            });
         } else if saves {
+            let exists =
+                |suffix: &&str| saver.root.join(path(&[&saver.checkpoint.path, suffix.as_bytes()].concat())).exists();
+            if let Some(suffix) = JOURNAL_SUFFIXES.into_iter().find(exists) {
+                saver.warn(&format!("it is incomplete without its {suffix} file; name a directory that has both"));
+            }
             saver.save(last, || false);
         }
         Saved { sent_bytes: saver.sent_bytes, has_changed }

@@ -113,6 +113,12 @@ impl TaskDirectory {
                 attempt.warn(format!("cannot keep files that were not downloaded, so they are deleted: {error}"));
             }
         }
+        let parent = root.parent().filter(|_| keeps && attempt.staged.shared.is_some());
+        if let Some(name) = parent.and_then(|parent| scratch::claim_outside_files(parent, attempt.task, attempt.id)) {
+            attempt.warn(format!(
+                "tasks wrote ../{name}, outside their directories; get it with 'titan fetch' after the batch"
+            ));
+        }
         // Under its new name the directory no longer counts as a task's work.
         let is_renamed = self.workspace.rename(root.with_file_name(format!("idle-{}", attempt.id))).is_ok();
         let _ = fs::remove_file(scratch::start_marker(&root));

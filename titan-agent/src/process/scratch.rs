@@ -3,7 +3,8 @@
 //!
 //! Whoever removes it first moves the work of unfinished attempts to the kept files. So the names in it are all that this takes:
 //! `task-NAME` is a task directory, `task-NAME.started` marks when its inputs were complete, `sent-NAME` holds outputs that the
-//! manager has not acknowledged, and `batch` has the batch's key.
+//! manager has not acknowledged, and `batch` has the batch's key. What tasks have written to `..` is kept with the attempt
+//! that `outside-NAME` names.
 
 use std::fs::{self, File, Metadata};
 use std::io;
@@ -24,7 +25,23 @@ use crate::{machine, own_folder};
 
 const TASK_PREFIX: &str = "task-";
 const SENT_PREFIX: &str = "sent-";
+const OUTSIDE_PREFIX: &str = "outside-";
 const KEY_FILE: &str = "batch";
+/// How the other names that Titan creates beside task directories start.
+const OWN_PREFIXES: [&str; 12] = [
+    TASK_PREFIX,
+    SENT_PREFIX,
+    OUTSIDE_PREFIX,
+    "idle-",
+    "new-",
+    "cached-",
+    "probe-",
+    "setup-",
+    "environment-",
+    "titan-",
+    "service-",
+    "blobs",
+];
 /// Beginning of the folders' names.
 const PREFIX: &str = "titan-scratch-";
 /// Parent of the agent's second folder, for the case that the first is full.
@@ -158,12 +175,35 @@ pub(super) fn start_marker(task_directory: &Path) -> PathBuf {
     task_directory.with_added_extension("started")
 }
 
+fn names_in(directory: &Path) -> impl Iterator<Item = (String, PathBuf)> {
+    cache::children(directory).map(|path| (path.file_name().unwrap_or_default().to_string_lossy().into_owned(), path))
+}
+
+/// Returns what tasks have created beside their directories.
+fn outside_files(root: &Path) -> impl Iterator<Item = (String, PathBuf)> {
+    let is_own =
+        |name: &str| name == KEY_FILE || name.starts_with('.') || OWN_PREFIXES.iter().any(|it| name.starts_with(it));
+    names_in(root).filter(move |(name, _)| !is_own(name))
+}
+
+/// Returns the name of a file that some task has created in `root`, if this attempt is the first to notice one. Other tasks
+/// may be using such files, so they stay until the agent exits.
+pub(super) fn claim_outside_files(root: &Path, task: TaskId, attempt: AttemptId) -> Option<String> {
+    let (name, _) = outside_files(root).next()?;
+    let is_claimed = names_in(root).any(|(name, _)| name.starts_with(OUTSIDE_PREFIX));
+    let claim = || fs::create_dir_all(root.join(format!("{OUTSIDE_PREFIX}{}/outside", kept::name(task, attempt))));
+    (!is_claimed && claim().is_ok()).then_some(name)
+}
+
 fn keep_unfinished(root: &Path) {
+    if let Some((_, claim)) = names_in(root).find(|(name, _)| name.starts_with(OUTSIDE_PREFIX)) {
+        outside_files(root).for_each(|(name, path)| drop(fs::rename(path, claim.join("outside").join(name))));
+    }
     let Some(key) = fs::read_to_string(root.join(KEY_FILE)).ok().and_then(|key| key.parse().ok()) else { return };
     let store = KeptStore::new(key);
     for directory in cache::children(root) {
         let name = directory.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-        let name = [TASK_PREFIX, SENT_PREFIX].into_iter().find_map(|prefix| name.strip_prefix(prefix));
+        let name = [TASK_PREFIX, SENT_PREFIX, OUTSIDE_PREFIX].into_iter().find_map(|prefix| name.strip_prefix(prefix));
         let Some(attempt) = name.and_then(kept::parse_name) else { continue };
         let started = fs::metadata(start_marker(&directory)).ok().map(|marker| (marker.mtime(), marker.mtime_nsec()));
         let is_written = |file: &Metadata| {

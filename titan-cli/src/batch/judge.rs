@@ -129,7 +129,7 @@ impl Judged {
                 to_batch(running, "cancel")
             ));
         }
-        misplaced.conflict_lines(&progress.names).iter().for_each(|line| progress.tell(line));
+        misplaced.conflict_lines(&running.batch.kind, &progress.names).iter().for_each(|line| progress.tell(line));
         misplaced.warning_lines().iter().for_each(|line| progress.say(line));
         misplaced.deleted_lines().iter().for_each(|lines| progress.say(lines));
         misplaced.kept_lines(&to_batch(running, "fetch")).iter().for_each(|lines| progress.say(lines));

@@ -2,14 +2,14 @@
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
 use titan_agent::files::archive;
 use titan_collections::SortedSet;
 use titan_config::text::{counted, printable};
 use titan_config::units::human_size;
-use titan_engine::batch::Batch;
+use titan_engine::batch::{Batch, Kind};
 use titan_engine::files::{Conflict, OutputReport};
 use titan_engine::state::dir::{BatchDir, REPLACED, UNDELIVERED};
 use titan_engine::state::leftovers::{LeftoverTotals, Leftovers};
@@ -32,6 +32,8 @@ pub(crate) struct Misplaced {
     report: OutputReport,
     /// The directory with the previous versions of replaced files, and their paths.
     replaced: (PathBuf, Vec<Vec<u8>>),
+    /// The journals of replaced databases, which were moved to the same directory.
+    journals: Vec<Vec<u8>>,
 }
 
 impl Misplaced {
@@ -49,11 +51,18 @@ impl Misplaced {
         let undelivered = std::fs::read_dir(directory.path().join(UNDELIVERED)).map_or(0, Iterator::count) as u64;
         let (backups, mut paths) = (directory.path().join(REPLACED), SortedSet::new());
         let _ = archive::list(&backups, b"", &mut paths);
-        let paths = paths
-            .into_iter()
-            .filter(|path| backups.join(OsStr::from_bytes(path)).symlink_metadata().is_ok_and(|it| !it.is_dir()))
-            .collect();
-        Self { kept, deleted, undelivered, continued: leftovers.continued_tasks(), report, replaced: (backups, paths) }
+        let metadata = |root: &Path, path: &[u8]| root.join(OsStr::from_bytes(path)).symlink_metadata();
+        let files = paths.into_iter().filter(|path| metadata(&backups, path).is_ok_and(|it| !it.is_dir()));
+        let (paths, journals) = files.partition(|path| metadata(&batch.root, path).is_ok());
+        Self {
+            kept,
+            deleted,
+            undelivered,
+            continued: leftovers.continued_tasks(),
+            report,
+            replaced: (backups, paths),
+            journals,
+        }
     }
 
     /// Describes what `fetch`, a command line, would download.
@@ -68,7 +77,7 @@ impl Misplaced {
         if self.continued > 0 {
             let tasks = counted(self.continued, "task");
             lines.push(format!(
-                "titan: {tasks} continued from a checkpoint; other files of the earlier attempts were not downloaded"
+                "titan: {tasks} continued from a checkpoint; whatever else the earlier attempts wrote was not downloaded"
             ));
         }
         (!lines.is_empty()).then(|| format!("{}\n  download with: {fetch}", lines.join("\n")))
@@ -86,6 +95,7 @@ impl Misplaced {
         let backups = format!("\n  the previous versions are in {}", printable(&backups.to_string_lossy()));
         let warnings = [
             ("tasks replaced local files that were not sent to them", replaced, &backups[..]),
+            ("removed the old journals of databases that tasks have replaced", &self.journals, &backups[..]),
             (
                 "several tasks wrote the same files",
                 shared,
@@ -100,7 +110,7 @@ impl Misplaced {
     }
 
     /// Lists the outputs that are not at their paths.
-    pub(super) fn conflict_lines(&self, names: &Names) -> Vec<String> {
+    pub(super) fn conflict_lines(&self, kind: &Kind, names: &Names) -> Vec<String> {
         let shown = |path: &[u8]| printable(&String::from_utf8_lossy(path));
         let conflicts = self.report.conflicts.iter().map(|Conflict { task, path, saved_as, taken, other }| {
             let why = other.map_or_else(
@@ -112,11 +122,12 @@ impl Misplaced {
             } else {
                 format!("{} belongs with {}, which", shown(path), shown(taken))
             };
-            format!(
-                "titan: {subject} {why}; the version of task {} is saved as {}",
-                names.label(*task),
-                shown(saved_as)
-            )
+            let version = if *kind == Kind::Kernel {
+                "new version".to_owned()
+            } else {
+                format!("version of task {}", names.label(*task))
+            };
+            format!("titan: {subject} {why}; the {version} is saved as {}", shown(saved_as))
         });
         let unplaced = self.report.unplaced.iter().map(|(task, path, reason)| {
             format!("titan: did not write {} of task {}: {}", shown(path), names.label(*task), printable(reason))

@@ -16,6 +16,7 @@ use titan_agent::files::archive::inner_target;
 use titan_collections::{SortedMap, SortedSet};
 use titan_proto::files::{has_glob, parents, stays_inside, without_escapes};
 
+use super::companions::existing_journals;
 use super::{Input, shown};
 use titan_config::paths::{at, folder_of, is_temporary};
 
@@ -155,7 +156,9 @@ fn look_again<T>(mut look: impl FnMut() -> Result<T, Problem>) -> Result<T, Prob
 /// Returns the paths on this machine that these inputs mean.
 pub(crate) fn named_paths(root: &Path, inputs: &[Input]) -> Result<Vec<PathBuf>, String> {
     let of_input = |input| Ok(paths(root, input)?.into_iter().map(|text| at(root, OsStr::from_bytes(&text))));
-    Ok(inputs.iter().map(of_input).collect::<Result<Vec<_>, String>>()?.into_iter().flatten().collect())
+    let named: Vec<PathBuf> =
+        inputs.iter().map(of_input).collect::<Result<Vec<_>, String>>()?.into_iter().flatten().collect();
+    Ok(named.iter().flat_map(|path| existing_journals(path)).map(|(_, journal)| journal).chain(named.clone()).collect())
 }
 
 fn list_once(root: &Path, inputs: &[Input], links: OuterLinks) -> Result<Vec<Local>, Problem> {
@@ -166,6 +169,9 @@ fn list_once(root: &Path, inputs: &[Input], links: OuterLinks) -> Result<Vec<Loc
             // A link that a person names stands for what it leads to.
             let path = fs::canonicalize(at(root, OsStr::from_bytes(&text)));
             let path = path.map_err(|error| missing(&text, &error, input.is_glob))?;
+            for (suffix, journal) in existing_journals(&path) {
+                add(&journal, &[&text, suffix].concat(), [&place, suffix].concat(), (true, links), &mut found)?;
+            }
             add(&path, &text, place, (input.is_glob, links), &mut found)?;
         }
     }

@@ -8,12 +8,14 @@
 //! - `committed`: the version that each task has written of each path; [`order`]: which tasks precede which.
 //! - [`store`]: the versions that are not in the project; `view`: the versions that a task gets.
 //! - `report`: how the project differs from the result of a local run; `stale`: finds older files among the outputs.
+//! - `companions`: which files belong together.
 //! - `contents`: hashes files and reads chunks of them.
 //! - `check`: checks that a host sends only the declared outputs.
 
 pub(crate) mod check;
 pub mod chunk;
 mod committed;
+pub(crate) mod companions;
 pub(crate) mod contents;
 mod git;
 pub mod listing;

@@ -17,7 +17,7 @@ use titan_proto::files::{CACHE_MARKERS, has_glob, is_cache_name, parents};
 
 use super::git::{Repository, translate_pattern};
 use super::listing::{Local, LocalKind, list_shared};
-use super::{Input, bytes_of, path_of, shown};
+use super::{Input, bytes_of, companions, path_of, shown};
 
 /// Name of the ignore files that only Titan reads. They override `.gitignore`.
 pub const IGNORE_FILE: &str = ".titanignore";
@@ -198,6 +198,8 @@ impl Walk {
             matches.find(|found| !found.is_none()).unwrap_or(Match::None)
         };
         let is_cache = is_cache_name(name) || (is_directory && CACHE_MARKERS.iter().any(|it| path.join(it).exists()));
+        let is_sent_database =
+            |it: &Path| companions::is_database(it) && self.judge(it, false, parent, rules) == Verdict::Sent;
         match matched(&rules.titan) {
             Match::Ignore(()) if is_cache => Verdict::Excluded,
             Match::Ignore(()) => Verdict::Withheld,
@@ -205,6 +207,7 @@ impl Walk {
             Match::Whitelist(()) => Verdict::Sent,
             Match::None if parent == Verdict::Forced => Verdict::Forced,
             Match::None if self.tracked.contains(place) => Verdict::Sent,
+            Match::None if companions::database(path).is_some_and(is_sent_database) => Verdict::Sent,
             Match::None if is_cache => Verdict::Cache,
             Match::None if parent == Verdict::Sent && matched(&rules.git).is_ignore() => Verdict::Ignored,
             Match::None => parent,

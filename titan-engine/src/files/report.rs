@@ -56,7 +56,7 @@ impl OutputReport {
             match remark {
                 Remark::Shared => report.shared.push(path.to_vec()),
                 Remark::Deleted if exists() && !versions.is_written_after(*task, path) => {
-                    report.deleted.push(path.to_vec())
+                    report.deleted.push(path.to_vec());
                 }
                 Remark::NotWritten => report.not_written.push(without_escapes(path)),
                 Remark::Collection if has_finished => search.add(path),

@@ -15,7 +15,7 @@ use titan_proto::id::{JobId, TaskId};
 use super::committed::{Key, Location, Version, Versions};
 use super::contents::{Contents, Listing, cannot, changed};
 use super::listing::{Local, LocalKind, place_of};
-use super::{Input, TaskFiles, path_of};
+use super::{Input, TaskFiles, bytes_of, companions, path_of};
 
 #[derive(Debug, Default)]
 pub(crate) struct View {
@@ -78,6 +78,8 @@ impl View {
         let prefix = if is_whole_project { &[][..] } else { pattern.literal_prefix() };
         for path in versions.paths_from(prefix) {
             let named = parents(path).chain([&path[..]]).find(|above| is_match(&pattern, above));
+            let named =
+                named.or_else(|| companions::database(path_of(path)).map(bytes_of).filter(|it| is_match(&pattern, it)));
             let place = match named {
                 _ if is_whole_project => path.to_vec(),
                 Some(named) => match place_of(input, named) {
@@ -89,10 +91,10 @@ impl View {
             match newest(versions, task, path).first().filter(|_| is_inside(&place)) {
                 // A symlink that is named stands for its target.
                 Some(version) if version.content.is_symlink() && named == Some(path) => {
-                    drop(self.inherited.remove(&place))
+                    self.inherited.remove(&place);
                 }
                 Some(version) => {
-                    drop(self.inherited.insert(place, (version.written_at(path).to_vec(), version.content)))
+                    self.inherited.insert(place, (version.written_at(path).to_vec(), version.content));
                 }
                 None => {}
             }
@@ -107,10 +109,19 @@ impl View {
         contents: &Contents,
         is_local: bool,
     ) -> Result<Listing, String> {
-        locals.retain(|local| !self.inherited.contains_key(&local.place));
+        let mut inherited = SortedMap::new();
         for (place, (source, content)) in &self.inherited {
-            locals.push(locate(place.clone(), &at(root, path_of(source)), *content, contents)?);
+            let local = locate(place, &at(root, path_of(source)), *content, contents)?;
+            // The journals of an older version would corrupt a database. Its own come later in the order.
+            if matches!(content, PlacedContent::File(_)) && companions::is_database(&local.path) {
+                for journal in companions::journals(path_of(place)).map(|journal| bytes_of(&journal).to_vec()) {
+                    inherited.insert(journal.clone(), locate(&journal, root, PlacedContent::Deleted, contents)?);
+                }
+            }
+            inherited.insert(place.clone(), local);
         }
+        locals.retain(|local| !inherited.contains_key(&local.place));
+        locals.extend(inherited.into_values());
         locals.sort_by(|one, other| one.place.cmp(&other.place));
         contents.describe(locals, is_local, &|place| self.inherited.contains_key(place))
     }
@@ -145,14 +156,14 @@ fn newest<'v>(versions: &'v Versions, task: TaskId, path: &Key) -> Vec<&'v Versi
 }
 
 /// Finds a version where it was written, or else in the store. If the user has edited its only copy, that takes its place.
-fn locate(place: Vec<u8>, source: &Path, content: PlacedContent, contents: &Contents) -> Result<Local, String> {
+fn locate(place: &[u8], source: &Path, content: PlacedContent, contents: &Contents) -> Result<Local, String> {
     let read = |path: &Path, metadata: std::io::Result<fs::Metadata>| {
-        let local = metadata.and_then(|metadata| Local::new(place.clone(), path.to_owned(), &metadata));
+        let local = metadata.and_then(|metadata| Local::new(place.to_vec(), path.to_owned(), &metadata));
         local.map_err(|error| cannot(path, &error))?.ok_or_else(|| changed(path))
     };
     let without_file =
         |Entry { place, mode, mtime_ns, .. }, kind| Local { place, path: source.to_owned(), mode, mtime_ns, kind };
-    let directory = Entry::directory(place.clone());
+    let directory = Entry::directory(place.to_vec());
     match content {
         PlacedContent::Deleted => Ok(without_file(directory.into_removal(), LocalKind::Folder)),
         PlacedContent::Folder if source.is_dir() => read(source, source.metadata()),

@@ -140,8 +140,13 @@ impl Dependencies {
         }
     }
 
-    /// Describes what a lock file states and the environment lacks, unless the file has been exported.
+    /// Describes what a file of another tool states and the environment lacks, unless the file has been exported.
     pub(super) fn warning(&self) -> Option<String> {
+        if self.files.is_empty() && self.foreign_lock.is_none() && self.directory.join("environment.yml").exists() {
+            return Some(format!(
+                "--venv does not read environment.yml; if tasks need its packages, list them in {REQUIREMENTS}"
+            ));
+        }
         self.foreign_lock.as_ref().filter(|_| !self.files.contains(&REQUIREMENTS))?.warning()
     }
 

@@ -429,9 +429,9 @@ fn commit_outputs(mut ended: Ended, outputs: Option<Outputs>, committer: &Commit
             ended.files = outputs.finish(0).and_then(|changes| committer.commit(task, changes)).map(|commit| {
                 // Only a retry has to recognize the incomplete output as its own.
                 if verdict.failed + verdict.cancelled > 0 {
-                    committer.record(task, &commit)
+                    committer.record(task, &commit);
                 } else {
-                    drop(committer.publish(task, &commit))
+                    committer.publish(task, &commit);
                 }
                 commit.files.iter().map(|file| path_of(&file.path).to_owned()).collect()
             });

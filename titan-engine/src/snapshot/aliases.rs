@@ -1,4 +1,4 @@
-//! Recognizes a project that differs from that of an earlier batch only by outputs, so that `--reuse` treats them as one.
+//! Recognizes a project that differs from that of an earlier batch only by its outputs, so that `--reuse` treats them as one.
 
 use std::path::Path;
 
@@ -10,12 +10,12 @@ use super::{File, Kind, MANIFEST, Set, Snapshot, read_checked};
 use crate::batch::Batch;
 use crate::files::contents::symlink_content;
 
-/// Paths that batches have written, with the hash of each version. A directory has none.
-type Outputs = SortedSet<(Vec<u8>, Option<BlobId>)>;
+/// Paths that a batch has written, with the hash of each version. A directory has none.
+pub(crate) type OutputVersions = SortedSet<(Vec<u8>, Option<BlobId>)>;
 
 impl Snapshot {
     /// Compares the synced projects with those of the batch in the directory `earlier`.
-    pub(crate) fn add_aliases(&mut self, batch: &Batch, earlier: &Path, outputs: &Outputs) {
+    pub(crate) fn add_aliases(&mut self, batch: &Batch, earlier: &Path, outputs: &OutputVersions) {
         let Some(before) = read_checked::<Self>(&earlier.join(MANIFEST)) else { return };
         for set in self.sets.iter_mut().filter(|set| batch.jobs[set.jobs[0].0 as usize].sync.is_some()) {
             let same = before.sets.iter().filter(|old| set.differs_only_by(old, outputs));
@@ -31,7 +31,7 @@ impl Set {
         self.files.binary_search_by(|file| file.place[..].cmp(place)).ok().map(|index| &self.files[index])
     }
 
-    fn differs_only_by(&self, old: &Self, outputs: &Outputs) -> bool {
+    fn differs_only_by(&self, old: &Self, outputs: &OutputVersions) -> bool {
         let state = |file: &File| (content(file), file.mode & 0o111);
         let is_unchanged = |file: &File| old.file(&file.place).map(state) == Some(state(file));
         let is_output = |file: &File| outputs.contains(&(file.place.clone(), content(file).blob()));

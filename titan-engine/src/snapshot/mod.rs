@@ -31,6 +31,7 @@ use crate::files::contents::{HashedFile, Listing, ListingBuilder};
 use crate::files::listing::Stamp;
 use crate::files::store::VersionStore;
 use crate::state::dir::SNAPSHOT;
+pub(crate) use aliases::OutputVersions;
 pub use changes::{InputChanges, modified_task_inputs};
 pub use take::{list_job, take};
 

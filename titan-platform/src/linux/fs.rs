@@ -48,6 +48,21 @@ pub fn medium(path: &Path) -> Medium {
     }
 }
 
+/// Returns true if a process has a regular file open for writing, as far as that can be found out.
+#[expect(unsafe_code, reason = "rustix has no leases")]
+pub fn is_in_use(path: &Path) -> bool {
+    const F_SETSIG: libc::c_int = 10;
+    let Ok(file) = File::open(path) else { return false };
+    // A read lease is refused while there is a writer. If one arrives during the lease, it causes a signal that is ignored.
+    // SAFETY: these commands take integers, and the descriptor is open.
+    let is_refused = unsafe {
+        libc::fcntl(file.as_raw_fd(), F_SETSIG, libc::SIGURG) == 0
+            && libc::fcntl(file.as_raw_fd(), libc::F_SETLEASE, libc::F_RDLCK) != 0
+    };
+    // A network file system refuses leases for other reasons too.
+    is_refused && io::Error::last_os_error().kind() == io::ErrorKind::WouldBlock && medium(path) != Medium::Other
+}
+
 /// Returns the file mode creation mask without changing it.
 pub fn umask() -> io::Result<u32> {
     let status = fs::read_to_string("/proc/self/status")?;

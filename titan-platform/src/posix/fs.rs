@@ -37,6 +37,12 @@ pub fn medium(_path: &Path) -> Medium {
     Medium::Other
 }
 
+/// Returns true if another process has locked a regular file, as a database does. Other writers cannot be detected.
+pub fn is_in_use(path: &Path) -> bool {
+    let lock = rustix::process::FlockType::WriteLock.into();
+    File::open(path).is_ok_and(|file| rustix::process::fcntl_getlk(file, &lock).is_ok_and(|other| other.is_some()))
+}
+
 /// Returns the file mode creation mask. umask(2) would change it for other threads, so it is read from a new file.
 pub fn umask() -> io::Result<u32> {
     Ok(!create_unlinked(0o777)?.metadata()?.mode() & 0o777)

@@ -65,7 +65,7 @@ impl Scenario {
         let (jobs, width) = (random.between(2, 4) as usize, random.between(1, 2) as usize);
         for job in 0..jobs {
             let after: Vec<(usize, bool)> =
-                (0..job).filter_map(|it| random.chance(65).then(|| (it, random.chance(50)))).collect();
+                (0..job).filter_map(|it| Some((it, random.pick(&[None, Some(false), Some(true)])?))).collect();
             let written = after
                 .iter()
                 .map(|(job, each)| format!("{{ job = 'j{job}', each = {each} }}"))

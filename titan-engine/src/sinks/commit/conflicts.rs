@@ -12,13 +12,14 @@ use std::path::{Path, PathBuf};
 use titan_collections::{SortedMap, SortedSet};
 use titan_config::paths::at;
 use titan_manager::journal::{NoteKind, PlacedContent};
+use titan_platform::fs::is_in_use;
 use titan_proto::id::TaskId;
 
 use super::backup::Replaced;
-use super::{Base, Committer, Declared, NewFile, companions};
+use super::{Base, Committer, Declared, NewFile};
 use crate::files::contents::content_at;
 use crate::files::listing::{Stamp, mtime_ns};
-use crate::files::{Author, bytes_of, path_of};
+use crate::files::{Author, bytes_of, companions, path_of};
 
 /// Maximum length of a file name.
 const MAX_NAME_BYTES: usize = 255;
@@ -32,7 +33,7 @@ pub(super) enum Decision {
         /// Journals of the replaced database, which would corrupt the new one.
         stale_journals: Vec<Replaced>,
     },
-    /// The task has not changed the file, and somebody else has.
+    /// The task has not changed the file, and somebody else has changed it or is using it.
     Skip,
     /// See [`NoteKind::Renamed`].
     Rename { saved_as: PathBuf, taken: PathBuf, other: Option<TaskId> },
@@ -63,6 +64,8 @@ struct Existing {
     /// Whether it is the version that the task was given; `None` if it was given none, or has not changed it.
     is_base: Option<bool>,
     is_recent: bool,
+    /// True if a local program would continue to write to the old file.
+    is_in_use: bool,
 }
 
 impl Existing {
@@ -72,7 +75,7 @@ impl Existing {
             // A predecessor that was retried may have written it after the task had started.
             Author::Predecessor(_) => self.is_base != Some(false),
             Author::Independent(_) => false,
-            Author::User => self.is_base == Some(true) || !self.is_recent,
+            Author::User => !self.is_in_use && (self.is_base == Some(true) || !self.is_recent),
         }
     }
 
@@ -158,8 +161,11 @@ impl<'a> Judge<'a> {
             Some(Replaced { path: file.path.clone(), file: file.destination.clone(), version, is_unseen })
         };
         let Ok(metadata) = file.destination.symlink_metadata() else { return write(None, false) };
-        let is_touched =
-            self.is_recent(&file.path, &metadata) || self.committer.committed.lock().has_landed(bytes_of(&file.path));
+        // A program that only asks for an output may hold it open, as with a temporary file.
+        let was_input = file.content.is_unchanged() || self.bases.contains_key(&file.path);
+        let is_touched = (was_input && metadata.is_file() && is_in_use(&file.destination))
+            || self.is_recent(&file.path, &metadata)
+            || self.committer.committed.lock().has_landed(bytes_of(&file.path));
         if is_touched && file.content.is_unchanged() {
             return Decision::Skip;
         }
@@ -172,7 +178,10 @@ impl<'a> Judge<'a> {
             (existing.metadata.is_symlink(), matches!(existing.author, Author::Independent(_)));
         let is_unseen = existing.author == Author::User && existing.is_base != Some(true);
         let is_same_kind = existing.metadata.is_file() || (is_symlink && file.content.is_symlink());
-        if existing.content.and_then(PlacedContent::blob) == file.content.blob() {
+        let is_same = existing.content.and_then(PlacedContent::blob) == file.content.blob();
+        if is_same && existing.is_in_use {
+            Decision::Skip
+        } else if is_same {
             let could_have_appended = !is_symlink && existing.metadata.len() > 0 && existing.is_base != Some(true);
             write(None, is_independent && could_have_appended)
         } else if is_symlink && is_same_kind && existing.task().is_some() {
@@ -199,7 +208,8 @@ impl<'a> Judge<'a> {
             Base::Content(base) => content == Some(base),
             Base::Metadata { bytes, mtime_ns: modified } => (bytes, modified) == (metadata.len(), mtime_ns(&metadata)),
         });
-        Existing { is_recent: self.is_recent(path, &metadata), metadata, content, author, is_base }
+        let is_in_use = author == Author::User && metadata.is_file() && is_in_use(file);
+        Existing { is_in_use, is_recent: self.is_recent(path, &metadata), metadata, content, author, is_base }
     }
 
     /// Returns true if a file, or the symlink to it at `path`, has changed since the batch started.

@@ -4,11 +4,10 @@
 //! the next process repeats this from the stored result.
 //!
 //! - `unpack`: turns a command's result into a [`ChangeSet`].
-//! - `conflicts`: decides what happens to a file whose path is taken; `companions`: which files belong together.
+//! - `conflicts`: decides what happens to a file whose path is taken.
 //! - `backup`: saves what is replaced.
 
 mod backup;
-mod companions;
 mod conflicts;
 #[cfg(test)]
 mod tests;
@@ -199,6 +198,8 @@ impl Committer {
                 for journal in stale_journals {
                     self.backups.save(&self.project, &journal)?;
                     fs::remove_file(&journal.file)?;
+                    let path = bytes_of(&journal.path).to_vec();
+                    commit.files.push(PlacedFile { path, anchor: file.anchor, content: PlacedContent::Deleted });
                 }
                 replaced.iter().try_for_each(|replaced| self.backups.save(&self.project, replaced))?;
                 fs::rename(&file.temporary, &file.destination)?;
@@ -224,7 +225,7 @@ impl Committer {
             _ if !self.project.feeding.contains(&task.job) => {}
             _ if content.is_symlink() => self.backups.store(content, path)?,
             PlacedContent::File(blob) | PlacedContent::UnchangedInput(blob) if self.project.extends_snapshot => {
-                self.backups.protect(blob, path)
+                self.backups.protect(blob, path);
             }
             _ => {}
         }

@@ -81,7 +81,7 @@ impl<'a> Unpacker<'a> {
                     file.write_all(bytes).map_err(|error| named(&last.path, &error))?;
                 }
                 (Channel::Entry, ..) => {
-                    reader.push(bytes).map_err(io::Error::other)?.iter().try_for_each(|it| self.add(it))?
+                    reader.push(bytes).map_err(io::Error::other)?.iter().try_for_each(|it| self.add(it))?;
                 }
                 _ => {}
             }

@@ -4,13 +4,12 @@ use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
-use crate::files::{bytes_of, path_of};
+use titan_proto::files::JOURNAL_SUFFIXES;
 
-/// Suffixes of files that a database applies to itself when it is opened: those of SQLite and DuckDB.
-const JOURNAL_SUFFIXES: [&str; 4] = ["-journal", "-wal", "-shm", ".wal"];
+use super::{bytes_of, path_of};
 
 /// Returns the path that a file belongs to if the same task has written both: `a.bam` for `a.bam.bai`.
-pub(super) fn main_file(path: &Path) -> Option<&Path> {
+pub(crate) fn main_file(path: &Path) -> Option<&Path> {
     let path = bytes_of(path);
     let (main, suffix) = path.split_at(path.iter().rposition(|byte| !byte.is_ascii_alphanumeric())?);
     // A number or a single letter is more likely to be the task's value.
@@ -19,18 +18,25 @@ pub(super) fn main_file(path: &Path) -> Option<&Path> {
 }
 
 /// Returns the paths that the journals of a database would have.
-pub(super) fn journals(database: &Path) -> [PathBuf; 4] {
+pub(crate) fn journals(database: &Path) -> [PathBuf; 4] {
     JOURNAL_SUFFIXES.map(|suffix| path_of(&[bytes_of(database), suffix.as_bytes()].concat()).to_owned())
 }
 
 /// Returns the path of the database, if this is that of a journal.
-pub(super) fn database(journal: &Path) -> Option<&Path> {
+pub(crate) fn database(journal: &Path) -> Option<&Path> {
     JOURNAL_SUFFIXES.iter().find_map(|suffix| bytes_of(journal).strip_suffix(suffix.as_bytes())).map(path_of)
 }
 
 /// Returns true if a file has the signature of SQLite or DuckDB.
-pub(super) fn is_database(path: &Path) -> bool {
+pub(crate) fn is_database(path: &Path) -> bool {
     let mut header = [0; 16];
-    File::open(path).and_then(|mut file| file.read_exact(&mut header)).is_ok()
+    path.is_file()
+        && File::open(path).and_then(|mut file| file.read_exact(&mut header)).is_ok()
         && (header == *b"SQLite format 3\0" || header[8..12] == *b"DUCK")
+}
+
+/// Returns the suffixes and paths of the journals without which a file would lack data.
+pub(super) fn existing_journals(path: &Path) -> impl Iterator<Item = (&'static [u8], PathBuf)> {
+    let candidates = JOURNAL_SUFFIXES.map(str::as_bytes).into_iter().zip(journals(path));
+    candidates.filter(|(_, journal)| journal.is_file() && is_database(path))
 }
