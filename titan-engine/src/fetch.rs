@@ -18,11 +18,11 @@ use titan_proto::files::BlobId;
 use titan_proto::helper::{Reply, Request};
 use titan_proto::id::{AttemptId, TaskId};
 
+use crate::batch::Job;
 use crate::launch::Launching;
 use crate::launch::helper::{Helper, HelperError, STALL_TIMEOUT, without_allocation};
 use crate::state::dir::{FETCHED, UNDELIVERED};
 use crate::state::leftovers::{Leftovers, file_label, kept_key};
-use crate::state::specification::Specification;
 use crate::state::{Stored, checkpoints, make_folders, write_file};
 
 /// The subdirectory for the outputs of a task that completed after its directory was fetched, and their line in its record.
@@ -34,7 +34,9 @@ pub struct Fetch<'a> {
     pub batch: &'a Stored,
     /// The directory with the batch's journal. For a detached batch, it is a snapshot.
     pub journal: &'a Path,
-    pub specification: &'a Specification,
+    pub secret: u64,
+    /// The batch's jobs. Of those with a checkpoint, the earlier attempts of completed tasks are downloaded too.
+    pub jobs: &'a [Job],
     pub cluster: &'a Cluster,
     /// `None` selects all tasks, without the failed attempts of those that have completed.
     pub tasks: Option<SortedSet<TaskId>>,
@@ -83,7 +85,7 @@ struct Found {
 
 impl Fetch<'_> {
     pub async fn run(self) -> Result<FetchOutcome, Error> {
-        let leftovers = Leftovers::read(self.journal)?.of(&self.specification.batch);
+        let leftovers = Leftovers::read(self.journal)?.with_checkpoints_of(self.jobs);
         let launching = Launching::new(self.cluster, &format!("fetch-{}", std::process::id()), None)?;
         let mut found = self.find(&leftovers, &launching).await;
         let mut outcome = FetchOutcome { problems: self.missing(&leftovers, &found), ..FetchOutcome::default() };
@@ -160,8 +162,7 @@ impl Fetch<'_> {
     async fn list(&self, hosts: Vec<Host>, leftovers: &Leftovers, launching: &Launching, found: &mut Found) {
         let list = async |host: &Host| {
             let mut helper = Helper::connect(host, launching).await.map_err(|error| error.reason)?;
-            let attempts =
-                list_kept(&mut helper, kept_key(self.specification.secret)).await.map_err(|error| error.to_string())?;
+            let attempts = list_kept(&mut helper, kept_key(self.secret)).await.map_err(|error| error.to_string())?;
             Ok((helper, attempts))
         };
         for (host, listed) in hosts.iter().zip(join_all(hosts.iter().map(list)).await) {
@@ -217,7 +218,7 @@ impl Fetch<'_> {
             let to =
                 if directory.exists() { directory.join(format!("attempt-{attempt}")) } else { directory.to_owned() };
             let ((name, helper), request) =
-                (&mut hosts[index], Request::SendKept { key: kept_key(self.specification.secret), task, attempt });
+                (&mut hosts[index], Request::SendKept { key: kept_key(self.secret), task, attempt });
             let receive = async |unpacker: &mut Unpacker| {
                 receive_archive(helper, &request, unpacker)
                     .await

@@ -266,7 +266,7 @@ fn a_file_that_cannot_be_placed_is_kept_and_reaches_successors() {
         &[("a", "", "mkdir results; echo 1 > results/x"), ("b", "after = ['a']", "cp results/x y")],
     );
     desk.run("batch b.toml --cluster c.toml").expect(0).says("did not write results/x of task a: results is a symlink");
-    assert_eq!(desk.sh("$titan fetch b >&2; cat y *-a/results/x").text(), "1\n1\n");
+    assert_eq!(desk.sh("$titan fetch b >&2; cat y *-a-1/results/x").text(), "1\n1\n");
     assert!(!desk.path("results/x").exists());
 }
 

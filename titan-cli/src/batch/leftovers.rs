@@ -42,7 +42,7 @@ impl Misplaced {
         if has_kept_files || batch.has_checkpoints() {
             // A journal that cannot be written is reported as the batch's failure.
             let _ = directory.journal().commit().await;
-            leftovers = Leftovers::read(directory.path()).unwrap_or_default().of(batch);
+            leftovers = Leftovers::read(directory.path()).unwrap_or_default().with_checkpoints_of(&batch.jobs);
         }
         let pods: SortedSet<&str> =
             batch.cluster.hosts.iter().filter(|host| host.pod().is_some()).map(|host| host.name.as_str()).collect();

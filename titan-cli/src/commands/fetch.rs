@@ -72,7 +72,8 @@ pub(super) fn run(args: &FetchArgs) -> Result<u8, Failure> {
     let fetch = Fetch {
         batch: &stored,
         journal: &batch.path,
-        specification: &specification,
+        secret: specification.secret,
+        jobs: &specification.batch.jobs,
         cluster: &cluster,
         tasks: tasks.transpose()?,
         destination: Path::new(""),

@@ -11,7 +11,7 @@ use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::message::KeptFiles;
 
 use super::view;
-use crate::batch::Batch;
+use crate::batch::Job;
 
 /// Returns the name under which hosts keep a batch's files. It does not reveal the batch's secret.
 pub(crate) fn kept_key(secret: u64) -> u64 {
@@ -21,7 +21,10 @@ pub(crate) fn kept_key(secret: u64) -> u64 {
 
 /// Returns the name of a task in file names: `BATCH-NUMBER`, or `BATCH-JOB-NUMBER` if the batch has several jobs.
 pub(crate) fn file_label(batch: &str, jobs: &[JobName], task: TaskId) -> String {
-    format!("{batch}-{}", view::label(jobs, task).replace([' ', '/'], "-"))
+    let label = view::label(jobs, task);
+    // The tasks of a kernel run share their output.
+    let run = label.strip_suffix(')').and_then(|label| label.rsplit_once(" (")).map_or(&*label, |(run, _)| run);
+    format!("{batch}-{}", run.replace([' ', '/'], "-"))
 }
 
 /// The kept files that hosts have reported. A host that lost its connection may have more.
@@ -71,8 +74,8 @@ impl Leftovers {
 
     /// Takes into account which jobs of the batch have checkpoints.
     #[must_use]
-    pub fn of(self, batch: &Batch) -> Self {
-        let jobs = batch.jobs.iter().zip((0..).map(JobId)).filter(|(job, _)| job.checkpoint.is_some());
+    pub fn with_checkpoints_of(self, jobs: &[Job]) -> Self {
+        let jobs = jobs.iter().zip((0..).map(JobId)).filter(|(job, _)| job.checkpoint.is_some());
         Self { checkpointed: jobs.map(|(_, id)| id).collect(), ..self }
     }
 

@@ -32,7 +32,7 @@ pub(super) struct Running {
     endings: UnboundedSender<Ending>,
     hosts: Hosts,
     /// What it takes to find the files that hosts have kept.
-    origin: (Stored, Box<Specification>),
+    origin: (Stored, u64, Cluster),
 }
 
 /// Makes a batch without jobs, which begins in the current folder.
@@ -73,7 +73,7 @@ impl Running {
             directory.discard();
             return Err(Error::asked(problem));
         }
-        let origin = (directory.stored(), Box::new(specification.clone()));
+        let origin = (directory.stored(), secret, batch.cluster.clone());
         let (endings, asked) = Endings::channel();
         let hosts = Hosts::default();
         let seen = hosts.clone();
@@ -89,9 +89,9 @@ impl Running {
 
     /// Downloads the files that hosts have kept, and returns their directories.
     pub(super) fn fetch(&self, destination: &Path) -> Result<Vec<PathBuf>, Error> {
-        let (batch, specification) = &self.origin;
-        let cluster = &specification.batch.cluster;
-        let fetch = Fetch { batch, journal: &batch.path, specification, cluster, tasks: None, destination };
+        let (batch, secret, cluster) = &self.origin;
+        let fetch =
+            Fetch { batch, journal: &batch.path, secret: *secret, cluster, jobs: &[], tasks: None, destination };
         // The caller's thread may belong to an async runtime.
         let outcome = thread::scope(|scope| scope.spawn(|| titan_engine::runtime::block_on(fetch.run())).join());
         let outcome = outcome.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;

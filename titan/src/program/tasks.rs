@@ -118,7 +118,7 @@ impl Tasks {
     }
 
     /// Downloads the files that finished tasks have written and that were not downloaded, like `titan fetch`. Returns
-    /// the new subdirectories of `directory`, one per attempt.
+    /// the new subdirectories of `directory`, one per attempt. The failed attempts of completed tasks are left out.
     ///
     /// # Errors
     /// Fails if a host cannot be reached or a file cannot be written. The other files are still downloaded.

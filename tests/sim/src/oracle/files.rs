@@ -7,6 +7,7 @@ use super::results::Delivered;
 use super::{Exit, History, Oracle};
 use crate::outcome::Rule;
 use crate::project::{SOURCE_FILE, Tree, chunk_of, input_path, output_path};
+use crate::scenario::JobKind;
 use crate::sync::lock;
 
 impl Oracle {
@@ -23,7 +24,15 @@ impl Oracle {
                 fail(path);
             }
         }
-        for producer in job.files.reads_job.into_iter().flat_map(|job| self.tasks_of(job)) {
+        let jobs = &self.scenario.jobs;
+        let is_given = |other: &usize| match job.files.syncs {
+            true => jobs[*other].kind != JobKind::Service && jobs[*other].files.has_output(),
+            false => job.files.reads_job == Some(*other),
+        };
+        for producer in std::iter::successors(job.after, |other| jobs[*other].after)
+            .filter(is_given)
+            .flat_map(|job| self.tasks_of(job))
+        {
             let path = output_path(producer);
             if !files.remove(&path).is_some_and(|content| history.has_produced(producer, &content)) {
                 fail(&path);

@@ -160,7 +160,10 @@ impl<'a> Judge<'a> {
         let replaced = |version, is_unseen| {
             Some(Replaced { path: file.path.clone(), file: file.destination.clone(), version, is_unseen })
         };
-        let Ok(metadata) = file.destination.symlink_metadata() else { return write(None, false) };
+        // If a directory is in the way, the rename reports it.
+        let Some(metadata) = file.destination.symlink_metadata().ok().filter(|it| !it.is_dir()) else {
+            return write(None, false);
+        };
         // A program that only asks for an output may hold it open, as with a temporary file.
         let was_input = file.content.is_unchanged() || self.bases.contains_key(&file.path);
         let is_touched = (was_input && metadata.is_file() && is_in_use(&file.destination))

@@ -72,7 +72,7 @@ fn nothing_is_written_through_a_symlink_that_a_host_may_have_left() {
         assert!(commit.files.is_empty() && !commit.is_whole(), "{commit:?}");
     }
     fs::remove_file(fixture.root.join("out/l")).unwrap();
-    assert!(!fixture.commit(&["out"], &[link(), file("out/l/.bashrc", b"evil")]).unwrap().is_whole());
+    assert!(fixture.commit(&["out"], &[link(), file("out/l/.bashrc", b"evil")]).is_err());
     assert!(!fixture.root.join(".bashrc").exists());
 }
 
