@@ -378,13 +378,20 @@ fn status_and_cancel_work_immediately_after_a_detached_start() {
     let Some(scene) = scene_with(3) else { return };
     let cluster = scene.write_cluster(&ClusterText::of(&MANAGERS, ""));
     let options = ["--cluster", cluster.to_str().unwrap(), "--detach"];
-    titan(&scene, &[&["map"], &options[..], &["sleep", ":::", "1000", "1001", "1002"]].concat()).expect(0);
+    let arguments = [&["map"], &options[..], &["sleep", ":::", "1000", "1001", "1002"]].concat();
+    let id = titan(&scene, &arguments).expect(0).text();
     let tasks = || titan(&scene, &["status", "--json"]).expect(0).json()[0]["tasks"].clone();
     assert_eq!(tasks()["total"], 3);
     let cancelled = titan(&scene, &["cancel", "map"]).expect(0);
     assert_eq!((&tasks()["cancelled"], &tasks()["total"]), (&3.into(), &3.into()));
     let shown = titan(&scene, &["attach"]).expect(1);
-    assert_eq!((shown.text(), shown.stderr), (String::new(), cancelled.stderr));
+    assert_eq!(shown.text(), "");
+    let summary = format!("titan: batch {} (map) has finished: CANCELLED, 0 of 3 tasks COMPLETED", id.trim());
+    for stderr in [cancelled.stderr, shown.stderr] {
+        // Whether a login is slow enough for this notice depends on the machine's load.
+        let messages: Vec<_> = stderr.lines().filter(|line| !line.contains(": no response from its ")).collect();
+        assert_eq!(messages, [&summary]);
+    }
     scene.assert_clean(KILLED_CLEAN_SPAN);
 }
 
