@@ -3,18 +3,24 @@
 import os
 import site
 import sys
-from importlib.machinery import PathFinder
+from importlib.machinery import ModuleSpec, PathFinder
+
+# Importing `typing` would slow down every start of Python.
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+    from types import ModuleType
 
 # A setup script without inputs has no copy of the project.
 ROOT = os.environ.get("TITAN_PROJECT_DIR", os.devnull)
 
 
-def read_lines(path):
+def read_lines(path: str) -> "list[str]":
     with open(path, "rb") as file:
         return os.fsdecode(file.read()).splitlines()
 
 
-def find_layer():
+def find_layer() -> str:
     layers = os.path.join(os.path.dirname(__file__), "titan-layers")
     own = os.path.join(layers, "batch-" + os.environ.get("TITAN_BATCH_ID", ""))
     return os.path.join(layers, read_lines(own if os.path.exists(own) else os.path.join(layers, "latest"))[0])
@@ -24,7 +30,9 @@ class FallbackFinder:
     """Finds what no other finder does: generated modules, and modules that the build backend has not exposed."""
 
     @staticmethod
-    def find_spec(name, path=None, target=None):
+    def find_spec(
+        name: str, path: "Sequence[str] | None" = None, target: "ModuleType | None" = None
+    ) -> "ModuleSpec | None":
         directories = [os.path.realpath(entry) for entry in (SOURCES if path is None else path)]
         root = os.path.realpath(ROOT)
         inner = [entry[len(root) :] for entry in directories if (entry + "/").startswith(root + "/")]
