@@ -291,8 +291,8 @@ impl<'a> Unpacker<'a> {
     }
 }
 
-/// Returns the permissions for a file that was made with `made_with` on its host. Whoever couldn't read or write the
-/// file that it replaces can't do that afterwards, as when a program writes into a file that is there.
+/// Returns the permissions for a file that was made with `made_with` on its host. They grant no read or write
+/// access that the replaced file denied, as when a program overwrites an existing file.
 fn mode_for(place: &Path, made_with: u32) -> u32 {
     let before = fs::metadata(place).ok().filter(Metadata::is_file).map_or(MODES, |data| data.mode());
     let may_run = (before & 0o444) >> 2;
