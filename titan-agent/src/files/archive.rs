@@ -145,8 +145,8 @@ pub fn pack_all(root: &Path, write: &mut dyn FnMut(Vec<u8>) -> io::Result<()>) -
 #[derive(Debug)]
 pub struct Unpacker {
     root: PathBuf,
-    /// The only path that the archive may have, with what is below it.
-    only: Option<Vec<u8>>,
+    /// The only paths that the archive may have, with what is below them.
+    only: Option<Vec<Vec<u8>>>,
     splitter: Splitter,
     entries: EntryReader,
     /// The file that is being written, and the number of bytes that it still lacks.
@@ -164,9 +164,9 @@ impl Unpacker {
         Self { root: root.to_owned(), only: None, splitter, entries, open: None, files: 0, bytes: 0 }
     }
 
-    /// Refuses everything outside one path.
-    pub(crate) fn only(self, place: &[u8]) -> Self {
-        Self { only: Some(place.to_vec()), ..self }
+    /// Refuses everything outside these paths.
+    pub(crate) fn only(self, places: Vec<Vec<u8>>) -> Self {
+        Self { only: Some(places), ..self }
     }
 
     /// Unpacks the next part of the archive. Records of stdout and stderr are skipped.
@@ -231,11 +231,8 @@ impl Unpacker {
             return Ok(());
         }
         entry.problem().map_or(Ok(()), |problem| Err(io::Error::other(problem)))?;
-        if self
-            .only
-            .as_ref()
-            .is_some_and(|only| !parents(&entry.place).chain([&entry.place[..]]).any(|above| above == only))
-        {
+        let has_entry = |place: &Vec<u8>| parents(&entry.place).chain([&entry.place[..]]).any(|above| above == place);
+        if self.only.as_ref().is_some_and(|only| !only.iter().any(has_entry)) {
             return Err(io::Error::other("the archive must not contain this path"));
         }
         let create_directory = |place: &[u8], mode: u32| {

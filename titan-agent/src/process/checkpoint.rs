@@ -29,13 +29,21 @@ const UNQUIET_WARNING: u32 = 100;
 /// The paths of a checkpoint, with their stamps.
 type State = Vec<(Vec<u8>, Stamp)>;
 
-/// Replaces the checkpoint's path by the archive that came with the inputs, if there is one.
+/// Returns the checkpoint's path, and those of its journals in case it is a database.
+fn paths(checkpoint: &Checkpoint) -> Vec<Vec<u8>> {
+    [""].into_iter().chain(JOURNAL_SUFFIXES).map(|suffix| [&checkpoint.path, suffix.as_bytes()].concat()).collect()
+}
+
+/// Replaces the checkpoint's paths by the archive that came with the inputs, if there is one.
 pub(super) fn restore(root: &Path, checkpoint: &Checkpoint) -> Result<(), PlaceError> {
     let archive = root.join(path(CHECKPOINT_ARCHIVE));
     let Ok(file) = File::open(&archive) else { return Ok(()) };
     let unpack = || {
-        cache::remove(&root.join(path(&checkpoint.path)));
-        Unpacker::new(root).only(&checkpoint.path).read_all(file)?;
+        let paths = paths(checkpoint);
+        for place in &paths {
+            cache::remove(&root.join(path(place)));
+        }
+        Unpacker::new(root).only(paths).read_all(file)?;
         fs::remove_file(&archive)
     };
     unpack().map_err(PlaceError::at(&checkpoint.path))
@@ -118,11 +126,6 @@ impl Periodic {
                 "the task has deleted it, so the next attempt gets the previous version"
             });
         } else if saves {
-            let exists =
-                |suffix: &&str| saver.root.join(path(&[&saver.checkpoint.path, suffix.as_bytes()].concat())).exists();
-            if let Some(suffix) = JOURNAL_SUFFIXES.into_iter().find(exists) {
-                saver.warn(&format!("it is incomplete without its {suffix} file; name a directory that has both"));
-            }
             saver.save(last, || false);
         }
         Saved { sent_bytes: saver.sent_bytes, has_changed }
@@ -169,8 +172,10 @@ impl Saver {
 
 fn state(root: &Path, checkpoint: &Checkpoint) -> State {
     let mut places = SortedSet::new();
-    // A directory that vanishes meanwhile makes the next state differ.
-    let _ = archive::list(root, &checkpoint.path, &mut places);
+    for place in paths(checkpoint) {
+        // A directory that vanishes meanwhile makes the next state differ.
+        let _ = archive::list(root, &place, &mut places);
+    }
     let stamped =
         |place: Vec<u8>| fs::symlink_metadata(root.join(path(&place))).ok().map(|metadata| (place, stamp(&metadata)));
     places.into_iter().filter_map(stamped).collect()
