@@ -4,7 +4,7 @@ use std::fs;
 
 use titan_prerequisites::{has_programs, require};
 use titan_tests::cli::batches::{self, id};
-use titan_tests::cli::hosts::{THREE_HOSTS, kill_leader, write_cluster};
+use titan_tests::cli::hosts::{THREE_HOSTS, kill_leader, wait_for_status, write_cluster};
 use titan_tests::cli::{Desk, Outcome, PATIENCE, Running};
 use titan_tests::rig::wait_until;
 
@@ -279,6 +279,54 @@ fn the_files_from_before_a_checkpointed_retry_are_reported_and_fetched() {
         .says("continued from a checkpoint")
         .says("titan fetch");
     assert_eq!(desk.sh("$titan fetch map >&2; cat *-1/metrics metrics").text(), "1\n2\n");
+}
+
+#[test]
+fn a_checkpoint_has_the_transactions_that_are_only_in_its_journal() {
+    if !has_programs(&[PYTHON]) {
+        return;
+    }
+    let desk = desk();
+    let task = [
+        "import os, sqlite3",
+        "db = sqlite3.connect('a.db', isolation_level=None)",
+        "db.executescript('pragma journal_mode=wal; create table if not exists t(x); insert into t values (1)')",
+        "rows = len(list(db.execute('select * from t')))",
+        "print(rows) if rows >= 3 else os._exit(1)",
+    ];
+    desk.write("task.py", task.join("\n"));
+    let ran = map(&desk, "--sync --checkpoint a.db --retries 2", &format!("{PYTHON} task.py"), "1");
+    assert_eq!(ran.expect(0).text(), "3\n");
+    assert_eq!(desk.sh(&format!("{PYTHON} task.py")).expect(0).text(), "4\n");
+}
+
+#[test]
+fn a_checkpoint_is_not_restored_beside_the_journal_of_the_snapshot() {
+    let desk = desk();
+    desk.sh("echo old | tee a.db > a.db-wal").expect(0);
+    let script = "grep -q new a.db && exec ls a.*; echo new > a.db; rm a.db-wal; false";
+    assert_eq!(map(&desk, "--sync --checkpoint a.db --retries 1", script, "1").expect(0).text(), "a.db\n");
+}
+
+#[test]
+fn a_retry_names_the_edits_that_it_does_not_get() {
+    for detach in [false, true] {
+        let desk = desk();
+        desk.write(".titanignore", "*\n!task.sh\n");
+        desk.write("task.sh", "test $1 = 2 && until test -e $P/go; do sleep 0.05; done");
+        let map = "$titan map --cluster c.toml --env P=$PWD --sync";
+        let line = match detach {
+            true => format!("{map} --detach sh task.sh ::: 1 2 && exec $titan attach"),
+            false => format!("exec {map} sh task.sh ::: 1 2"),
+        };
+        let running = Running::start(&mut desk.line(&line));
+        wait_for_status(&desk, "task 1 has failed", |status| status["tasks"]["failed"] == 1);
+        desk.write("task.sh", "echo fixed $1");
+        desk.run("retry map").expect(0).says("started: task.sh; the retried tasks get the old version");
+        desk.write("go", "");
+        running.wait().expect(1);
+        assert_eq!(desk.run("resume map --retry-failed").expect(0).text(), "fixed 1\n");
+    }
 }
 
 #[test]

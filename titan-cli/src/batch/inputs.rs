@@ -80,7 +80,7 @@ fn describe(job: &Job, SharedFiles { files, left_out, git_problem }: &SharedFile
 }
 
 /// Names the first few paths, the outermost first.
-pub(super) fn named<'p>(paths: impl Iterator<Item = &'p Vec<u8>>) -> String {
+pub(crate) fn named<'p>(paths: impl Iterator<Item = &'p Vec<u8>>) -> String {
     let mut paths: Vec<&Vec<u8>> = paths.collect();
     paths.sort_by_cached_key(|path| path.split(|byte| *byte == b'/').filter(|name| !name.is_empty()).count());
     let names: Vec<String> =

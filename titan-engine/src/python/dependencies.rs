@@ -286,6 +286,15 @@ mod tests {
     }
 
     #[test]
+    fn a_conda_file_is_reported_unless_another_file_lists_the_dependencies() {
+        let warning = |other| {
+            Dependencies::read(project(&[("environment.yml", ""), (other, "setuptools")]).path()).unwrap().warning()
+        };
+        assert!(warning(SETUP).unwrap().contains("does not read environment.yml"));
+        assert_eq!(warning(REQUIREMENTS), None);
+    }
+
+    #[test]
     fn the_interpreter_meets_the_requirement_and_the_pinned_version_is_preferred() {
         let python = |minor| Python {
             executable: String::new(),
