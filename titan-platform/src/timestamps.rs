@@ -31,15 +31,18 @@ fn probe(path: &Path) -> io::Result<bool> {
     let mut file = File::options().read(true).write(true).create_new(true).mode(0o600).open(path)?;
     file.write_all(&[0])?;
     file.set_modified(SystemTime::UNIX_EPOCH)?;
-    let before = file.metadata()?.modified()?;
     // SAFETY: the mapping covers the one byte of a private file that nothing else truncates, and is not used after munmap.
-    unsafe {
+    let before = unsafe {
         let mapping = mmap(std::ptr::null_mut(), 1, ProtFlags::READ | ProtFlags::WRITE, MapFlags::SHARED, &file, 0)?;
         // The read comes first: it may map the page as writable, so that the kernel never hears of the write.
         let byte = mapping.cast::<u8>();
-        byte.write_volatile(!byte.read_volatile());
+        byte.read_volatile();
+        // This system call also keeps the compiler from merging both accesses into one instruction, which faults as a write.
+        let before = file.metadata();
+        byte.write_volatile(1);
         munmap(mapping, 1)?;
-    }
+        before
+    };
     drop(file);
-    Ok(fs::metadata(path)?.modified()? != before)
+    Ok(fs::metadata(path)?.modified()? != before?.modified()?)
 }

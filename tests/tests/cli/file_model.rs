@@ -337,14 +337,15 @@ fn a_mapped_write_on_tmpfs_is_downloaded_and_undone() {
     }
     let memory = memory.unwrap();
     let code =
-        "import mmap, sys; f = open(\"t\", \"r+b\"); m = mmap.mmap(f.fileno(), 0); print(m[:].decode()); m[0] = 88";
+        "import mmap, sys; f = open(\"t\", \"r+b\"); m = mmap.mmap(f.fileno(), 0); print(m[:2].decode()); m[0] = 88";
     for (options, values) in [("--cluster c.toml --sync", "1 2"), ("--base t -o t", "1 2"), ("--sync -i t", "1")] {
         let desk = desk();
-        desk.write("t", "aa");
+        // A small file that was just copied is compared on any file system.
+        desk.write("t", "a".repeat(2 << 20));
         let line =
             format!("TMPDIR={} $titan map -j1 {options} {PYTHON} -c '{code}' ::: {values}", memory.path().display());
         assert_eq!(desk.sh(&line).expect(0).text(), "aa\n".repeat(values.split(' ').count()), "{options}");
-        assert_eq!(desk.text("t"), "Xa", "{options}");
+        assert_eq!(&desk.text("t")[..2], "Xa", "{options}");
     }
 }
 
