@@ -16,7 +16,7 @@ use titan_proto::files::parents;
 use crate::progress::examples::Example;
 
 /// How programs say that a file or module does not exist, in lowercase.
-const NOT_FOUND: [&str; 9] = [
+const NOT_FOUND: [&str; 8] = [
     "no such file",
     "not found",
     "no module named",
@@ -25,14 +25,20 @@ const NOT_FOUND: [&str; 9] = [
     "does not exist",
     "cannot find",
     "no rule to make",
+];
+/// How git and its libraries say that there is no `.git`, in lowercase.
+const NO_REPOSITORY: [&str; 5] = [
     "not a git repository",
+    "invalidgitrepository",
+    "notgitrepository",
+    "repository not found at",
+    "could not find repository",
 ];
 
 /// Returns a hint if a task has failed because it lacks a file that exists locally.
 pub(super) fn hint(batch: &Batch, job: &Job, example: &Example) -> Option<String> {
-    let is_error = |line: &&str| NOT_FOUND.iter().any(|text| line.to_lowercase().contains(text));
-    let errors = example.stderr.lines().rev().filter(is_error);
-    let missing: Vec<String> = errors.flat_map(|error| missing_paths(&batch.root, &example.command, error)).collect();
+    let lines = example.stderr.lines().rev();
+    let missing: Vec<String> = lines.flat_map(|line| missing_paths(&batch.root, &example.command, line)).collect();
     if missing.is_empty() || workdir(batch, job) != Workdir::Scratch {
         return None;
     }
@@ -50,11 +56,18 @@ pub(super) fn hint(batch: &Batch, job: &Job, example: &Example) -> Option<String
         (_, None) => format!("add --sync to send the current directory, or --base {word}"),
         (_, Some(_)) => format!("add --base {word}"),
     };
-    Some(format!("'{shown}' exists on this machine, but was not sent to the tasks: {remedy}"))
+    Some(format!("'{shown}' exists on this machine, but was not sent to the tasks: {remedy}, and start a new batch"))
 }
 
 /// Finds the local paths that an error message may complain about, the most likely first.
 fn missing_paths(root: &Path, command: &str, error: &str) -> Vec<String> {
+    let says = |texts: &[&str]| texts.iter().any(|text| error.to_lowercase().contains(text));
+    if says(&NO_REPOSITORY) && root.join(".git").exists() {
+        return vec![".git".to_owned()];
+    }
+    if !says(&NOT_FOUND) {
+        return Vec::new();
+    }
     let is_separator = |c: char| c.is_whitespace() || "'\"‘’`:=,;()[]".contains(c);
     let quoted = error.split(['\'', '"', '‘', '’']).skip(1).step_by(2);
     let arguments = command
@@ -86,7 +99,7 @@ mod tests {
     #[test]
     fn the_missing_path_is_found_in_the_messages_of_common_programs() {
         let root = tempfile::tempdir().unwrap();
-        for name in ["train.py", "util.py", "my data.csv", "run.sh"] {
+        for name in ["train.py", "util.py", "my data.csv", "run.sh", ".git"] {
             std::fs::write(root.path().join(name), "").unwrap();
         }
         let missing = |error| missing_paths(root.path(), "python3 train.py --lr 1", error).into_iter().next();
@@ -101,6 +114,9 @@ mod tests {
         );
         assert_eq!(missing("sh: 0: cannot open run.sh: No such file").unwrap(), "run.sh");
         assert_eq!(missing("ModuleNotFoundError: No module named 'numpy'"), None);
+        for error in ["fatal: not a git repository (or any parent)", "git.exc.InvalidGitRepositoryError: /tmp/t/1"] {
+            assert_eq!(missing(error).unwrap(), ".git");
+        }
         for name in ["node_modules/chalk", "node_modules/.bin/tsc"] {
             std::fs::create_dir_all(root.path().join(name)).unwrap();
         }
