@@ -33,6 +33,7 @@ const LIST_PACKAGES: &str = "import importlib.metadata as m
 print(sorted({(it.name, it.version, *sorted(entry.name for entry in it.entry_points)) for it in m.distributions()}))
 ";
 const SETUPTOOLS: &str = "[build-system]\nrequires = ['setuptools']\nbuild-backend = 'setuptools.build_meta'\n";
+const COPYING_BUILD: &str = "[build-system]\nrequires = []\nbuild-backend = 'copying'\nbackend-path = ['.']";
 const UV_BUILD: &str = "[build-system]\nrequires = ['uv_build']\nbuild-backend = 'uv_build'\n";
 /// The shims of a version manager make each search for an interpreter take seconds.
 const SYSTEM_PATH: &str = "PATH=$(dirname $(command -v uv)):/usr/bin:/bin";
@@ -55,8 +56,7 @@ fn project_with_setuptools() -> Option<Desk> {
 
 /// Writes the source of version 1 of a package to `../NAME-1`, and publishes it without a wheel.
 fn publish_source(desk: &Desk, name: &str, tag: &str) {
-    let build = "[build-system]\nrequires = []\nbuild-backend = 'copying'\nbackend-path = ['.']";
-    desk.write(&format!("../{name}-1/pyproject.toml"), build);
+    desk.write(&format!("../{name}-1/pyproject.toml"), COPYING_BUILD);
     desk.write(&format!("../{name}-1/copying.py"), COPYING_BACKEND);
     let pack = format!("cd .. && mv wheels/{name}-1-*.whl {name}-1 && tar czf wheels/{name}-1.tar.gz {name}-1");
     desk.sh(&format!("python3 ../build.py {name} 1 {tag} && {pack}")).expect(0);
@@ -246,6 +246,16 @@ fn the_lock_files_of_poetry_and_pipenv_are_used_or_reported() {
         lock(unusable);
         assert_eq!(run_task(&desk, "greet").expect(0).says_times(1, "poetry export").text(), "greet 2\n");
     }
+}
+
+#[test]
+fn a_backend_without_editable_installs_still_provides_the_dependencies() {
+    let Some(desk) = project() else { return };
+    desk.write("pyproject.toml", COPYING_BUILD);
+    desk.write("copying.py", COPYING_BACKEND);
+    desk.sh("python3 ../build.py app 1 py3-none-any greet==1 && mv ../wheels/app-* .").expect(0);
+    desk.write("src/app.py", "import greet; greet.main()");
+    assert_eq!(run_task(&desk, "python -m app").expect(0).text(), "greet 1\n");
 }
 
 #[test]

@@ -178,6 +178,13 @@ impl Dependencies {
             )
         })
     }
+
+    /// Says so if an interpreter is not the one that `uv run` would use.
+    pub(super) fn version_warning(&self, python: &Python) -> Option<String> {
+        let pinned = self.pinned.iter().map(u32::to_string).collect::<Vec<_>>().join(".");
+        (!python.version.starts_with(&self.pinned))
+            .then(|| format!("using Python {}, although {PINNED_VERSION} asks for {pinned}", super::version(python)))
+    }
 }
 
 /// Returns the paths of the local packages in a `uv.lock`.
@@ -309,6 +316,9 @@ mod tests {
         };
         assert_eq!(choose(&[9, 13, 12, 11]), Ok(11));
         assert_eq!(choose(&[9, 13, 12, 10]), Ok(12));
+        assert_eq!(dependencies.version_warning(&python(11)), None);
+        let warning = dependencies.version_warning(&python(12)).unwrap();
+        assert_eq!(warning, "using Python 3.12.1, although .python-version asks for 3.11");
         assert!(choose(&[9]).unwrap_err().problem.ends_with("but the host has 3.9.1"));
         assert_eq!(choose(&[]).unwrap_err().problem, "the host has no python3");
     }

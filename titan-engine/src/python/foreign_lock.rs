@@ -33,7 +33,7 @@ impl ForeignLock {
 
     pub(super) fn export_hint(&self) -> &'static str {
         match self.file {
-            POETRY => "export it with 'poetry export -o requirements.txt'",
+            POETRY => "export it with 'uv tool run --with poetry-plugin-export poetry export -o requirements.txt'",
             _ => "export it with 'pipenv requirements > requirements.txt'",
         }
     }

@@ -175,6 +175,9 @@ impl<'a> Installation<'a> {
             return Err(HelperError::unexpected().into());
         };
         let python = self.dependencies.choose(&pythons)?;
+        if let Some(warning) = self.dependencies.version_warning(&python) {
+            (self.report)(&format!("{}: {warning}", host.name));
+        }
         let artifacts = self.artifacts(Target::of(&python).await)?;
         let open = Request::OpenVenv { key: self.key, python: python.clone(), hosts };
         let Reply::Missing { has_uv } = helper.ask(&open, STEP_TIMEOUT).await? else {

@@ -12,6 +12,10 @@ use super::pyproject::{default_groups, get, text};
 use super::uv::Uv;
 use crate::state::write_file;
 
+/// The requirements that name the project's own package.
+const EDITABLE: &str = "-e .";
+const NON_EDITABLE: &str = ".";
+
 /// The resolved dependencies.
 pub(super) struct Lock {
     /// A `pylock.toml` without the local packages.
@@ -23,7 +27,7 @@ pub(super) struct Lock {
 }
 
 pub(super) async fn resolve(context: &Context<'_>) -> Result<Lock, Error> {
-    let (dependencies, command) = (context.dependencies, complete_command(context)?);
+    let (dependencies, command) = (context.dependencies, complete_command(context, EDITABLE)?);
     if dependencies.files == [LOCK] {
         return parse(context, &command.run().await?);
     }
@@ -38,6 +42,12 @@ pub(super) async fn resolve(context: &Context<'_>) -> Result<Lock, Error> {
         Ok(resolved) => return parse(context, &resolved),
         Err(error) => error,
     };
+    // This hook is optional for a build backend.
+    if error.problem.contains("build_editable")
+        && let Ok(resolved) = complete_command(context, NON_EDITABLE)?.run_with_backends().await
+    {
+        return parse(context, &resolved);
+    }
     // A stale lock file or a broken setup.py does not stop a project that also lists its requirements. A network error does,
     // because hosts would cache the incomplete environment.
     let hint = dependencies.foreign_lock.as_ref().map(|lock| format!("to use {}, {}", lock.file, lock.export_hint()));
@@ -55,7 +65,7 @@ pub(super) async fn resolve(context: &Context<'_>) -> Result<Lock, Error> {
 
 /// Finds the local packages without the network, if uv's cache allows that.
 pub(super) async fn cached_local_packages(context: &Context<'_>) -> Option<Vec<PathBuf>> {
-    let resolved = complete_command(context).ok()?.arg("--offline").run().await.ok()?;
+    let resolved = complete_command(context, EDITABLE).ok()?.arg("--offline").run().await.ok()?;
     Some(parse(context, &resolved).ok()?.local_packages)
 }
 
@@ -65,7 +75,7 @@ fn compile_command<'a>(context: &'a Context<'_>) -> Uv<'a> {
 }
 
 /// Returns the command that also covers the project's own package, its default groups and its lock file.
-fn complete_command<'a>(context: &'a Context<'_>) -> Result<Uv<'a>, Error> {
+fn complete_command<'a>(context: &'a Context<'_>, own_package: &str) -> Result<Uv<'a>, Error> {
     let dependencies = context.dependencies;
     if dependencies.files == [LOCK] {
         let export = context.uv(&["export", "--locked", "--format", "pylock.toml", "--no-header"]);
@@ -73,7 +83,7 @@ fn complete_command<'a>(context: &'a Context<'_>) -> Result<Uv<'a>, Error> {
     }
     let lock = dependencies.foreign_lock.as_ref();
     let mut lines = lock.map(|lock| lock.requirements.clone()).unwrap_or_default();
-    lines.extend(dependencies.is_package.then(|| "-e .".to_owned()));
+    lines.extend(dependencies.is_package.then(|| own_package.to_owned()));
     lines.push("-c constraints.in".to_owned());
     let [requirements, constraints] = ["requirements.in", "constraints.in"].map(|name| context.scratch.join(name));
     write_file(&requirements, lines.join("\n").as_bytes())?;
