@@ -96,3 +96,19 @@ fn a_commit_that_fails_leaves_nothing() {
     assert!(fixture.commit(&["a", "b"], &[file("a/deep/file", b"one"), file("b", b"two")]).is_err());
     assert_eq!(fs::read_dir(&fixture.root).unwrap().count(), 1);
 }
+
+#[test]
+fn two_batches_can_create_the_same_directories_at_once() {
+    let first = Fixture::new();
+    let second = Fixture { root: first.root.clone(), ..Fixture::new() };
+    let barrier = std::sync::Barrier::new(2);
+    let commit = |fixture: &Fixture, name: &str| {
+        let records: Vec<_> = (0..20).map(|top| file(&format!("{top}/{}{name}", "d/".repeat(20)), b"")).collect();
+        barrier.wait();
+        assert_eq!(fixture.commit(&["**"], &records).unwrap().files.len(), 20);
+    };
+    std::thread::scope(|scope| {
+        scope.spawn(|| commit(&first, "a"));
+        commit(&second, "b");
+    });
+}

@@ -164,14 +164,17 @@ impl<'a> Unpacker<'a> {
         let mut directory = PathBuf::new();
         for name in if content == PlacedContent::Folder { &local } else { folder_of(&local) } {
             directory.push(name);
-            match if named.starts_with(&directory) { directory.metadata() } else { directory.symlink_metadata() } {
-                Ok(metadata) if metadata.is_dir() => {}
-                Ok(_) => return obstacle(&directory, "a file or symlink"),
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                    fs::create_dir(&directory)?;
-                    self.created_directories.insert(directory.clone());
-                }
-                Err(error) => return Err(error),
+            let metadata = if named.starts_with(&directory) { Path::metadata } else { Path::symlink_metadata };
+            let is_directory = || metadata(&directory).is_ok_and(|it| it.is_dir());
+            if is_directory() {
+                continue;
+            }
+            match fs::create_dir(&directory) {
+                Ok(()) => _ = self.created_directories.insert(directory.clone()),
+                Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
+                // Another process has just created it.
+                Err(_) if is_directory() => {}
+                Err(_) => return obstacle(&directory, "a file or symlink"),
             }
         }
         match local.symlink_metadata() {
