@@ -79,7 +79,7 @@ pub(crate) fn remove(path: &Path) {
     }
 }
 
-fn make_accessible(path: &Path) {
+pub(crate) fn make_accessible(path: &Path) {
     let is_directory = fs::symlink_metadata(path).is_ok_and(|metadata| metadata.is_dir());
     if is_directory && fs::set_permissions(path, Permissions::from_mode(0o700)).is_ok() {
         children(path).for_each(|child| make_accessible(&child));

@@ -13,6 +13,11 @@ use rustix::mm::{MapFlags, ProtFlags, mmap, munmap};
 /// The result for each device that has been probed.
 static PROBED: Mutex<Vec<(u64, bool)>> = Mutex::new(Vec::new());
 
+/// Returns true if a file system is known to miss writes through `mmap`. This is for paths where no probe may be created.
+pub fn are_unreliable(path: &Path) -> bool {
+    crate::fs::medium(path) == crate::Medium::Memory
+}
+
 /// Returns true if a write through `mmap` changes a file's timestamps in this directory. On tmpfs, for one, it does not.
 pub fn reveal_mapped_writes(directory: &Path) -> bool {
     let Ok(device) = fs::metadata(directory).map(|metadata| metadata.dev()) else { return false };

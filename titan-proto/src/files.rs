@@ -90,6 +90,11 @@ pub enum Content {
 /// Path prefix of the entries that are removals; see [`Entry::into_removal`].
 const REMOVAL_PREFIX: &[u8] = b".titan-removed/";
 
+/// Reserved path of an input that asks a synced task to send its changes in caches too, for its successors.
+pub const CACHE_REQUEST: &[u8] = b".titan-caches";
+/// Path prefix of the entries that mark caches; see [`Entry::cache_mark`].
+const CACHE_PREFIX: &[u8] = b".titan-caches/";
+
 /// Returns true for the name of a cache that holds nobody's work, because Python's tools recreate it on every run.
 pub fn is_disposable_name(name: &[u8]) -> bool {
     [&b"__pycache__"[..], b".pytest_cache", b".mypy_cache", b".ruff_cache"].contains(&name)
@@ -147,6 +152,23 @@ impl Entry {
         let has_content =
             matches!(self.kind, EntryKind::File { content: Content::Follows | Content::FollowsUnchanged, .. });
         self.place.strip_prefix(REMOVAL_PREFIX).filter(|place| !has_content && is_inside(place))
+    }
+
+    /// Returns the entry that marks a directory as a cache, which tasks get but the project does not. In a task's result,
+    /// all entries from the first mark on belong to caches. Successors inherit the mark with them.
+    pub fn cache_mark(cache: &[u8]) -> Self {
+        Self::directory([CACHE_PREFIX, cache].concat())
+    }
+
+    /// Returns the cache that this entry marks, if any.
+    pub fn marked_cache(&self) -> Option<&[u8]> {
+        self.place.strip_prefix(CACHE_PREFIX).filter(|_| self.kind == EntryKind::Folder)
+    }
+
+    /// Returns true if the entry only describes others, so that nothing is created for it.
+    pub fn is_annotation(&self) -> bool {
+        let is_request = self.place == CACHE_REQUEST && self.kind == EntryKind::Folder;
+        is_request || self.removed_place().or(self.marked_cache()).is_some()
     }
 
     /// Returns the hash of a file's content, if the entry has it.

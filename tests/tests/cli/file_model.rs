@@ -33,6 +33,10 @@ fn write_jobs(desk: &Desk, defaults: &str, jobs: &[(&str, &str, &str)]) {
     );
 }
 
+/// Creates a cache with a program in it.
+const BUILD: &str =
+    "mkdir -p target/empty; touch target/CACHEDIR.TAG target/old; echo echo built > target/a; chmod +x target/a";
+
 const PIPELINE: [(&str, &str, &str); 3] = [
     ("load", "", "echo raw > data"),
     ("clean", "after = ['load']", "sed -i s/raw/clean/ data"),
@@ -103,13 +107,13 @@ fn versions_survive_a_handover_and_a_new_leader() {
         &desk,
         "sync = true",
         &[
-            ("load", "", "echo raw > data; ln -s data link; rm old"),
+            ("load", "", &format!("echo raw > data; ln -s data link; rm old; {BUILD}")),
             ("other", "after = ['load']", "echo other > data"),
             ("clean", "after = ['load']", &format!("{}; mv data clean", wait("a"))),
             ("check", "after = ['load']", &wait("b")),
             ("hold", "after = ['clean']", &wait("c")),
             ("report", "after = ['hold']", "ls -d clean data link old | xargs > report"),
-            ("late", "after = ['check']", "cat link > late"),
+            ("late", "after = ['check']", "target/a && cat link > late"),
         ],
     );
     let running = Running::start(&mut desk.titan("batch b.toml --cluster c.toml"));
@@ -330,26 +334,6 @@ fn a_retry_names_the_edits_that_it_does_not_get() {
 }
 
 #[test]
-fn a_mapped_write_on_tmpfs_is_downloaded_and_undone() {
-    let memory = tempfile::tempdir_in("/dev/shm");
-    if !has_programs(&[PYTHON]) || !require(memory.is_ok(), "a writable /dev/shm") {
-        return;
-    }
-    let memory = memory.unwrap();
-    let code =
-        "import mmap, sys; f = open(\"t\", \"r+b\"); m = mmap.mmap(f.fileno(), 0); print(m[:2].decode()); m[0] = 88";
-    for (options, values) in [("--cluster c.toml --sync", "1 2"), ("--base t -o t", "1 2"), ("--sync -i t", "1")] {
-        let desk = desk();
-        // A small file that was just copied is compared on any file system.
-        desk.write("t", "a".repeat(2 << 20));
-        let line =
-            format!("TMPDIR={} $titan map -j1 {options} {PYTHON} -c '{code}' ::: {values}", memory.path().display());
-        assert_eq!(desk.sh(&line).expect(0).text(), "aa\n".repeat(values.split(' ').count()), "{options}");
-        assert_eq!(&desk.text("t")[..2], "Xa", "{options}");
-    }
-}
-
-#[test]
 fn an_output_that_was_only_sent_along_is_reported() {
     for options in ["--sync -o a.out", "--base a.out -o a.out", "-i a.out -o a.out", "--sync -o a.out\\*"] {
         let desk = desk();
@@ -417,6 +401,21 @@ fn a_database_that_is_open_locally_is_sent_with_its_journal_and_not_replaced() {
 }
 
 #[test]
+fn an_output_that_a_local_program_has_opened_is_not_replaced_by_a_successor() {
+    let desk = desk();
+    let append = "until test -e $P/go; do sleep 0.05; done; echo more >> data";
+    write_jobs(&desk, "sync = true", &[PIPELINE[0], ("b", "after = ['load']", append)]);
+    let running = Running::start(&mut desk.titan("batch b.toml"));
+    wait_until(PATIENCE, "data is downloaded", || desk.path("data").exists());
+    let file = fs::File::options().append(true).open(desk.path("data")).unwrap();
+    // This is how a database shows that it is open, on systems that cannot detect writers.
+    rustix::fs::fcntl_lock(&file, rustix::fs::FlockOperation::LockExclusive).unwrap();
+    desk.write("go", "");
+    running.wait().expect(0).says("data was edited locally");
+    assert_eq!(desk.text("data"), "raw\n");
+}
+
+#[test]
 fn a_successor_does_not_get_an_old_journal_with_a_new_database() {
     let desk = desk();
     desk.write("a.db", "SQLite format 3\0");
@@ -433,11 +432,146 @@ fn a_successor_does_not_get_an_old_journal_with_a_new_database() {
 }
 
 #[test]
-fn files_above_the_task_directory_are_reported_and_kept() {
+fn files_above_the_task_directory_are_kept_and_not_seen_by_other_tasks() {
+    for options in ["--sync --setup true", "-o out{}"] {
+        let desk = desk();
+        let outcome = map(&desk, options, "mkdir ../results && echo {} | tee out{} > ../results/x", "1 2").expect(0);
+        outcome.says("kept 2 files").says("outside/results/x");
+        assert_eq!(desk.sh("$titan fetch map >&2; cat */outside/results/x").text(), "1\n2\n");
+        desk.wait_until_tidy();
+    }
+}
+
+#[test]
+fn caches_reach_successors_but_not_the_project() {
+    for run in ["--local", "--cluster c.toml", "--cluster c.toml --detach && $titan attach"] {
+        let desk = desk();
+        desk.sh("mkdir target; echo echo mine | tee target/CACHEDIR.TAG target/old > target/a").expect(0);
+        let install = "mkdir node_modules .git; ln -s ../target/a node_modules/a; echo main > .git/HEAD";
+        write_jobs(
+            &desk,
+            "sync = true",
+            &[
+                ("build", "", &format!("{BUILD}; {install}")),
+                ("patch", "after = ['build']", "echo echo patched >> target/a; mv target/old target/new"),
+                (
+                    "run",
+                    "after = ['patch']",
+                    "echo $(node_modules/a; cat .git/HEAD; LC_ALL=C ls target) > seen; cp seen target/b",
+                ),
+                ("other", "", "test ! -e target/a"),
+            ],
+        );
+        desk.sh(&format!("$titan batch b.toml {run}")).expect(0).never_says("did not write").never_says("deleted");
+        assert_eq!(desk.text("seen"), "built patched main CACHEDIR.TAG a empty new\n", "{run}");
+        assert_eq!(desk.sh("find . -path './*/*' | sort | xargs cat").text(), "echo mine\n".repeat(3), "{run}");
+        assert_eq!(desk.sh("$titan fetch b >&2; cat *-run-1/target/b").text(), desk.text("seen"), "{run}");
+    }
+}
+
+#[test]
+fn caches_survive_a_resume_and_are_rebuilt_with_reuse() {
     let desk = desk();
-    map(&desk, "--sync --setup true", "mkdir -p ../results; echo {} > ../results/{}", "1 2")
-        .expect(0)
-        .says("wrote ../results");
-    desk.wait_until_tidy();
-    assert_eq!(desk.sh("$titan fetch map >&2; cat */outside/results/*").text(), "1\n2\n");
+    let run = ("run", "after = ['build']", "test -e $P/../go && target/a > seen");
+    write_jobs(&desk, "sync = true", &[("build", "", BUILD), run]);
+    for again in ["resume --retry-failed", "batch --reuse b.toml"] {
+        desk.sh("rm -f seen ../go; $titan batch --reuse b.toml --cluster c.toml").expect(1);
+        desk.sh(&format!("touch ../go; $titan {again}")).expect(0);
+        assert_eq!(desk.text("seen"), "built\n", "{again}");
+    }
+}
+
+#[test]
+fn a_cache_that_cannot_be_passed_on_is_reported_and_left_out_as_a_whole() {
+    for (script, reason) in
+        [("ln -s /bin/sh env/python", "symlink to /bin/sh"), ("dd of=env/a bs=1024 seek=3000000", "GiB")]
+    {
+        let desk = desk();
+        let create = format!("{BUILD}; mkdir env; touch env/pyvenv.cfg; {script}");
+        write_jobs(&desk, "sync = true", &[("a", "", &create), ("b", "after = ['a']", "target/a && test ! -e env")]);
+        desk.run("batch b.toml").expect(0).says("later tasks do not get the changes in env").says(reason);
+    }
+}
+
+#[test]
+fn a_successor_that_gets_a_local_edit_of_a_large_output_is_reported() {
+    for (blocks, seen, reports) in [(1, "", 0), (33 << 10, "edit\n", 1)] {
+        let desk = desk();
+        write_jobs(
+            &desk,
+            "sync = true",
+            &[
+                ("a", "", &format!("dd of=data bs=1024 seek={blocks}")),
+                ("user", "after = ['a']\nsync = false", "echo edit > $P/data"),
+                ("b", "after = ['user']", "grep edit data > seen; true"),
+            ],
+        );
+        desk.run("batch b.toml").expect(0).says_times(reports, "got your edits of these outputs: data\n");
+        assert_eq!(desk.text("seen"), seen);
+    }
+}
+
+/// Returns a directory on tmpfs, and a command that changes the first byte of a file there but not its timestamps.
+fn mapped_write() -> Option<(tempfile::TempDir, String)> {
+    let memory = tempfile::tempdir_in("/dev/shm");
+    let memory =
+        (has_programs(&[PYTHON]) && require(memory.is_ok(), "a writable /dev/shm")).then(|| memory.unwrap())?;
+    let script = memory.path().join("write.py");
+    let code = "import mmap, sys; f = open(sys.argv[1], 'r+b'); m = mmap.mmap(f.fileno(), 0); print(m[:2].decode()); m[0] = 88";
+    fs::write(&script, code).unwrap();
+    Some((memory, format!("{PYTHON} {}", script.display())))
+}
+
+#[test]
+fn a_mapped_write_on_tmpfs_is_downloaded_and_undone() {
+    let Some((memory, write)) = mapped_write() else { return };
+    for (options, values) in [("--cluster c.toml --sync", "1 2"), ("--base t -o t", "1 2"), ("--sync -i t", "1")] {
+        let desk = desk();
+        // A small file that was just copied is compared on any file system.
+        desk.write("t", "a".repeat(2 << 20));
+        let line = format!("TMPDIR={} $titan map -j1 {options} {write} t ::: {values}", memory.path().display());
+        assert_eq!(desk.sh(&line).expect(0).text(), "aa\n".repeat(values.split(' ').count()), "{options}");
+        assert_eq!(&desk.text("t")[..2], "Xa", "{options}");
+    }
+}
+
+#[test]
+fn a_mapped_write_on_tmpfs_is_kept_if_the_agent_is_killed() {
+    let Some((memory, write)) = mapped_write() else { return };
+    let desk = desk();
+    desk.sh("echo aa | tee t > unchanged").expect(0);
+    let script = format!("mkdir $PWD/../once || exit 0; {write} {{}}; echo up > ../x; kill -9 \\$PPID");
+    let tmpdir = memory.path().display();
+    desk.sh(&format!("TMPDIR={tmpdir} $titan map --cluster c.toml --sync --retries 1 -s \"{script}\" ::: t")).expect(0);
+    let fetched = desk.sh("$titan fetch map 1 >&2; find *-1 -type f | sort | xargs cat");
+    assert_eq!(fetched.text(), "up\nXa\n");
+}
+
+#[test]
+fn a_mapped_edit_of_a_project_on_tmpfs_survives() {
+    let Some((memory, write)) = mapped_write() else { return };
+    let (desk, project) = (desk(), memory.path().display());
+    for place in ["--local", "--cluster $OLDPWD/c.toml"] {
+        for (options, task) in
+            [("--sync", "echo"), ("--base t -o t", "echo"), ("-i t -o t", "echo"), ("-i t -o t", ":")]
+        {
+            fs::write(memory.path().join("t"), "a".repeat(2 << 20)).unwrap();
+            let script = format!("{write} {project}/t; {task} >> {{}}");
+            let ran = desk.sh(&format!("cd {project}; rm -f t.*; $titan map {place} {options} -s '{script}' ::: t"));
+            ran.expect(0).says_times(usize::from(task == "echo"), "t was edited locally");
+            assert_eq!(&fs::read(memory.path().join("t")).unwrap()[..2], b"Xa", "{place} {options} {task}");
+        }
+    }
+}
+
+#[test]
+fn a_mapped_edit_of_a_large_input_on_tmpfs_does_not_pass_for_the_snapshot() {
+    let Some((memory, write)) = mapped_write() else { return };
+    let (desk, project) = (desk(), memory.path().display());
+    fs::write(memory.path().join("t"), "a".repeat(33 << 20)).unwrap();
+    let script = format!("head -c2 t; rm t; {write} {project}/t {{}} >&2");
+    let ran = desk.sh(&format!("cd {project}; $titan map -j1 --sync -s '{script}' ::: 1 2"));
+    assert_eq!(ran.expect(1).says("was modified").text(), "aa");
+    let resumed = desk.sh(&format!("cd {project}; $titan resume --retry-failed"));
+    assert_eq!(resumed.expect(0).says("changed since the batch started: t").text(), "Xa");
 }

@@ -130,6 +130,11 @@ pub fn pack(root: &Path, place: &[u8], content: Content, records: Records<'_>) -
     Ok(())
 }
 
+/// Packs an entry that no content follows.
+pub(crate) fn pack_annotation(entry: &Entry, records: Records<'_>) -> io::Result<()> {
+    encode_entry(entry).map_or(Ok(()), |encoded| records(Channel::Entry, &encoded))
+}
+
 /// Packs everything below `root`, and passes the archive to `write` in parts.
 ///
 /// # Errors
@@ -227,7 +232,7 @@ impl Unpacker {
     }
 
     fn create(&mut self, entry: &Entry) -> io::Result<()> {
-        if entry.removed_place().is_some() {
+        if entry.is_annotation() {
             return Ok(());
         }
         entry.problem().map_or(Ok(()), |problem| Err(io::Error::other(problem)))?;

@@ -24,31 +24,42 @@ pub(crate) struct Change {
 pub(crate) enum Role {
     /// `--sync` downloads it.
     Result,
-    /// It is in a repository, or in a new cache or environment, and is kept on the host.
+    /// It is in a repository, or in a cache or environment that is not from the project. It is kept on the host.
     Cache,
     /// It is in a cache such as `__pycache__`, and is deleted.
     Disposable,
 }
 
+/// The directories whose contents have [`Role::Cache`].
+#[derive(Debug, Default)]
+pub(crate) struct Caches(HashSet<Vec<u8>>);
+
+impl Caches {
+    /// Returns the outermost cache or repository that a path is in, which may be the path itself.
+    pub(crate) fn containing<'p>(&self, place: &'p [u8]) -> Option<&'p [u8]> {
+        parents(place).chain([place]).find(|above| self.0.contains(*above) || is_in_repository(above))
+    }
+}
+
 /// Collects the changes in a task directory. A directory must be added before its contents.
 pub(crate) struct ChangeList<'a> {
     root: &'a Path,
-    caches: HashSet<Vec<u8>>,
+    caches: Caches,
     changes: Vec<Change>,
 }
 
 impl<'a> ChangeList<'a> {
-    pub(crate) fn new(root: &'a Path) -> Self {
-        Self { root, caches: HashSet::new(), changes: Vec::new() }
+    pub(crate) fn new(root: &'a Path, inherited_caches: impl IntoIterator<Item = Vec<u8>>) -> Self {
+        Self { root, caches: Caches(inherited_caches.into_iter().collect()), changes: Vec::new() }
     }
 
     pub(crate) fn add(&mut self, place: &[u8], metadata: &Metadata) {
         let role = if is_disposable(place) {
             Role::Disposable
-        } else if is_in_repository(place) || parents(place).any(|above| self.caches.contains(above)) {
+        } else if self.caches.containing(place).is_some() {
             Role::Cache
         } else if self.is_cache(place, metadata) {
-            self.caches.insert(place.to_vec());
+            self.caches.0.insert(place.to_vec());
             Role::Cache
         } else {
             Role::Result
@@ -64,9 +75,9 @@ impl<'a> ChangeList<'a> {
     }
 
     /// Returns the changes, sorted by path.
-    pub(crate) fn finish(mut self) -> Vec<Change> {
+    pub(crate) fn finish(mut self) -> (Vec<Change>, Caches) {
         self.changes.sort_unstable_by(|one, other| one.place.cmp(&other.place));
-        self.changes
+        (self.changes, self.caches)
     }
 }
 

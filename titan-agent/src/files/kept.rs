@@ -26,7 +26,7 @@ const MAX_BYTES: u64 = 10 << 30;
 /// Time after which a batch's files are deleted, counted from the last attempt that left some.
 const MAX_AGE: Duration = Duration::from_hours(14 * 24);
 /// Size that each file and directory counts for at least, which also limits their number.
-const MIN_BYTES: u64 = 4 << 10;
+pub(super) const MIN_BYTES: u64 = 4 << 10;
 
 /// The kept files of one batch on this host.
 #[derive(Debug)]

@@ -7,12 +7,13 @@
 //! - `blobs`: the contents that are kept on this host.
 //! - `place`: puts one entry into a task directory.
 //! - `workspace`: a task directory that knows its inputs; `pool`: reuses them within a batch; `parked`: across batches.
-//! - `changes`: what a task has written, and which of that is a cache.
+//! - `changes`: what a task has written, and which of that is a cache; `start_marker`: finds that out after a crash.
 //! - `collect`: finds the outputs that a task declared; [`archive`]: directory trees as a stream.
-//! - `kept`: files that were not downloaded.
+//! - `kept`: files that were not downloaded; `caches`: those of them that successors get.
 
 pub mod archive;
 pub(crate) mod blobs;
+pub(crate) mod caches;
 pub(crate) mod changes;
 pub(crate) mod collect;
 mod fetch;
@@ -20,6 +21,7 @@ pub(crate) mod kept;
 pub(crate) mod parked;
 pub(crate) mod place;
 pub(crate) mod pool;
+pub(crate) mod start_marker;
 pub(crate) mod workspace;
 
 use std::path::PathBuf;

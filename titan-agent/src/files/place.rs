@@ -7,8 +7,10 @@ use std::io::{self, Read, Seek, SeekFrom};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 use titan_platform::fs::copy;
+use titan_platform::timestamps;
 use titan_proto::files::{BlobId, Content, Entry, EntryKind, parents, stays_inside};
 use titan_proto::message::Outcome;
 
@@ -113,14 +115,15 @@ pub(super) fn put(root: &Path, entry: &Entry, stores: &[PathBuf]) -> Result<Meta
             File::open(blobs::find(stores, *blob)).and_then(|mut from| copy(&mut from, &mut file)).map_err(&cannot)?;
         }
         Content::Here(from) => copy(&mut open(from)?, &mut file).map_err(&cannot)?,
-        Content::LocalBlob { blob, path, offset } => {
+        Content::LocalBlob { blob, path: source, offset } => {
             // In this order, because the manager stores a version before it replaces its file.
-            let original = open(path);
-            let (from, offset) = match File::open(blobs::find(stores, *blob)) {
-                Ok(stored) => (stored, 0),
-                Err(_) => (original?, *offset),
+            let original = open(source);
+            let (from, offset, is_trusted) = match File::open(blobs::find(stores, *blob)) {
+                Ok(stored) => (stored, 0, true),
+                Err(_) => (original?, *offset, *offset == 0 && !timestamps::are_unreliable(path(source))),
             };
-            if !copy_verified(from, (offset, bytes), entry, *blob, &mut file).map_err(&cannot)? {
+            let modified = is_trusted.then(|| entry.modified());
+            if !copy_verified(from, (offset, bytes), modified, *blob, &mut file).map_err(&cannot)? {
                 return Err(PlaceError::Moved(changed(&entry.place)));
             }
         }
@@ -141,17 +144,17 @@ fn replacing<T>(path: &Path, create: impl Fn() -> io::Result<T>) -> io::Result<T
     }
 }
 
-/// Copies a range of a file. Returns false if the copy does not have the expected hash.
+/// Copies a range of a file. Returns false if the copy does not have the expected hash. It is not hashed if it is the
+/// whole file, and that was last `modified` at the given time.
 fn copy_verified(
     mut from: File,
     (offset, bytes): (u64, u64),
-    entry: &Entry,
+    modified: Option<SystemTime>,
     blob: BlobId,
     to: &mut File,
 ) -> io::Result<bool> {
-    let is_original =
-        |file: &File| file.metadata().is_ok_and(|it| it.len() == bytes && it.modified().ok() == Some(entry.modified()));
-    if offset == 0 && is_original(&from) {
+    let is_original = |file: &File| file.metadata().is_ok_and(|it| it.len() == bytes && it.modified().ok() == modified);
+    if modified.is_some() && is_original(&from) {
         copy(&mut from, to)?;
         if is_original(&from) {
             return Ok(true);

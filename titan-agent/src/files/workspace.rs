@@ -22,9 +22,9 @@ use titan_proto::command::CHECKPOINT_ARCHIVE;
 use titan_proto::files::{BlobId, Content, Entry, EntryKind, parents};
 
 use super::archive::join;
-use super::blobs;
-use super::changes::{Change, ChangeList, walk};
+use super::changes::{Caches, Change, ChangeList, walk};
 use super::place::{self, PlaceError, path};
+use super::{blobs, start_marker};
 use crate::{cache, machine};
 
 /// Number of files from which a copy is split between threads, and the maximum number of those.
@@ -59,6 +59,8 @@ pub(crate) struct Workspace {
     pub(super) stamps: Vec<Option<Stamp>>,
     /// The task's own inputs, and the directories that Titan created for it.
     own: HashMap<Vec<u8>, (Entry, Stamp)>,
+    /// The caches among those inputs.
+    caches: Vec<Vec<u8>>,
     /// While a task runs: the status change time from which a file can be modified without getting a new stamp.
     untrusted_from: Option<FileTime>,
 }
@@ -70,6 +72,7 @@ pub(crate) struct Changes {
     pub(crate) written: Vec<Change>,
     /// The inputs that were changed or deleted.
     pub(crate) removed: Vec<Entry>,
+    pub(crate) caches: Caches,
     /// Everything that is not an intact shared input.
     foreign: Vec<Vec<u8>>,
 }
@@ -88,7 +91,7 @@ impl Workspace {
     }
 
     pub(super) fn existing(path: PathBuf, shared: Arc<Vec<Entry>>, stamps: Vec<Option<Stamp>>) -> Self {
-        Self { path, shared, stamps, own: HashMap::new(), untrusted_from: None }
+        Self { path, shared, stamps, own: HashMap::new(), caches: Vec::new(), untrusted_from: None }
     }
 
     pub(crate) fn rename(&mut self, path: PathBuf) -> io::Result<()> {
@@ -197,7 +200,8 @@ impl Workspace {
         for place in inputs.iter().filter_map(Entry::removed_place) {
             self.hide(place, &mut touched).map_err(PlaceError::at(place))?;
         }
-        let added = inputs.iter().filter(|entry| entry.removed_place().is_none());
+        self.caches = inputs.iter().filter_map(Entry::marked_cache).map(<[u8]>::to_vec).collect();
+        let added = inputs.iter().filter(|entry| !entry.is_annotation());
         for entry in added.clone() {
             let entry = Entry { place: self.resolve(&entry.place), ..entry.clone() };
             let parent = parents(&entry.place).next_back().unwrap_or_default();
@@ -273,7 +277,8 @@ impl Workspace {
         self.own.remove(CHECKPOINT_ARCHIVE);
         let read_clock = || Ok::<_, io::Error>(stamp(&File::create(marker)?.metadata()?).3);
         let mut from = read_clock()?;
-        if marker.parent().is_some_and(timestamps::reveal_mapped_writes) {
+        let trusts_timestamps = marker.parent().is_some_and(timestamps::reveal_mapped_writes);
+        if trusts_timestamps {
             for _ in 0..MAX_TICK_MS {
                 let stamps = self.stamps.iter().flatten().chain(self.own.values().map(|(_, stamp)| stamp));
                 if stamps.filter(|stamp| stamp.3 >= from).map(|stamp| stamp.1).sum::<u64>() <= MAX_COMPARED_BYTES {
@@ -285,10 +290,17 @@ impl Workspace {
         } else {
             from = [i64::MIN; 2];
         }
-        for (entry, _) in self.own.values_mut().filter(|(_, stamp)| stamp.3 >= from) {
-            if let EntryKind::File { content: content @ Content::Here(_), .. } = &mut entry.kind {
+        for (entry, stamp) in self.own.values_mut() {
+            // The manager needs the hash too, if it cannot otherwise tell whether the original has been edited.
+            if let EntryKind::File { content, .. } = &mut entry.kind
+                && matches!(content, Content::Here(original) if stamp.3 >= from || timestamps::are_unreliable(path(original)))
+            {
                 *content = Content::Blob(hash_of(&self.path, &entry.place)?);
             }
+        }
+        if !trusts_timestamps {
+            let shared = self.shared.iter().filter(|entry| !self.own.contains_key(&entry.place));
+            start_marker::write_hashes(marker, shared.chain(self.own.values().map(|(entry, _)| entry)))?;
         }
         self.untrusted_from = Some(from);
         Ok(())
@@ -336,7 +348,7 @@ impl Workspace {
 
     /// Finds what has changed since the inputs were added, and notes which shared inputs have to be copied again.
     pub(crate) fn scan(&mut self) -> Changes {
-        let (mut written, mut foreign) = (ChangeList::new(&self.path), Vec::new());
+        let (mut written, mut foreign) = (ChangeList::new(&self.path, self.caches.clone()), Vec::new());
         let (mut intact, mut intact_own) = (vec![None; self.shared.len()], HashSet::new());
         walk(&self.path, |place, metadata| {
             let index = self.position(place);
@@ -361,7 +373,8 @@ impl Workspace {
             // A directory with a new stamp needs its mode and time restored.
             copied.take_if(|copied| Some(*copied) != now);
         }
-        Changes { written: written.finish(), removed, foreign }
+        let (written, caches) = written.finish();
+        Changes { written, removed, caches, foreign }
     }
 
     /// Deletes everything but the intact shared inputs. Returns false if something remains, so that the directory must not be reused.
@@ -393,7 +406,7 @@ fn is_same(one: &Entry, other: &Entry) -> bool {
     is_same_content && (one.mode, one.mtime_ns) == (other.mode, other.mtime_ns)
 }
 
-fn hash_of(root: &Path, place: &[u8]) -> io::Result<BlobId> {
+pub(super) fn hash_of(root: &Path, place: &[u8]) -> io::Result<BlobId> {
     blobs::hash_of(&File::open(root.join(path(place)))?)
 }
 

@@ -2,12 +2,12 @@
 
 use std::fs;
 use std::io::PipeReader;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::PoisonError;
 
 use titan_collections::SortedSet;
 use titan_proto::files::{OutputPattern, parents};
-use titan_proto::message::{Outcome, ToManager};
+use titan_proto::message::{KeptFiles, Outcome, ToManager};
 
 use super::run::is_stopped;
 use super::{Attempt, AttemptNews, checkpoint, scratch};
@@ -17,11 +17,14 @@ use crate::files::kept::move_files;
 use crate::files::parked;
 use crate::files::place::PlaceError;
 use crate::files::pool::{Demand, Permit, total_bytes};
+use crate::files::start_marker::changes_since;
 use crate::files::workspace::{Changes, Workspace};
 
 /// A task directory in use. [`TaskDirectory::release`] must be called.
 pub(super) struct TaskDirectory {
     pub(super) workspace: Workspace,
+    /// The scratch directory on the same file system.
+    scratch: PathBuf,
     permit: Option<Permit>,
     changes: Option<Changes>,
     /// The outputs that were sent to the manager.
@@ -64,10 +67,16 @@ impl TaskDirectory {
                     .ok_or(Outcome::Cancelled)?,
                 (false, _) => (None, None),
             };
-            match fill(attempt, parent, idle) {
+            match create(attempt, parent, idle) {
                 Ok(workspace) => {
                     permit.iter_mut().for_each(Permit::finish_copying);
-                    return Ok(Self { workspace, permit, changes: None, sent: SortedSet::new() });
+                    return Ok(Self {
+                        workspace,
+                        scratch: parent.to_owned(),
+                        permit,
+                        changes: None,
+                        sent: SortedSet::new(),
+                    });
                 }
                 Err(error) if error.is_disk_full() && permit.as_ref().is_some_and(Permit::has_others) => {
                     demand.was_full = true;
@@ -89,45 +98,61 @@ impl TaskDirectory {
 
     /// Removes or recycles the directory. With `keeps`, files that were not sent move to the host cache.
     pub(super) fn release(mut self, attempt: &Attempt, keeps: bool) {
-        let here = &attempt.here;
-        if !self.workspace.has_inputs() && fs::remove_dir(self.path()).is_ok() {
+        let (here, root) = (&attempt.here, self.workspace.path.clone());
+        let private_parent = root.parent().unwrap_or(&root);
+        if !self.workspace.has_inputs() && fs::remove_dir(&root).is_ok() && fs::remove_dir(private_parent).is_ok() {
             return;
         }
         let _not_exiting = here.exiting.read().unwrap_or_else(PoisonError::into_inner);
-        let (root, mut changes) =
-            (self.workspace.path.clone(), self.changes.take().unwrap_or_else(|| self.workspace.scan()));
+        let mut changes = self.changes.take().unwrap_or_else(|| self.workspace.scan());
         let (sent, unsent): (Vec<Change>, Vec<Change>) =
             std::mem::take(&mut changes.written).into_iter().partition(|change| self.sent.contains(&change.place));
         if sent.iter().any(|change| !change.is_directory) {
             // These are the only copies until the manager has acknowledged the outcome.
             let files = sent.iter().filter(|change| !change.is_directory).map(|change| &change.place[..]);
-            let _ = move_files(&root, &here.scratch.add_sent(&root, attempt.task, attempt.id), files);
+            let _ = move_files(&root, &here.scratch.add_sent(&self.scratch, attempt.task, attempt.id), files);
         }
-        let unsent = if keeps { unsent } else { Vec::new() };
-        match here.kept.keep((attempt.task, attempt.id), &root, unsent, |text| attempt.warn(text)) {
-            Ok(kept) => {
-                kept.into_iter()
-                    .for_each(|kept| attempt.teller.tell(AttemptNews::Message(ToManager::Kept(kept)), true));
-            }
-            Err(error) => {
-                attempt.warn(format!("cannot keep files that were not downloaded, so they are deleted: {error}"));
-            }
-        }
-        let parent = root.parent().filter(|_| keeps && attempt.staged.shared.is_some());
-        if let Some(name) = parent.and_then(|parent| scratch::claim_outside_files(parent, attempt.task, attempt.id)) {
-            attempt.warn(format!(
-                "tasks wrote ../{name}, outside their directories; get it with 'titan fetch' after the batch"
-            ));
+        if keeps && let Some(kept) = self.keep(attempt, unsent) {
+            attempt.teller.tell(AttemptNews::Message(ToManager::Kept(kept)), true);
         }
         // Under its new name the directory no longer counts as a task's work.
-        let is_renamed = self.workspace.rename(root.with_file_name(format!("idle-{}", attempt.id))).is_ok();
-        let _ = fs::remove_file(scratch::start_marker(&root));
+        let is_renamed = self.workspace.rename(self.scratch.join(format!("idle-{}", attempt.id))).is_ok();
+        fs::remove_dir(private_parent).unwrap_or_else(|_| cache::remove(private_parent));
+        let _ = fs::remove_file(scratch::start_marker(&self.scratch, &root));
         match self.permit.take() {
             Some(permit) if is_renamed && attempt.staged.shared.is_some() && self.workspace.reset(&changes) => {
                 permit.release(attempt.job.spec.project, self.workspace);
             }
             _ => cache::remove(self.path()),
         }
+    }
+
+    /// Moves these changes, and what the task has written to `..`, to the host cache.
+    fn keep(&self, attempt: &Attempt, unsent: Vec<Change>) -> Option<KeptFiles> {
+        let id = (attempt.task, attempt.id);
+        let keep = |root: &Path, changes| {
+            attempt.here.kept.keep(id, root, changes, |text| attempt.warn(text)).unwrap_or_else(|error| {
+                attempt.warn(format!("cannot keep files that were not downloaded, so they are deleted: {error}"));
+                None
+            })
+        };
+        let inside = keep(self.path(), unsent);
+        let outside = scratch::collect_outside_files(&self.scratch, self.path(), id).and_then(|directory| {
+            let kept = keep(&directory, changes_since(&scratch::start_marker(&self.scratch, &directory), &directory));
+            cache::remove(&directory);
+            kept
+        });
+        if outside.is_some() {
+            attempt.warn(
+                "files in ../ are neither downloaded nor passed on; 'titan fetch' puts them in outside/".to_owned(),
+            );
+        }
+        let add = |one: KeptFiles, other: KeptFiles| KeptFiles {
+            files: one.files + other.files,
+            bytes: one.bytes + other.bytes,
+            ..one
+        };
+        outside.into_iter().chain(inside).reduce(add)
     }
 }
 
@@ -136,9 +161,14 @@ fn take_parked(attempt: &Attempt, parent: &Path) -> Option<Workspace> {
     parked::take(attempt.job.spec.project?, &parent.join(format!("cached-{}", attempt.id)))
 }
 
-fn fill(attempt: &Attempt, parent: &Path, idle: Option<Workspace>) -> Result<Workspace, PlaceError> {
+/// Creates the task directory in its private parent.
+fn create(attempt: &Attempt, scratch: &Path, idle: Option<Workspace>) -> Result<Workspace, PlaceError> {
+    let path = attempt.here.scratch.task_directory(scratch, attempt.task, attempt.id).map_err(PlaceError::at(b""))?;
+    fill(attempt, scratch, path.clone(), idle).inspect_err(|_| path.parent().into_iter().for_each(cache::remove))
+}
+
+fn fill(attempt: &Attempt, scratch: &Path, path: PathBuf, idle: Option<Workspace>) -> Result<Workspace, PlaceError> {
     let (staged, cannot) = (&attempt.staged, PlaceError::at(b""));
-    let path = scratch::task_directory(parent, attempt.task, attempt.id);
     let checkpoint =
         attempt.command.checkpoint.iter().filter_map(|it| parents(&it.path).next_back().map(<[u8]>::to_vec));
     let directories: Vec<Vec<u8>> =
@@ -149,13 +179,16 @@ fn fill(attempt: &Attempt, parent: &Path, idle: Option<Workspace>) -> Result<Wor
     }
     let mut workspace = match idle {
         Some(idle) => idle,
-        None => Workspace::create(parent.join(format!("new-{}", attempt.id))).map_err(&cannot)?,
+        None => Workspace::create(scratch.join(format!("new-{}", attempt.id))).map_err(&cannot)?,
     };
     let mut fill = || {
         staged.shared.iter().try_for_each(|shared| workspace.fill(shared, &staged.stores))?;
         workspace.add(&staged.own, &directories, &staged.stores)?;
         attempt.command.checkpoint.iter().try_for_each(|it| checkpoint::restore(&workspace.path, it))?;
-        workspace.start(&scratch::start_marker(&path)).and_then(|()| workspace.rename(path.clone())).map_err(&cannot)
+        workspace
+            .start(&scratch::start_marker(scratch, &path))
+            .and_then(|()| workspace.rename(path.clone()))
+            .map_err(&cannot)
     };
     match fill() {
         Ok(()) => Ok(workspace),

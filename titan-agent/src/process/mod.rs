@@ -122,6 +122,8 @@ pub(crate) struct Here {
     open_files: Option<Rlimit>,
     pool: Arc<Pool>,
     kept: KeptStore,
+    /// Size of the caches that tasks have sent for their successors.
+    sent_cache_bytes: AtomicU64,
     cache_bytes: u64,
     /// The end and the length of the host's allocation.
     allocation: Option<(Instant, Duration)>,
@@ -152,6 +154,7 @@ impl Here {
             open_files,
             pool: Arc::default(),
             kept: KeptStore::new(kept_key),
+            sent_cache_bytes: AtomicU64::new(0),
             cache_bytes,
             allocation,
             session: AtomicU64::new(0),

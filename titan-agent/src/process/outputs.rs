@@ -2,15 +2,14 @@
 
 use std::io;
 
-use titan_collections::SortedSet;
-use titan_proto::capture::Channel;
-use titan_proto::files::{Content, Entry, OutputPattern, encode_entry, is_in_repository};
+use titan_collections::{SortedMap, SortedSet};
+use titan_proto::files::{CACHE_REQUEST, Content, OutputPattern, is_in_repository};
 
 use super::Attempt;
 use super::directory::TaskDirectory;
-use crate::files::archive::{self, Records};
 use crate::files::changes::{Role, is_disposable};
 use crate::files::collect::{self, Found};
+use crate::files::{archive, caches};
 
 /// Reason why outputs were not sent.
 pub(super) enum Unsent {
@@ -31,24 +30,32 @@ pub(super) fn send(
         return Ok(());
     }
     let (workspace, changes) = directory.scanned();
-    let Found { places, skipped } = if is_synced && *outputs == [OutputPattern::everything()] {
+    let is_undeclared = is_synced && *outputs == [OutputPattern::everything()];
+    let Found { places, skipped } = if is_undeclared {
         let results = changes.written.iter().filter(|change| change.role == Role::Result);
         Found::of(&workspace.path, results.map(|change| change.place.clone()).collect())
     } else {
         collect::find(&workspace.path, outputs).map_err(Unsent::Failed)?
     };
     skipped.into_iter().for_each(|warning| attempt.warn(warning));
+    let caches = match attempt.staged.own.iter().any(|input| input.place == CACHE_REQUEST) {
+        true => caches::select(&workspace.path, changes, &attempt.here.sent_cache_bytes, |text| attempt.warn(text)),
+        false => SortedMap::new(),
+    };
 
     let (mut was_stopped, mut sent) = (false, SortedSet::new());
     let mut records = |channel, bytes: &[u8]| {
         was_stopped = !attempt.sink.take_waiting(channel, bytes, &is_stopped);
         if was_stopped { Err(io::ErrorKind::Interrupted.into()) } else { Ok(()) }
     };
-    let is_output = |place: &[u8]| !is_in_repository(place) && outputs.iter().any(|output| output.covers(place));
+    let is_output = |place: &[u8]| match is_undeclared {
+        true => changes.caches.containing(place).is_none(),
+        false => !is_in_repository(place) && outputs.iter().any(|output| output.covers(place)),
+    };
     let wants_disposable = outputs.iter().any(|output| is_disposable(&output.text));
     let mut pack = || -> io::Result<()> {
         for input in changes.removed.iter().filter(|input| is_output(&input.place)) {
-            send_removal(input, &mut records)?;
+            archive::pack_annotation(&input.clone().into_removal(), &mut records)?;
         }
         for place in &places {
             let change = changes.at(place).or_else(|| changes.at(&workspace.resolve(place)));
@@ -56,19 +63,15 @@ pub(super) fn send(
                 let content = if change.is_some() { Content::Follows } else { Content::FollowsUnchanged };
                 // A symlink shows that it is unchanged by replacing itself.
                 if let Some(link) = workspace.symlink_input(place).filter(|_| change.is_none()) {
-                    send_removal(link, &mut records)?;
+                    archive::pack_annotation(&link.clone().into_removal(), &mut records)?;
                 }
                 archive::pack(&workspace.path, place, content, &mut records)?;
                 sent.insert(change.map_or(place, |change| &change.place).clone());
             }
         }
-        Ok(())
+        caches.iter().try_for_each(|(cache, changes)| changes.pack(&workspace.path, cache, &mut records))
     };
     pack().map_err(|error| if was_stopped { Unsent::Stopped } else { Unsent::Failed(format!("output {error}")) })?;
     directory.sent = sent;
     Ok(())
-}
-
-fn send_removal(input: &Entry, records: Records<'_>) -> io::Result<()> {
-    encode_entry(&input.clone().into_removal()).map_or(Ok(()), |removal| records(Channel::Entry, &removal))
 }

@@ -1,14 +1,17 @@
-//! The agent's scratch directory, which holds its task directories and is removed when the agent exits. If the agent and its watcher
+//! The agent's scratch directory, which holds its idle task directories and is removed when the agent exits. If the agent and its watcher
 //! were killed at once, by a batch system or a power failure, the next agent of the same user removes it.
 //!
 //! Whoever removes it first moves the work of unfinished attempts to the kept files. So the names in it are all that this takes:
-//! `task-NAME` is a task directory, `task-NAME.started` marks when its inputs were complete, `sent-NAME` holds outputs that the
-//! manager has not acknowledged, and `batch` has the batch's key. What tasks have written to `..` is kept with the attempt
-//! that `outside-NAME` names.
+//! `task-NAME.started` is a start marker, `sent-NAME` holds outputs that the manager has not acknowledged, `outside-NAME`
+//! holds what a task has written to `..`, and `batch` has the batch's key.
+//!
+//! While a task runs, its directory `task-NAME` is alone in a *private parent*, so that tasks do not share `..`. That is
+//! beside the scratch directory, so `../..` is not Titan's to delete.
 
-use std::fs::{self, File, Metadata};
+use std::fs::{self, File};
+use std::hash::{BuildHasher, RandomState};
 use std::io;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, OnceLock};
 
@@ -18,8 +21,8 @@ use titan_platform::fs::medium;
 use titan_proto::id::{AttemptId, TaskId};
 
 use crate::cache::{self, remove};
-use crate::files::changes::{ChangeList, walk};
 use crate::files::kept::{self, KeptStore};
+use crate::files::start_marker::changes_since;
 use crate::panics::lock;
 use crate::{machine, own_folder};
 
@@ -27,23 +30,9 @@ const TASK_PREFIX: &str = "task-";
 const SENT_PREFIX: &str = "sent-";
 const OUTSIDE_PREFIX: &str = "outside-";
 const KEY_FILE: &str = "batch";
-/// How the other names that Titan creates beside task directories start.
-const OWN_PREFIXES: [&str; 12] = [
-    TASK_PREFIX,
-    SENT_PREFIX,
-    OUTSIDE_PREFIX,
-    "idle-",
-    "new-",
-    "cached-",
-    "probe-",
-    "setup-",
-    "environment-",
-    "titan-",
-    "service-",
-    "blobs",
-];
 /// Beginning of the folders' names.
 const PREFIX: &str = "titan-scratch-";
+const PRIVATE_PARENT_PREFIX: &str = "titan-task-";
 /// Parent of the agent's second folder, for the case that the first is full.
 const SPARE_PARENT: &str = "/var/tmp";
 
@@ -83,7 +72,7 @@ impl ScratchRoot {
         own_folder::is_safe_in(Path::new(SPARE_PARENT)).then_some(&self.spare)
     }
 
-    /// Returns the directory for task directories. Copies of shared inputs avoid a `/tmp` in memory, unless `TMPDIR` asks for it.
+    /// Returns the scratch directory to use for a task. Copies of shared inputs avoid a `/tmp` in memory, unless `TMPDIR` asks for it.
     pub(super) fn parent_for(&self, has_shared_inputs: bool, key: u64) -> io::Result<&Path> {
         let mut parent = self.folder()?;
         let is_memory = || medium(parent) == Medium::Memory;
@@ -104,9 +93,9 @@ impl ScratchRoot {
         create_locked(path, used).ok().map(|()| &**path)
     }
 
-    /// Registers a directory for the outputs that an attempt has sent, beside its task directory.
-    pub(super) fn add_sent(&self, task_directory: &Path, task: TaskId, attempt: AttemptId) -> PathBuf {
-        let path = task_directory.with_file_name(format!("{SENT_PREFIX}{}", kept::name(task, attempt)));
+    /// Registers a directory for the outputs that an attempt has sent.
+    pub(super) fn add_sent(&self, root: &Path, task: TaskId, attempt: AttemptId) -> PathBuf {
+        let path = root.join(format!("{SENT_PREFIX}{}", kept::name(task, attempt)));
         lock(&self.sent).insert(attempt, path.clone());
         path
     }
@@ -116,9 +105,30 @@ impl ScratchRoot {
         lock(&self.sent).remove(&attempt)
     }
 
-    /// Deletes all sent outputs, because the manager has ended the session on purpose.
+    /// Marks all sent outputs for deletion, because the manager has ended the session on purpose.
     pub(crate) fn discard_sent(&self) {
-        std::mem::take(&mut *lock(&self.sent)).values().for_each(|path| remove(path));
+        for root in self.roots().into_iter().filter(|root| own_folder::is_ours(root)) {
+            for (name, path) in names_in(root).filter(|(name, _)| name.starts_with(SENT_PREFIX)) {
+                fs::rename(&path, root.join(format!("discarded-{name}"))).unwrap_or_else(|_| remove(&path));
+            }
+        }
+    }
+
+    fn roots(&self) -> [&Path; 3] {
+        [&self.on_disk.0, &self.spare, &self.path]
+    }
+
+    /// Creates a private parent beside `root`, and returns the path of the task directory in it.
+    pub(super) fn task_directory(&self, root: &Path, task: TaskId, attempt: AttemptId) -> io::Result<PathBuf> {
+        loop {
+            // Other users can create names here too.
+            let random = RandomState::new().hash_one(0) as u32;
+            let parent = root.with_file_name(format!("{PRIVATE_PARENT_PREFIX}{}-{random:x}", self.word));
+            match fs::DirBuilder::new().mode(0o700).create(&parent) {
+                Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
+                created => return created.map(|()| parent.join(format!("{TASK_PREFIX}{}", kept::name(task, attempt)))),
+            }
+        }
     }
 
     /// Makes the folder if it isn't there, and returns it.
@@ -145,10 +155,15 @@ impl ScratchRoot {
 
     /// Keeps the work that is left in its directories, and removes them.
     pub(crate) fn remove_all(&self) {
-        for root in [&self.on_disk.0, &self.spare, &self.path] {
+        let prefix = format!("{PRIVATE_PARENT_PREFIX}{}-", self.word);
+        for root in self.roots() {
+            let siblings = root.parent().into_iter().flat_map(names_in);
+            let parents = siblings.filter(|(name, path)| name.starts_with(&prefix) && own_folder::is_ours(path));
+            let parents: Vec<PathBuf> = parents.map(|(_, path)| path).collect();
             if own_folder::is_ours(root) {
-                keep_unfinished(root);
+                keep_unfinished(root, &parents);
             }
+            parents.iter().for_each(|parent| remove(parent));
             remove(root);
         }
     }
@@ -166,56 +181,51 @@ fn create_locked(path: &Path, used: &OnceLock<File>) -> io::Result<()> {
     Ok(())
 }
 
-pub(super) fn task_directory(parent: &Path, task: TaskId, attempt: AttemptId) -> PathBuf {
-    parent.join(format!("{TASK_PREFIX}{}", kept::name(task, attempt)))
-}
-
-/// Returns the file whose modification time separates the inputs in a task directory from what the task has written.
-pub(super) fn start_marker(task_directory: &Path) -> PathBuf {
-    task_directory.with_added_extension("started")
+/// Returns the path of the start marker for a task directory.
+pub(super) fn start_marker(root: &Path, task_directory: &Path) -> PathBuf {
+    root.join(task_directory.file_name().unwrap_or_default()).with_added_extension("started")
 }
 
 fn names_in(directory: &Path) -> impl Iterator<Item = (String, PathBuf)> {
     cache::children(directory).map(|path| (path.file_name().unwrap_or_default().to_string_lossy().into_owned(), path))
 }
 
-/// Returns what tasks have created beside their directories.
-fn outside_files(root: &Path) -> impl Iterator<Item = (String, PathBuf)> {
-    let is_own =
-        |name: &str| name == KEY_FILE || name.starts_with('.') || OWN_PREFIXES.iter().any(|it| name.starts_with(it));
-    names_in(root).filter(move |(name, _)| !is_own(name))
-}
-
-/// Returns the name of a file that some task has created in `root`, if this attempt is the first to notice one. Other tasks
-/// may be using such files, so they stay until the agent exits.
-pub(super) fn claim_outside_files(root: &Path, task: TaskId, attempt: AttemptId) -> Option<String> {
-    let (name, _) = outside_files(root).next()?;
-    let is_claimed = names_in(root).any(|(name, _)| name.starts_with(OUTSIDE_PREFIX));
-    let claim = || fs::create_dir_all(root.join(format!("{OUTSIDE_PREFIX}{}/outside", kept::name(task, attempt))));
-    (!is_claimed && claim().is_ok()).then_some(name)
-}
-
-fn keep_unfinished(root: &Path) {
-    if let Some((_, claim)) = names_in(root).find(|(name, _)| name.starts_with(OUTSIDE_PREFIX)) {
-        outside_files(root).for_each(|(name, path)| drop(fs::rename(path, claim.join("outside").join(name))));
+/// Moves what a task has written to `..` into `outside/` in a new directory. Returns that, unless there is nothing.
+pub(super) fn collect_outside_files(
+    root: &Path,
+    task_directory: &Path,
+    (task, attempt): (TaskId, AttemptId),
+) -> Option<PathBuf> {
+    let files: Vec<PathBuf> = cache::children(task_directory.parent()?).filter(|path| path != task_directory).collect();
+    let directory = (!files.is_empty()).then(|| root.join(format!("{OUTSIDE_PREFIX}{}", kept::name(task, attempt))))?;
+    let outside = directory.join("outside");
+    fs::create_dir_all(&outside).ok()?;
+    for file in files {
+        cache::make_accessible(&file);
+        let _ = fs::rename(&file, outside.join(file.file_name()?));
     }
+    Some(directory)
+}
+
+/// Lists the directories with the work of attempts.
+fn attempts_in(directory: &Path) -> impl Iterator<Item = ((TaskId, AttemptId), PathBuf)> {
+    names_in(directory).filter_map(|(name, path)| {
+        let name =
+            [TASK_PREFIX, SENT_PREFIX, OUTSIDE_PREFIX].into_iter().find_map(|prefix| name.strip_prefix(prefix))?;
+        Some((kept::parse_name(name)?, path))
+    })
+}
+
+fn keep_unfinished(root: &Path, private_parents: &[PathBuf]) {
     let Some(key) = fs::read_to_string(root.join(KEY_FILE)).ok().and_then(|key| key.parse().ok()) else { return };
     let store = KeptStore::new(key);
-    for directory in cache::children(root) {
-        let name = directory.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-        let name = [TASK_PREFIX, SENT_PREFIX, OUTSIDE_PREFIX].into_iter().find_map(|prefix| name.strip_prefix(prefix));
-        let Some(attempt) = name.and_then(kept::parse_name) else { continue };
-        let started = fs::metadata(start_marker(&directory)).ok().map(|marker| (marker.mtime(), marker.mtime_nsec()));
-        let is_written = |file: &Metadata| {
-            started.is_none_or(|at| (file.ctime(), file.ctime_nsec()) > at || (file.mtime(), file.mtime_nsec()) >= at)
-        };
-        let mut changes = ChangeList::new(&directory);
-        walk(&directory, |place, metadata| {
-            if is_written(metadata) {
-                changes.add(place, metadata);
-            }
-        });
-        if let Err(error) = store.keep(attempt, &directory, changes.finish(), |text| eprintln!("titan-agent: {text}")) {
+    let running: Vec<_> = private_parents.iter().flat_map(|parent| attempts_in(parent)).collect();
+    for (attempt, directory) in &running {
+        collect_outside_files(root, directory, *attempt);
+    }
+    for (attempt, directory) in running.into_iter().chain(attempts_in(root)) {
+        let changes = changes_since(&start_marker(root, &directory), &directory);
+        if let Err(error) = store.keep(attempt, &directory, changes, |text| eprintln!("titan-agent: {text}")) {
             eprintln!("titan-agent: cannot keep the files of task {}: {error}", attempt.0);
         }
     }

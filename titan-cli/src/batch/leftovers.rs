@@ -90,7 +90,7 @@ impl Misplaced {
 
     /// Warns about local files that may not be what the user expects.
     pub(super) fn warning_lines(&self) -> Vec<String> {
-        let (OutputReport { shared, deleted, not_written, stale, .. }, (backups, replaced)) =
+        let (OutputReport { shared, deleted, edited, not_written, stale, .. }, (backups, replaced)) =
             (&self.report, &self.replaced);
         let backups = format!("\n  the previous versions are in {}", printable(&backups.to_string_lossy()));
         let warnings = [
@@ -103,6 +103,7 @@ impl Misplaced {
             ),
             ("tasks did not write these outputs, which are as they were before", not_written, ""),
             ("the outputs still include files that this batch did not write", stale, ""),
+            ("later tasks got your edits of these outputs", edited, ""),
             ("files that tasks deleted still exist locally", deleted, ""),
         ];
         let warnings = warnings.into_iter().filter(|(_, paths, _)| !paths.is_empty());

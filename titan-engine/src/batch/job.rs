@@ -348,5 +348,6 @@ pub fn task_order<'j>(jobs: impl Iterator<Item = (&'j Job, u32)>) -> TaskOrder {
         after: job.after.clone(),
         group: group.max(1),
         is_service: job.service.is_some(),
+        has_inputs: job.has_shared_inputs() || !job.inputs.is_empty(),
     }))
 }

@@ -10,8 +10,9 @@ use std::time::Duration;
 use sha2::{Digest, Sha256};
 use titan_collections::SortedMap;
 use titan_manager::WorkerId;
+use titan_manager::journal::{self, NoteKind, OutputNote, Remark};
 use titan_proto::command::{CHECKPOINT_ARCHIVE, CommandTask, VERSION_STORE};
-use titan_proto::files::{BlobId, Entry, EntryKind, FileSet};
+use titan_proto::files::{BlobId, CACHE_REQUEST, Entry, EntryKind, FileSet};
 use titan_proto::id::{AttemptId, Epoch, JobId, TaskId};
 use titan_proto::message::{Part, ToAgent};
 use tokio::sync::{Semaphore, mpsc, oneshot};
@@ -26,6 +27,7 @@ use crate::files::{Committed, Input, Output, TaskFiles, bytes_of, listing};
 use crate::snapshot::Snapshot;
 use crate::state::checkpoints::Checkpoints;
 use crate::state::dir::BatchDir;
+use crate::state::journal::Journal;
 use crate::system::{System, blocking, boxed};
 
 /// Maximum number of times an attempt's inputs are read while they are being modified.
@@ -59,6 +61,7 @@ struct Shared {
     contents: Contents,
     divisions: Divisions,
     committed: Committed,
+    journal: Journal,
     /// Limits how many threads read files at once.
     readers: Semaphore,
     /// Inputs shared by all tasks of a job, listed once for local agents and once for remote ones.
@@ -121,6 +124,7 @@ impl Staging {
             snapshot,
             checkpoints,
             committed,
+            journal: directory.journal().clone(),
             readers: Semaphore::new(titan_agent::machine::cores().max(1) as usize),
             shared_inputs: Mutex::default(),
         };
@@ -166,12 +170,14 @@ impl Staging {
         let shared = Arc::clone(&self.shared);
         self.spawn(attempt, worker, is_serial || files.chunk.is_some(), async move {
             let view = View::of(task, &files, &shared.committed.lock());
+            let cache_request = view.passes_on_caches.then(|| Entry::directory(CACHE_REQUEST.to_vec()));
             let prepare = async {
                 let of_job = has_shared_inputs.then(|| shared.shared_inputs(task.job, is_local)).transpose()?;
-                let mut own = shared.own_inputs((attempt, tried), is_local, view, files.chunk).await?;
+                let mut own = shared.own_inputs((task, attempt, tried), is_local, view, files.chunk).await?;
                 let of_job_listing = of_job.as_ref().map(|(_, listing)| &**listing);
                 let identities = identity.map(|it| identities(it, of_job_listing, &own)).unwrap_or_default();
-                shared.add_attachments(&mut own, is_local, checkpoint).await?;
+                shared.add_attachments(task, &mut own, is_local, checkpoint).await?;
+                own.entries.extend(cache_request);
                 let own = (!own.entries.is_empty()).then(|| (FileSet::Attempt(attempt), Arc::new(own)));
                 let sets: Vec<_> = of_job.into_iter().chain(own).collect();
                 command.inputs = sets.iter().map(|(set, _)| *set).collect();
@@ -249,13 +255,16 @@ fn identities(of_task: BlobId, shared: Option<&Listing>, own: &Listing) -> Vec<B
 impl Shared {
     async fn own_inputs(
         self: &Arc<Self>,
-        (attempt, tried): (AttemptId, u32),
+        (task, attempt, tried): (TaskId, AttemptId, u32),
         is_local: bool,
         view: View,
         chunk: Option<TaskChunk>,
     ) -> Result<Listing, String> {
-        let mut own =
-            if view.is_empty() { Listing::default() } else { Arc::clone(self).read(view, is_local, tried).await? };
+        let mut own = if view.is_empty() {
+            Listing::default()
+        } else {
+            Arc::clone(self).read(task, view, is_local, tried).await?
+        };
         if let Some(chunk) = chunk {
             let is_first_attempt = tried == 1 && attempt.epoch == Epoch(1);
             let purpose = Purpose { is_local, identifies: self.contents.identifies(), is_first_attempt };
@@ -269,6 +278,7 @@ impl Shared {
     /// Adds the entries that are not part of a task's identity.
     async fn add_attachments(
         self: &Arc<Self>,
+        task: TaskId,
         own: &mut Listing,
         is_local: bool,
         checkpoint: Option<PathBuf>,
@@ -280,7 +290,7 @@ impl Shared {
         if let Some(archive) = checkpoint {
             let (text, place) = (archive.into_os_string().into_vec(), Some(CHECKPOINT_ARCHIVE.to_vec()));
             let view = View::of_inputs(vec![Input { text, is_glob: false, anchor: 0, place }]);
-            own.append(Arc::clone(self).read(view, is_local, 1).await?);
+            own.append(Arc::clone(self).read(task, view, is_local, 1).await?);
         }
         Ok(())
     }
@@ -299,7 +309,14 @@ impl Shared {
         read.await.unwrap_or_else(|error| Err(format!("cannot read the task's chunk: {error}")))
     }
 
-    async fn read(self: Arc<Self>, view: View, is_local: bool, tried: u32) -> Result<Listing, String> {
+    fn note_edit(&self, task: TaskId, path: &[u8]) {
+        let note = OutputNote { task, path: path.to_vec(), kind: NoteKind::Remark(Remark::Edited) };
+        if self.committed.lock().add_note(&note) {
+            self.journal.write([journal::Entry::Output(note)], None);
+        }
+    }
+
+    async fn read(self: Arc<Self>, task: TaskId, view: View, is_local: bool, tried: u32) -> Result<Listing, String> {
         let shared = Arc::clone(&self);
         let _permit = shared.readers.acquire().await;
         let read = move || {
@@ -313,7 +330,7 @@ impl Shared {
                         listing::list_settled(&self.root, &view.inputs, SETTLE_DELAY * moves.min(MAX_SETTLE_FACTOR))?
                     }
                 };
-                match view.describe(locals, &self.root, &self.contents, is_local) {
+                match view.describe(locals, &self.root, &self.contents, is_local, &|path| self.note_edit(task, path)) {
                     // Files may also have moved while they were read, so they are listed again.
                     Err(_) if reads < MAX_READS => reads += 1,
                     described => return described,

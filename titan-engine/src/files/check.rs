@@ -37,6 +37,8 @@ pub(crate) struct OutputCheck {
     paths_bytes: usize,
     /// For each declared output, whether it has come.
     seen: Vec<bool>,
+    /// True from the first cache on. Those entries are not written to the project.
+    is_in_caches: bool,
     /// The first problem, once there is one.
     problem: Option<Refused>,
 }
@@ -56,6 +58,7 @@ impl OutputCheck {
             removals: 0,
             paths_bytes: 0,
             seen,
+            is_in_caches: false,
             problem: None,
         })
     }
@@ -143,8 +146,10 @@ impl OutputCheck {
         if let Some(problem) = entry.problem() {
             return Err(problem);
         }
-        let is_refused =
-            |output: &Output| is_in_repository(&entry.place) && output.pattern == OutputPattern::everything();
+        self.is_in_caches |= entry.marked_cache().is_some();
+        let is_refused = |output: &Output| {
+            !self.is_in_caches && is_in_repository(&entry.place) && output.pattern == OutputPattern::everything()
+        };
         if !self.outputs.iter().any(|output| output.pattern.covers(&entry.place) && !is_refused(output)) {
             return Err(format!(
                 "the host sent {}, which is not among the task's declared outputs",

@@ -56,6 +56,8 @@ pub(crate) enum Location {
     AtPath,
     SavedAs(Key),
     Unplaced,
+    /// See [`NoteKind::Cached`].
+    Cached,
 }
 
 /// Who wrote a local file, as seen from one task.
@@ -108,6 +110,9 @@ impl Versions {
             NoteKind::Remark(remark) => {
                 return self.remarks.insert((remark, path), *task).is_none_or(|known| known.job != task.job);
             }
+            NoteKind::Cached(content) => {
+                return self.insert(path, *task, Version { anchor: 0, content, location: Location::Cached });
+            }
             NoteKind::Renamed { other, .. } => self.contested.extend(other.map(|_| Key::clone(&path))),
             NoteKind::Unplaced { anchor, content, .. } => {
                 self.insert(Key::clone(&path), *task, Version { anchor, content, location: Location::Unplaced });
@@ -139,10 +144,11 @@ impl Versions {
         }
     }
 
-    fn insert(&mut self, path: Key, task: TaskId, version: Version) {
-        if self.by_path.insert((Key::clone(&path), task), version).is_none() {
-            self.by_task.entry(task).or_default().push(path);
-        }
+    /// Returns false if the task already had a version of the path.
+    fn insert(&mut self, path: Key, task: TaskId, version: Version) -> bool {
+        let is_new = self.by_path.insert((Key::clone(&path), task), version).is_none();
+        self.by_task.entry(task).or_default().extend(is_new.then_some(path));
+        is_new
     }
 
     /// Forgets the versions of a task that runs again.
@@ -254,8 +260,9 @@ impl Versions {
     /// Returns the files and symlinks that tasks have put into the project, each once, sorted by job and path.
     pub(crate) fn files(&self) -> Vec<PathBuf> {
         let mut listed = SortedSet::new();
-        let placed =
-            self.by_path.iter().filter(|(_, it)| it.content.blob().is_some() && it.location != Location::Unplaced);
+        let placed = self.by_path.iter().filter(|(_, it)| {
+            it.content.blob().is_some() && !matches!(it.location, Location::Unplaced | Location::Cached)
+        });
         let files: SortedSet<(JobId, &[u8])> =
             placed.map(|((path, task), it)| (task.job, it.written_at(path))).collect();
         files.into_iter().filter(|(_, path)| listed.insert(*path)).map(|(_, path)| path_of(path).to_owned()).collect()

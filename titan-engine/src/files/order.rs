@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 use std::sync::OnceLock;
 
-use titan_collections::SortedMap;
+use titan_collections::{SortedMap, SortedSet};
 use titan_manager::Dependency;
 use titan_proto::id::{JobId, TaskId};
 
@@ -15,6 +15,7 @@ pub(crate) struct JobNode {
     pub(crate) group: u32,
     /// A service precedes nothing, because it runs beside the tasks that wait for it.
     pub(crate) is_service: bool,
+    pub(crate) has_inputs: bool,
 }
 
 /// Which tasks of an earlier job precede a task.
@@ -28,11 +29,24 @@ pub enum Extent {
 pub struct TaskOrder {
     /// The ancestors of a job are computed on demand, since a long chain has quadratically many.
     jobs: Vec<(JobNode, OnceLock<SortedMap<JobId, Extent>>)>,
+    /// The jobs that precede a job with inputs.
+    inherited: SortedSet<JobId>,
 }
 
 impl TaskOrder {
     pub(crate) fn new(jobs: impl Iterator<Item = JobNode>) -> Self {
-        Self { jobs: jobs.map(|job| (job, OnceLock::new())).collect() }
+        let mut order = Self { jobs: jobs.map(|job| (job, OnceLock::new())).collect(), inherited: SortedSet::new() };
+        for (index, (job, _)) in order.jobs.iter().enumerate().rev() {
+            if job.has_inputs || order.inherited.contains(&JobId(index as u32)) {
+                order.inherited.extend(job.after.iter().map(|dependency| dependency.job));
+            }
+        }
+        order
+    }
+
+    /// Returns true if later tasks may get the files of this job.
+    pub(super) fn is_inherited(&self, job: JobId) -> bool {
+        self.inherited.contains(&job) && !self.node(job).is_service
     }
 
     fn node(&self, job: JobId) -> &JobNode {
@@ -88,6 +102,7 @@ mod tests {
             after: after.iter().map(|&(job, each)| Dependency { job: JobId(job), each, any_end: false }).collect(),
             group,
             is_service: false,
+            has_inputs: true,
         };
         let jobs =
             [job(1, &[]), job(4, &[(0, false)]), job(1, &[(1, true)]), job(1, &[(2, true)]), job(1, &[(2, false)])];

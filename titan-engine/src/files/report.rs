@@ -32,6 +32,8 @@ pub struct OutputReport {
     pub shared: Vec<Vec<u8>>,
     /// Local files that tasks have deleted in their directories.
     pub deleted: Vec<Vec<u8>>,
+    /// Outputs that later tasks got with edits of the user.
+    pub edited: Vec<Vec<u8>>,
     /// Declared outputs that were only sent to their tasks.
     pub not_written: Vec<Vec<u8>>,
     /// Files from before the batch that its declared outputs cover.
@@ -48,7 +50,7 @@ impl OutputReport {
                     report.conflicts.push(Conflict { task, path: path.to_vec(), saved_as, taken, other });
                 }
                 NoteKind::Unplaced { reason, .. } => report.unplaced.push((task, path.to_vec(), reason)),
-                NoteKind::Remark(_) => {}
+                NoteKind::Remark(_) | NoteKind::Cached(_) => {}
             }
         }
         for ((remark, path), task) in &versions.remarks {
@@ -58,6 +60,7 @@ impl OutputReport {
                 Remark::Deleted if exists() && !versions.is_written_after(*task, path) => {
                     report.deleted.push(path.to_vec());
                 }
+                Remark::Edited => report.edited.push(path.to_vec()),
                 Remark::NotWritten => report.not_written.push(without_escapes(path)),
                 Remark::Collection if has_finished => search.add(path),
                 Remark::Deleted | Remark::Collection => {}

@@ -23,15 +23,19 @@ pub(crate) struct View {
     pub(crate) inputs: Vec<Input>,
     /// The versions of predecessors by their paths in the task directory, with the local paths that they were written to.
     inherited: SortedMap<Vec<u8>, (Vec<u8>, PlacedContent)>,
+    /// True if the task is to send its changes in caches, for its own successors.
+    pub(crate) passes_on_caches: bool,
 }
 
 impl View {
     pub(crate) fn of_inputs(inputs: Vec<Input>) -> Self {
-        Self { inputs, inherited: SortedMap::new() }
+        Self { inputs, ..Self::default() }
     }
 
     pub(crate) fn of(task: TaskId, files: &TaskFiles, versions: &Versions) -> Self {
         let mut view = Self::of_inputs(files.inputs.clone());
+        view.passes_on_caches =
+            files.is_synced && !files.has_declared_outputs() && versions.order.is_inherited(task.job);
         if versions.order.has_predecessors(task.job) {
             view.add_jobs(task, files, versions);
             files.shared.iter().chain(&files.inputs).for_each(|input| view.add_input(task, input, versions));
@@ -57,6 +61,7 @@ impl View {
                 let (source, anchor) = (version.written_at(path), anchor as usize);
                 // Versions that conflict with the first appear under the names that they have in the project.
                 let place = match version.location {
+                    Location::Cached if !files.is_synced => continue,
                     _ if rank == 0 => path[anchor..].to_vec(),
                     Location::SavedAs(_) => source[anchor..].to_vec(),
                     _ => continue,
@@ -101,17 +106,24 @@ impl View {
         }
     }
 
-    /// Describes the files for an agent. `locals` is the listing of [`Self::inputs`].
+    /// Describes the files for an agent. `locals` is the listing of [`Self::inputs`]. `edited` gets the local path of each
+    /// version whose only copy the user has edited.
     pub(crate) fn describe(
         &self,
         mut locals: Vec<Local>,
         root: &Path,
         contents: &Contents,
         is_local: bool,
+        edited: &dyn Fn(&[u8]),
     ) -> Result<Listing, String> {
         let mut inherited = SortedMap::new();
         for (place, (source, content)) in &self.inherited {
             let local = locate(place, &at(root, path_of(source)), *content, contents)?;
+            if let (&LocalKind::File { stamp }, PlacedContent::File(blob)) = (&local.kind, content)
+                && contents.blob(&local.path, stamp)? != *blob
+            {
+                edited(source);
+            }
             // The journals of an older version would corrupt a database. Its own come later in the order.
             if matches!(content, PlacedContent::File(_)) && companions::is_database(&local.path) {
                 for journal in companions::journals(path_of(place)).map(|journal| bytes_of(&journal).to_vec()) {

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use titan_collections::{SortedMap, SortedSet};
 use titan_manager::journal::Past;
+use titan_platform::timestamps;
 use titan_proto::files::BlobId;
 
 use super::{File, Kind, Snapshot, Source, list_job};
@@ -80,7 +81,7 @@ impl Snapshot {
 fn is_unchanged(file: &File, local: &Local) -> bool {
     match (&file.kind, &local.kind) {
         (Kind::File { blob, stamp, .. }, LocalKind::File { stamp: now }) => {
-            stamp == now
+            (stamp == now && !timestamps::are_unreliable(&local.path))
                 || (file.mode & 0o111 == local.mode & 0o111 && hash_of(&local.path).is_ok_and(|hash| hash == *blob))
         }
         (Kind::Link { target }, LocalKind::Link { target: now }) => target == now,

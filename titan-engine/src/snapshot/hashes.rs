@@ -4,7 +4,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use titan_collections::SortedMap;
-use titan_platform::Medium;
+use titan_platform::timestamps;
 use titan_proto::files::BlobId;
 
 use super::{read_checked, write_checked};
@@ -27,8 +27,7 @@ impl HashCache {
     pub(super) fn open(root: &Path) -> Self {
         let name = format!("{:08x}", crc32fast::hash(root.as_os_str().as_bytes()));
         let known = titan_agent::cache::existing().find_map(|cache| read_checked(&cache.join(DIRECTORY).join(&name)));
-        // A write through `mmap` leaves the stamp of a file in memory as it was.
-        let known = known.filter(|_| titan_platform::fs::medium(root) != Medium::Memory);
+        let known = known.filter(|_| !timestamps::are_unreliable(root));
         Self { name, known: known.unwrap_or_default(), opened_ns: now_ms().cast_signed().saturating_mul(1_000_000) }
     }
 

@@ -105,6 +105,8 @@ pub enum NoteKind {
     },
     /// Further tasks of the job for which the same holds need not log it.
     Remark(Remark),
+    /// The path is in a cache, which successors get but the project does not.
+    Cached(PlacedContent),
 }
 
 /// A way in which a path may differ from what the user expects of a local run.
@@ -118,6 +120,8 @@ pub enum Remark {
     NotWritten,
     /// It is the glob pattern of a declared output that may also cover older files.
     Collection,
+    /// It is an output of a predecessor, and the task got it with an edit of the user.
+    Edited,
 }
 
 /// A host that was added while the batch ran.

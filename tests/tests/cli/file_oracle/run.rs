@@ -5,8 +5,7 @@ use std::fs;
 use std::path::Path;
 
 use serde_json::Value;
-use titan_tests::cli::{Desk, PATIENCE};
-use titan_tests::rig::wait_until;
+use titan_tests::cli::Desk;
 
 use super::scenario::{Mode, Scenario, Task};
 use super::tree::{self, Tree};
@@ -59,9 +58,6 @@ impl<'a> Run<'a> {
             }
             Mode::Detached => {
                 titan("batch b.toml --json --cluster ../c.toml --detach").expect(0);
-                // Otherwise an edit could coincide with the download of an earlier task.
-                let has_run = |task: &Task| desk.path(&format!("c/{}.after", task.name())).exists();
-                wait_until(PATIENCE, "all tasks have run", || scenario.tasks.iter().all(has_run));
                 titan("attach")
             }
         };

@@ -96,7 +96,8 @@ impl Scenario {
         }
         let last = scenario.tasks.len() as u64 - 1;
         for _ in 0..random.pick(&[0, 0, 1, 2]) {
-            scenario.add_edit(random.between(0, last) as usize, random.pick(&files));
+            let during = random.between(0, last) as usize;
+            scenario.tasks[during].local_edit = Some(random.pick(&files));
         }
         scenario.mode = match random.between(0, 19) {
             0..=6 => Mode::Local,
@@ -105,14 +106,6 @@ impl Scenario {
             _ => Mode::Detached,
         };
         scenario
-    }
-
-    /// Adds an edit, unless it could fall between Titan's last check of the file and its rename.
-    fn add_edit(&mut self, during: usize, file: &'static str) {
-        let mut writers = (0..self.tasks.len()).filter(|it| !self.is_synced || self.tasks[*it].writes.contains(file));
-        if writers.all(|writer| self.are_ordered(during, writer)) {
-            self.tasks[during].local_edit = Some(file);
-        }
     }
 
     pub(super) fn are_ordered(&self, one: usize, other: usize) -> bool {

@@ -1,5 +1,6 @@
 //! Saves a local file before an output replaces it, if a task or the user may still need it.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 use std::sync::{Mutex, OnceLock};
 use std::{fs, io};
@@ -68,6 +69,13 @@ impl Backups {
             lock(&self.unsynced).extend(stored);
         }
         Ok(())
+    }
+
+    /// Removes the backups that are hard links to a file that is not replaced after all. They would change with it.
+    pub(super) fn unlink(&self, file: &Path) {
+        let inode = |path: &Path| path.symlink_metadata().ok().map(|it| (it.dev(), it.ino()));
+        let Some(original) = inode(file) else { return };
+        lock(&self.unsynced).retain(|backup| inode(backup) != Some(original) || fs::remove_file(backup).is_err());
     }
 
     pub(super) fn store(&self, content: PlacedContent, file: &Path) -> io::Result<()> {

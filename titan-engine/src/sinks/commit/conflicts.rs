@@ -16,7 +16,8 @@ use titan_platform::fs::is_in_use;
 use titan_proto::id::TaskId;
 
 use super::backup::Replaced;
-use super::{Base, Committer, Declared, NewFile};
+use super::replace::Observed;
+use super::{Committer, Declared, NewFile};
 use crate::files::contents::content_at;
 use crate::files::listing::{Stamp, mtime_ns};
 use crate::files::{Author, bytes_of, companions, path_of};
@@ -40,12 +41,12 @@ pub(super) enum Decision {
 }
 
 /// A decision, and the state of the destination that it rests on.
-pub(super) type Planned = (Decision, Option<Stamp>);
+pub(super) type Planned = (Decision, Observed);
 
 /// Decides about the files of one task.
 pub(super) struct Judge<'a> {
     committer: &'a Committer,
-    task: TaskId,
+    pub(super) task: TaskId,
     /// The batch and the task, for file names.
     label: String,
     files: &'a [NewFile],
@@ -53,6 +54,35 @@ pub(super) struct Judge<'a> {
     bases: &'a SortedMap<PathBuf, Base>,
     /// The inodes of the files that were confirmed. Two of a task's paths may be spellings of the same local one.
     inodes: SortedSet<u64>,
+    /// The first conflict of each main file: the path that was taken, and the task that took it.
+    conflicts: SortedMap<PathBuf, (PathBuf, Option<TaskId>)>,
+}
+
+/// The version of a file that a task was given.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Base {
+    /// `None` if a local agent has copied the file without hashing it.
+    pub(super) content: Option<PlacedContent>,
+    /// The size and the modification time of a regular file.
+    pub(super) metadata: Option<(u64, i64)>,
+}
+
+impl Base {
+    /// An input that the task has sent back unchanged is its own base.
+    fn of_unchanged(file: &NewFile) -> Option<Self> {
+        let PlacedContent::UnchangedInput(blob) = file.content else { return None };
+        let metadata = file.temporary.metadata().ok().map(|it| (it.len(), mtime_ns(&it)));
+        Some(Self { content: Some(PlacedContent::File(blob)), metadata })
+    }
+
+    fn has_metadata(&self, metadata: &Metadata) -> bool {
+        self.metadata == Some((metadata.len(), mtime_ns(metadata)))
+    }
+
+    /// Returns true if a file has this version's metadata but another content, as after a mapped write on tmpfs.
+    fn has_hidden_edit(&self, metadata: &Metadata, content: impl FnOnce() -> Option<PlacedContent>) -> bool {
+        self.has_metadata(metadata) && self.content.is_some() && content() != self.content
+    }
 }
 
 /// What is at a local path now.
@@ -71,16 +101,21 @@ struct Existing {
 impl Existing {
     fn is_replaceable(&self) -> bool {
         match self.author {
+            _ if self.is_in_use => false,
             Author::Own => true,
             // A predecessor that was retried may have written it after the task had started.
             Author::Predecessor(_) => self.is_base != Some(false),
             Author::Independent(_) => false,
-            Author::User => !self.is_in_use && (self.is_base == Some(true) || !self.is_recent),
+            Author::User => self.is_base == Some(true) || !self.is_recent,
         }
     }
 
+    /// Returns the task that a conflict is with, unless it is with the user.
     fn task(&self) -> Option<TaskId> {
-        if let Author::Predecessor(task) | Author::Independent(task) = self.author { Some(task) } else { None }
+        match self.author {
+            Author::Predecessor(task) | Author::Independent(task) if !self.is_in_use => Some(task),
+            _ => None,
+        }
     }
 }
 
@@ -93,34 +128,46 @@ impl<'a> Judge<'a> {
         bases: &'a SortedMap<PathBuf, Base>,
     ) -> Self {
         let paths = files.iter().map(|file| bytes_of(&file.path)).collect();
-        Self { committer, task, label, files, paths, bases, inodes: SortedSet::new() }
+        Self { committer, task, label, files, paths, bases, inodes: SortedSet::new(), conflicts: SortedMap::new() }
     }
 
-    /// Decides about all files, in their order. If one is renamed, so are those that belong with it.
-    pub(super) fn plan(&self) -> Vec<Planned> {
-        let (mut plan, mut conflicts) = (Vec::new(), SortedMap::new());
-        for file in self.files {
-            let (stamp, decision) = (stamp_of(file), self.decide(file));
-            if let Decision::Rename { taken, other, .. } = &decision {
-                conflicts.entry(self.main_file(&file.path)).or_insert((taken.clone(), *other));
-            }
-            plan.push((decision, stamp));
-        }
-        for (file, (decision, _)) in self.files.iter().zip(&mut plan) {
-            if let (Decision::Write { .. }, Some((taken, other))) =
-                (&decision, conflicts.get(self.main_file(&file.path)))
-                && !file.content.is_unchanged()
-            {
-                *decision = self.rename(file, taken, *other);
-            }
-        }
-        plan
+    /// Decides about all files, in their order.
+    pub(super) fn plan(&mut self) -> Vec<Planned> {
+        self.files.iter().map(|file| self.plan_file(file)).collect()
     }
 
-    /// Decides again if the destination has changed since the plan. This comes right before the rename.
-    pub(super) fn confirm(&mut self, file: &NewFile, (decision, stamp): Planned) -> Decision {
+    fn plan_file(&mut self, file: &NewFile) -> Planned {
+        let (observed, decision) = (Observed::at(&file.destination), self.decide(file));
+        self.note_conflict(file, &decision);
+        (decision, observed)
+    }
+
+    fn note_conflict(&mut self, file: &NewFile, decision: &Decision) {
+        if let Decision::Rename { taken, other, .. } = decision {
+            self.conflicts.entry(self.main_file(&file.path).to_owned()).or_insert((taken.clone(), *other));
+        }
+    }
+
+    /// Decides again if the destination has changed since the plan, or a file that this one belongs with is renamed.
+    pub(super) fn confirm(&mut self, file: &NewFile, mut planned: Planned) -> Planned {
         self.inodes.extend(file.temporary.symlink_metadata().map(|metadata| metadata.ino()));
-        if matches!(decision, Decision::Write { .. }) && stamp != stamp_of(file) { self.decide(file) } else { decision }
+        if matches!(planned, (Decision::Write { .. }, observed) if !observed.still_holds(&file.destination)) {
+            planned = self.plan_file(file);
+        }
+        if let (Decision::Write { .. }, Some((taken, other))) =
+            (&planned.0, self.conflicts.get(self.main_file(&file.path)))
+            && !file.content.is_unchanged()
+        {
+            planned.0 = self.rename(file, taken, *other);
+        }
+        planned
+    }
+
+    /// Decides about a file whose destination was edited even after the confirmation.
+    pub(super) fn decide_after_edit(&mut self, file: &NewFile) -> Decision {
+        let decision = if file.content.is_unchanged() { Decision::Skip } else { self.rename(file, &file.path, None) };
+        self.note_conflict(file, &decision);
+        decision
     }
 
     fn decide(&self, file: &NewFile) -> Decision {
@@ -165,10 +212,14 @@ impl<'a> Judge<'a> {
             return write(None, false);
         };
         // A program that only asks for an output may hold it open, as with a temporary file.
-        let was_input = file.content.is_unchanged() || self.bases.contains_key(&file.path);
+        let base = self.bases.get(&file.path).copied().or_else(|| Base::of_unchanged(file));
+        let was_input = file.content.is_unchanged() || base.is_some();
         let is_touched = (was_input && metadata.is_file() && is_in_use(&file.destination))
             || self.is_recent(&file.path, &metadata)
-            || self.committer.committed.lock().has_landed(bytes_of(&file.path));
+            || self.committer.committed.lock().has_landed(bytes_of(&file.path))
+            // `examine` hashes an undeclared file anyway.
+            || (file.declared != Declared::No
+                && base.is_some_and(|base| base.has_hidden_edit(&metadata, || content_at(&file.destination).ok())));
         if is_touched && file.content.is_unchanged() {
             return Decision::Skip;
         }
@@ -207,12 +258,12 @@ impl<'a> Judge<'a> {
             }
             None => Author::User,
         };
-        let is_base = self.bases.get(path).map(|base| match *base {
-            Base::Content(base) => content == Some(base),
-            Base::Metadata { bytes, mtime_ns: modified } => (bytes, modified) == (metadata.len(), mtime_ns(&metadata)),
-        });
-        let is_in_use = author == Author::User && metadata.is_file() && is_in_use(file);
-        Existing { is_in_use, is_recent: self.is_recent(path, &metadata), metadata, content, author, is_base }
+        let base = self.bases.get(path);
+        let is_base = base.map(|base| base.content.map_or(base.has_metadata(&metadata), |base| content == Some(base)));
+        let is_recent =
+            self.is_recent(path, &metadata) || base.is_some_and(|base| base.has_hidden_edit(&metadata, || content));
+        let is_in_use = !matches!(author, Author::Independent(_)) && metadata.is_file() && is_in_use(file);
+        Existing { metadata, content, author, is_base, is_recent, is_in_use }
     }
 
     /// Returns true if a file, or the symlink to it at `path`, has changed since the batch started.
@@ -244,8 +295,4 @@ impl<'a> Judge<'a> {
         let saved_as = file.path.with_file_name(path_of(&[stem, &suffix].concat()));
         Decision::Rename { saved_as, taken: taken.to_owned(), other }
     }
-}
-
-fn stamp_of(file: &NewFile) -> Option<Stamp> {
-    file.destination.symlink_metadata().ok().map(|metadata| Stamp::of(&metadata))
 }

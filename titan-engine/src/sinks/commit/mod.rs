@@ -5,10 +5,11 @@
 //!
 //! - `unpack`: turns a command's result into a [`ChangeSet`].
 //! - `conflicts`: decides what happens to a file whose path is taken.
-//! - `backup`: saves what is replaced.
+//! - `backup`: saves what is replaced; `replace`: the rename, unless an edit comes first.
 
 mod backup;
 mod conflicts;
+mod replace;
 #[cfg(test)]
 mod tests;
 mod unpack;
@@ -32,8 +33,9 @@ use crate::state::disk::{sync_files, sync_folders_of};
 use crate::state::journal::Journal;
 use crate::state::leftovers::file_label;
 use crate::state::temporaries::Temporaries;
-use backup::Backups;
-use conflicts::{Decision, Judge};
+use backup::{Backups, Replaced};
+use conflicts::{Base, Decision, Judge, Planned};
+use replace::{Observed, replace};
 
 /// Bytes of paths in one entry of the journal. The last path may go beyond it.
 const MAX_ENTRY_BYTES: usize = 256 << 10;
@@ -99,17 +101,6 @@ pub(super) enum Declared {
     No,
 }
 
-/// The version of a file that a task was given.
-#[derive(Debug, Clone, Copy)]
-enum Base {
-    Content(PlacedContent),
-    /// A local agent copies an input without hashing it.
-    Metadata {
-        bytes: u64,
-        mtime_ns: i64,
-    },
-}
-
 /// The outcome of a commit, as the journal records it.
 #[derive(Debug, Default)]
 pub(crate) struct Commit {
@@ -118,9 +109,9 @@ pub(crate) struct Commit {
 }
 
 impl Commit {
-    /// Returns true if every file is at its path.
+    /// Returns true if every output is at its path.
     pub(super) fn is_whole(&self) -> bool {
-        self.notes.iter().all(|(_, note)| matches!(note, NoteKind::Remark(_)))
+        self.notes.iter().all(|(_, note)| matches!(note, NoteKind::Remark(_) | NoteKind::Cached(_)))
     }
 }
 
@@ -159,7 +150,7 @@ impl Committer {
             self.temporaries.make(&temporary, || store::copy(stored, &temporary))?;
             // The task that wrote the current version is likely to be reused next.
             self.backups.store(current, &destination)?;
-            changes.bases.insert(path.clone(), Base::Content(current));
+            changes.bases.insert(path.clone(), Base { content: Some(current), metadata: None });
             changes.files.push(NewFile { temporary, path, destination, anchor, content, declared: Declared::ByName });
         }
         self.commit(task, changes)
@@ -174,8 +165,10 @@ impl Committer {
             let label = file_label(&self.batch, &self.project.job_names, task);
             let mut judge = Judge::new(self, task, label, &files, &bases);
             for (file, planned) in files.iter().zip(judge.plan()) {
-                let decision = judge.confirm(file, planned);
-                self.place(task, file, decision, &mut commit).map_err(|error| named(&file.path, &error))?;
+                let cannot = |error| named(&file.path, &error);
+                self.store_for_successors(task, file.content, &file.temporary).map_err(cannot)?;
+                let confirmed = judge.confirm(file, planned);
+                self.place(&mut judge, file, confirmed, &mut commit).map_err(cannot)?;
             }
             self.backups.sync()?;
             sync_folders_of(files.iter().map(|file| &file.destination))
@@ -184,25 +177,33 @@ impl Committer {
         Ok(commit)
     }
 
-    fn place(&self, task: TaskId, file: &NewFile, decision: Decision, commit: &mut Commit) -> io::Result<()> {
-        self.store_for_successors(task, file.content, &file.temporary)?;
+    fn place(
+        &self,
+        judge: &mut Judge<'_>,
+        file: &NewFile,
+        (decision, observed): Planned,
+        commit: &mut Commit,
+    ) -> io::Result<()> {
         let mut path = bytes_of(&file.path).to_vec();
         match decision {
             Decision::Skip => {
-                if self.project.feeding.contains(&task.job) {
+                if self.project.feeding.contains(&judge.task.job) {
                     self.backups.store(file.content, &file.temporary)?;
                 }
                 fs::remove_file(&file.temporary)?;
             }
             Decision::Write { replaced, is_shared, stale_journals } => {
+                let saved = || stale_journals.iter().chain(&replaced);
+                saved().try_for_each(|replaced| self.backups.save(&self.project, replaced))?;
+                if !self.write(file, observed, &stale_journals)? {
+                    saved().for_each(|replaced| self.backups.unlink(&replaced.file));
+                    let decision = judge.decide_after_edit(file);
+                    return self.place(judge, file, (decision, observed), commit);
+                }
                 for journal in stale_journals {
-                    self.backups.save(&self.project, &journal)?;
-                    fs::remove_file(&journal.file)?;
                     let path = bytes_of(&journal.path).to_vec();
                     commit.files.push(PlacedFile { path, anchor: file.anchor, content: PlacedContent::Deleted });
                 }
-                replaced.iter().try_for_each(|replaced| self.backups.save(&self.project, replaced))?;
-                fs::rename(&file.temporary, &file.destination)?;
                 commit.notes.extend(is_shared.then(|| (path.clone(), NoteKind::Remark(Remark::Shared))));
             }
             Decision::Rename { saved_as, taken, other } => {
@@ -218,6 +219,21 @@ impl Committer {
         self.temporaries.forget(&file.temporary);
         commit.files.push(PlacedFile { path, anchor: file.anchor, content: file.content });
         Ok(())
+    }
+
+    /// Removes the journals and then replaces the destination. If that has been edited, restores them and returns false.
+    fn write(&self, file: &NewFile, observed: Observed, journals: &[Replaced]) -> io::Result<bool> {
+        let Some((journal, others)) = journals.split_first() else {
+            return replace(&file.temporary, &file.destination, observed);
+        };
+        let moved = self.temporary_for(&journal.file);
+        self.temporaries.make(&moved, || fs::rename(&journal.file, &moved))?;
+        let is_written = self.write(file, observed, others);
+        if !matches!(is_written, Ok(true)) {
+            fs::rename(&moved, &journal.file)?;
+        }
+        self.discard(&moved);
+        is_written
     }
 
     fn store_for_successors(&self, task: TaskId, content: PlacedContent, path: &Path) -> io::Result<()> {

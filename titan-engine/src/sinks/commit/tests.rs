@@ -112,3 +112,39 @@ fn two_batches_can_create_the_same_directories_at_once() {
         commit(&second, "b");
     });
 }
+
+/// Commits `a.db` over a database and its journal. `edit` runs right after the last decision about it.
+fn commit_during(edit: impl FnOnce(&Path), records: &[Vec<u8>]) -> Vec<String> {
+    let fixture = Fixture::new();
+    fs::write(fixture.root.join("a.db"), "old").unwrap();
+    fs::write(fixture.root.join("a.db-wal"), "old").unwrap();
+    let project = Project { root: fixture.root.clone(), began_ms: Some(u64::MAX >> 1), ..Project::default() };
+    let committer = Committer::new(project, Committed::default(), &fixture.batch);
+    let declared = TaskFiles { outputs: vec![Output::everything()], ..TaskFiles::default() };
+    let changes = unpack::Unpacker::new(&committer, TASK, &declared).read(&mut &records.concat()[..]).unwrap();
+    let mut judge = Judge::new(&committer, TASK, "task".to_owned(), &changes.files, &changes.bases);
+    let mut edit = Some(edit);
+    for (file, planned) in changes.files.iter().zip(judge.plan()) {
+        let confirmed = judge.confirm(file, planned);
+        edit.take().into_iter().for_each(|edit| edit(&file.destination));
+        committer.place(&mut judge, file, confirmed, &mut Commit::default()).unwrap();
+    }
+    let entries = fs::read_dir(&fixture.root).unwrap().flatten();
+    let mut listed: Vec<_> =
+        entries.map(|it| format!("{}:{}", it.file_name().display(), fs::read_to_string(it.path()).unwrap())).collect();
+    listed.sort();
+    listed
+}
+
+#[test]
+fn an_edit_right_before_the_rename_survives_with_its_journal() {
+    let edit = |path: &Path| fs::write(path, "mine").unwrap();
+    let database = [file("a.db", b"SQLite format 3\0")];
+    assert_eq!(commit_during(|_| (), &database), ["a.db:SQLite format 3\0"]);
+    assert_eq!(commit_during(edit, &database), ["a.db-wal:old", "a.db:mine", "a.task.db:SQLite format 3\0"]);
+    assert_eq!(
+        commit_during(edit, &[file("a.db", b"new"), file("a.db-wal", b"new")]),
+        ["a.db-wal:old", "a.db:mine", "a.task.db-wal:new", "a.task.db:new"]
+    );
+    assert_eq!(commit_during(edit, &[file("b", b"new")])[2..], ["b.task:new", "b:mine"]);
+}

@@ -55,13 +55,21 @@ struct Incoming {
     /// A directory has no temporary.
     temporary: Option<PathBuf>,
     path: PathBuf,
-    /// The error says what is in the way.
-    destination: Result<PathBuf, String>,
+    destination: Destination,
     anchor: u32,
     content: PlacedContent,
     declared: Declared,
     mode: u32,
     modified: SystemTime,
+}
+
+#[derive(Clone, PartialEq, Eq)]
+enum Destination {
+    Local(PathBuf),
+    /// Says what is in the way.
+    Blocked(String),
+    /// Only successors get it.
+    Cache,
 }
 
 impl<'a> Unpacker<'a> {
@@ -110,10 +118,23 @@ impl<'a> Unpacker<'a> {
             EntryKind::File { content: Content::FollowsUnchanged, .. } => PlacedContent::UnchangedInput(blob),
             EntryKind::File { .. } => PlacedContent::File(blob),
         };
+        let (mode, modified) = (entry.mode, entry.modified());
+        if entry.marked_cache().is_some() || self.incoming.last().is_some_and(|it| it.destination == Destination::Cache)
+        {
+            let (destination, declared) = (Destination::Cache, Declared::No);
+            let (temporary, content) = match entry.removed_place() {
+                Some(_) => (None, PlacedContent::Deleted),
+                None => (self.create(entry, &destination).map_err(|error| named(&path, &error))?, content),
+            };
+            self.incoming.push(Incoming { temporary, path, destination, anchor, content, declared, mode, modified });
+            return Ok(());
+        }
         if entry.removed_place().is_some() {
-            let base = match (&entry.kind, entry.blob()) {
-                (&EntryKind::File { bytes, .. }, None) => Base::Metadata { bytes, mtime_ns: entry.mtime_ns },
-                _ => Base::Content(content),
+            let base = match entry.kind {
+                EntryKind::File { bytes, .. } => {
+                    Base { content: entry.blob().map(PlacedContent::File), metadata: Some((bytes, entry.mtime_ns)) }
+                }
+                _ => Base { content: Some(content), metadata: None },
             };
             self.removed.insert(path, (anchor, base));
             return Ok(());
@@ -135,22 +156,21 @@ impl<'a> Unpacker<'a> {
         };
         let cannot = |error| named(&path, &error);
         let destination = self.prepare(&path, &output.named(), content).map_err(cannot)?;
-        let temporary = self.create(entry, destination.as_deref().ok()).map_err(cannot)?;
-        let (mode, modified) = (entry.mode, entry.modified());
+        let temporary = self.create(entry, &destination).map_err(cannot)?;
         self.incoming.push(Incoming { temporary, path, destination, anchor, content, declared, mode, modified });
         Ok(())
     }
 
     /// Returns the hash of the symlink that the task was given at a path.
     fn given_symlink(&self, path: &Path) -> Option<BlobId> {
-        if let (_, Base::Content(PlacedContent::Symlink(blob))) = self.removed.get(path)? { Some(*blob) } else { None }
+        if let PlacedContent::Symlink(blob) = self.removed.get(path)?.1.content? { Some(blob) } else { None }
     }
 
     /// Creates the directories for a path, and returns its destination or what is in the way.
     ///
     /// In the `named` part of the path, which the user has written, symlinks are followed and an obstacle is an error.
     /// Below it, a symlink may be a host's, and could lead anywhere.
-    fn prepare(&mut self, path: &Path, named: &Path, content: PlacedContent) -> io::Result<Result<PathBuf, String>> {
+    fn prepare(&mut self, path: &Path, named: &Path, content: PlacedContent) -> io::Result<Destination> {
         let root = &self.committer.project.root;
         let (local, named) = (at(root, path), at(root, named));
         let obstacle = |at: &Path, problem: &str| {
@@ -159,7 +179,7 @@ impl<'a> Unpacker<'a> {
                 above if at.is_symlink() => format!("{} is a symlink", above.display()),
                 above => format!("{} is not a directory", above.display()),
             };
-            if named.starts_with(at) { Err(io::Error::other(reason)) } else { Ok(Err(reason)) }
+            if named.starts_with(at) { Err(io::Error::other(reason)) } else { Ok(Destination::Blocked(reason)) }
         };
         let mut directory = PathBuf::new();
         for name in if content == PlacedContent::Folder { &local } else { folder_of(&local) } {
@@ -178,20 +198,23 @@ impl<'a> Unpacker<'a> {
             }
         }
         match local.symlink_metadata() {
-            _ if content == PlacedContent::Folder => Ok(Ok(local)),
+            _ if content == PlacedContent::Folder => Ok(Destination::Local(local)),
             Ok(metadata) if metadata.is_dir() => obstacle(&local, "a directory"),
             Ok(metadata) if metadata.is_symlink() && local == named && !content.is_symlink() => {
                 // A task that was given the symlink has replaced it on purpose.
                 let is_replaced = self.given_symlink(path).is_some();
-                Ok(Ok(if is_replaced { local } else { follow_symlink(&local) }))
+                Ok(Destination::Local(if is_replaced { local } else { follow_symlink(&local) }))
             }
-            _ => Ok(Ok(local)),
+            _ => Ok(Destination::Local(local)),
         }
     }
 
-    /// Creates the temporary of a file or symlink. Without a destination, that is in the batch directory.
-    fn create(&mut self, entry: &Entry, destination: Option<&Path>) -> io::Result<Option<PathBuf>> {
-        let destination = destination.map_or_else(|| self.committer.backups.directory.join("output"), Path::to_owned);
+    /// Creates the temporary of a file or symlink. Without a local destination, that is in the batch directory.
+    fn create(&mut self, entry: &Entry, destination: &Destination) -> io::Result<Option<PathBuf>> {
+        let destination = match destination {
+            Destination::Local(path) => path.clone(),
+            _ => self.committer.backups.directory.join("output"),
+        };
         let (temporary, temporaries) = (self.committer.temporary_for(&destination), &self.committer.temporaries);
         match &entry.kind {
             EntryKind::Folder => return Ok(None),
@@ -220,11 +243,13 @@ impl<'a> Unpacker<'a> {
         let mut changes = ChangeSet { notes: self.remarks(), ..ChangeSet::default() };
         let parents: SortedSet<&[u8]> = self.incoming.iter().map(|it| bytes_of(folder_of(&it.path))).collect();
         // A directory with contents is implied by them.
-        let recorded =
-            self.incoming.iter().filter(|it| it.temporary.is_some() || !parents.contains(bytes_of(&it.path)));
+        let recorded = self
+            .incoming
+            .iter()
+            .filter(|it| it.content != PlacedContent::Folder || !parents.contains(bytes_of(&it.path)));
         for &Incoming { ref temporary, ref path, ref destination, anchor, content, declared, .. } in recorded.clone() {
             match (temporary.clone(), destination.clone()) {
-                (Some(temporary), Ok(destination)) => {
+                (Some(temporary), Destination::Local(destination)) => {
                     changes.files.push(NewFile {
                         temporary,
                         path: path.clone(),
@@ -234,13 +259,19 @@ impl<'a> Unpacker<'a> {
                         declared,
                     });
                 }
-                (None, Ok(_)) => changes.others.push(PlacedFile { path: bytes_of(path).to_vec(), anchor, content }),
-                (temporary, Err(reason)) => {
+                (None, Destination::Local(_)) => {
+                    changes.others.push(PlacedFile { path: bytes_of(path).to_vec(), anchor, content });
+                }
+                (temporary, destination) => {
                     if let Some(temporary) = temporary.as_ref().filter(|_| has_successors) {
                         self.committer.backups.store(content, temporary)?;
                     }
                     temporary.iter().for_each(|temporary| self.committer.discard(temporary));
-                    changes.notes.push((bytes_of(path).to_vec(), NoteKind::Unplaced { anchor, content, reason }));
+                    let note = match destination {
+                        Destination::Blocked(reason) => NoteKind::Unplaced { anchor, content, reason },
+                        _ => NoteKind::Cached(content),
+                    };
+                    changes.notes.push((bytes_of(path).to_vec(), note));
                 }
             }
         }
@@ -249,7 +280,7 @@ impl<'a> Unpacker<'a> {
             changes.bases.insert(path.clone(), base);
             if !written.contains(bytes_of(path)) {
                 let deleted = PlacedFile { path: bytes_of(path).to_vec(), anchor, content: PlacedContent::Deleted };
-                let is_file = !matches!(base, Base::Content(PlacedContent::Folder));
+                let is_file = base.content != Some(PlacedContent::Folder);
                 changes.notes.extend(is_file.then(|| (deleted.path.clone(), NoteKind::Remark(Remark::Deleted))));
                 changes.others.extend(has_successors.then_some(deleted));
             }
@@ -274,7 +305,7 @@ impl<'a> Unpacker<'a> {
     /// Gives the directories their times and permissions, once their files are in place.
     pub(super) fn finish_directories(&self) -> io::Result<()> {
         for incoming in self.incoming.iter().rev() {
-            let (None, Ok(directory)) = (&incoming.temporary, &incoming.destination) else { continue };
+            let (None, Destination::Local(directory)) = (&incoming.temporary, &incoming.destination) else { continue };
             let finish = || {
                 let directory = File::open(directory)?;
                 directory.set_modified(incoming.modified)?;
