@@ -100,7 +100,8 @@ impl TaskDirectory {
     pub(super) fn release(mut self, attempt: &Attempt, keeps: bool) {
         let (here, root) = (&attempt.here, self.workspace.path.clone());
         let private_parent = root.parent().unwrap_or(&root);
-        if !self.workspace.has_inputs() && fs::remove_dir(&root).is_ok() && fs::remove_dir(private_parent).is_ok() {
+        if !self.workspace.has_inputs() && fs::remove_dir(&root).is_ok() && here.scratch.recycle_parent(private_parent)
+        {
             return;
         }
         let _not_exiting = here.exiting.read().unwrap_or_else(PoisonError::into_inner);
@@ -117,7 +118,9 @@ impl TaskDirectory {
         }
         // Under its new name the directory no longer counts as a task's work.
         let is_renamed = self.workspace.rename(self.scratch.join(format!("idle-{}", attempt.id))).is_ok();
-        fs::remove_dir(private_parent).unwrap_or_else(|_| cache::remove(private_parent));
+        if !here.scratch.recycle_parent(private_parent) {
+            cache::remove(private_parent);
+        }
         let _ = fs::remove_file(scratch::start_marker(&self.scratch, &root));
         match self.permit.take() {
             Some(permit) if is_renamed && attempt.staged.shared.is_some() && self.workspace.reset(&changes) => {

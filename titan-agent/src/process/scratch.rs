@@ -11,7 +11,7 @@
 use std::fs::{self, File};
 use std::hash::{BuildHasher, RandomState};
 use std::io;
-use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, OnceLock};
 
@@ -50,6 +50,8 @@ pub(crate) struct ScratchRoot {
     used: OnceLock<File>,
     /// The directories of outputs that the manager has not acknowledged.
     sent: Mutex<SortedMap<AttemptId, PathBuf>>,
+    /// Private parents that are not in use. Creating one for each task would slow down short commands.
+    idle_parents: Mutex<Vec<PathBuf>>,
 }
 
 impl ScratchRoot {
@@ -64,6 +66,7 @@ impl ScratchRoot {
             word: word.to_owned(),
             used: OnceLock::new(),
             sent: Mutex::default(),
+            idle_parents: Mutex::default(),
         }
     }
 
@@ -118,15 +121,29 @@ impl ScratchRoot {
         [&self.on_disk.0, &self.spare, &self.path]
     }
 
-    /// Creates a private parent beside `root`, and returns the path of the task directory in it.
+    /// Returns the path for a task directory, in an empty private parent beside `root`.
     pub(super) fn task_directory(&self, root: &Path, task: TaskId, attempt: AttemptId) -> io::Result<PathBuf> {
+        let idle = lock(&self.idle_parents).extract_if(.., |idle| idle.parent() == root.parent()).next();
+        let parent = idle.filter(|idle| own_folder::is_ours(idle)).map_or_else(|| self.create_parent(root), Ok)?;
+        Ok(parent.join(format!("{TASK_PREFIX}{}", kept::name(task, attempt))))
+    }
+
+    /// Makes a private parent available to the next task. Returns false if the last one has left anything in it.
+    pub(super) fn recycle_parent(&self, parent: &Path) -> bool {
+        let is_clean = fs::read_dir(parent).is_ok_and(|mut entries| entries.next().is_none())
+            && fs::metadata(parent).is_ok_and(|metadata| metadata.mode() & 0o777 == 0o700);
+        lock(&self.idle_parents).extend(is_clean.then(|| parent.to_owned()));
+        is_clean
+    }
+
+    fn create_parent(&self, root: &Path) -> io::Result<PathBuf> {
         loop {
             // Other users can create names here too.
             let random = RandomState::new().hash_one(0) as u32;
             let parent = root.with_file_name(format!("{PRIVATE_PARENT_PREFIX}{}-{random:x}", self.word));
             match fs::DirBuilder::new().mode(0o700).create(&parent) {
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-                created => return created.map(|()| parent.join(format!("{TASK_PREFIX}{}", kept::name(task, attempt)))),
+                created => return created.map(|()| parent),
             }
         }
     }
