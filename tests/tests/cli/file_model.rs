@@ -470,6 +470,44 @@ fn caches_reach_successors_but_not_the_project() {
 }
 
 #[test]
+fn files_in_an_inherited_cache_behave_like_others() {
+    for (keys, second, third, check) in [
+        ("", "chmod -x target/a; touch -t 200001010000 target/old", "test ! -x target/a -a target/old -ot b.toml", ":"),
+        ("outputs = ['target/a']", ":", "target/a", "target/a"),
+        ("outputs = ['target']", "touch target/b", "target/a", "target/a && test -e target/b"),
+        ("inputs = ['target/a']", "target/a", ":", "test ! -e target"),
+        ("inputs = ['target/a*']\nsync = false", "target/a", ":", "test ! -e target"),
+        ("", "rm -r target; mkdir target; touch target/b", "test $(ls target) = b", "test $(ls target) = b"),
+    ] {
+        for place in PLACES {
+            let desk = desk();
+            let keys = format!("after = ['a']\n{keys}");
+            write_jobs(&desk, "sync = true", &[("a", "", BUILD), ("b", &keys, second), ("c", "after = ['b']", third)]);
+            desk.sh(&format!("$titan batch b.toml {place} && {check}")).expect(0).never_says("did not write");
+        }
+    }
+}
+
+#[test]
+fn a_conflict_in_a_cache_is_reported() {
+    let detached = "--cluster c.toml --detach >&2 && $titan attach";
+    for (file, run, seen, reports) in [("log{n}", "", "1\n2\n", 0), ("log", "", "1\n", 1), ("log", detached, "1\n", 1)]
+    {
+        let desk = desk();
+        let script = format!("mkdir target; touch target/CACHEDIR.TAG; echo {{n}} >> target/{file}");
+        write_jobs(
+            &desk,
+            "sync = true",
+            &[("a", "array = { n = [1, 2] }", &script), ("b", "after = ['a']", "cat target/log*")],
+        );
+        let outcome = desk.sh(&format!("$titan batch b.toml {run}")).expect(0);
+        outcome.says_times(reports, "in these directories: target\n");
+        assert_eq!(outcome.text(), seen);
+        assert_eq!(desk.sh("$titan fetch b >&2; cat */target/log*").text(), "1\n2\n");
+    }
+}
+
+#[test]
 fn caches_survive_a_resume_and_are_rebuilt_with_reuse() {
     let desk = desk();
     let run = ("run", "after = ['build']", "test -e $P/../go && target/a > seen");
@@ -490,6 +528,9 @@ fn a_cache_that_cannot_be_passed_on_is_reported_and_left_out_as_a_whole() {
         let create = format!("{BUILD}; mkdir env; touch env/pyvenv.cfg; {script}");
         write_jobs(&desk, "sync = true", &[("a", "", &create), ("b", "after = ['a']", "target/a && test ! -e env")]);
         desk.run("batch b.toml").expect(0).says("later tasks do not get the changes in env").says(reason);
+        if script.starts_with("ln") {
+            assert_eq!(desk.sh("$titan fetch b >&2; cat */env/python.symlink").text(), "/bin/sh");
+        }
     }
 }
 

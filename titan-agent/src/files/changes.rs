@@ -50,7 +50,12 @@ pub(crate) struct ChangeList<'a> {
 
 impl<'a> ChangeList<'a> {
     pub(crate) fn new(root: &'a Path, inherited_caches: impl IntoIterator<Item = Vec<u8>>) -> Self {
-        Self { root, caches: Caches(inherited_caches.into_iter().collect()), changes: Vec::new() }
+        let mut list = Self { root, caches: Caches::default(), changes: Vec::new() };
+        // The task may have replaced one with an ordinary directory.
+        let is_cache =
+            |place: &Vec<u8>| root.join(path(place)).symlink_metadata().ok().is_none_or(|it| list.is_cache(place, &it));
+        list.caches = Caches(inherited_caches.into_iter().filter(is_cache).collect());
+        list
     }
 
     pub(crate) fn add(&mut self, place: &[u8], metadata: &Metadata) {

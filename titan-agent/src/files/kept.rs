@@ -182,7 +182,10 @@ fn move_file(root: &Path, to: &Path, place: &[u8]) -> io::Result<()> {
     let metadata = fs::symlink_metadata(&from)?;
     if metadata.is_symlink() {
         let target = fs::read_link(&from)?;
-        let target = inner_target(root, place, &target).unwrap_or_else(|| target.as_os_str().as_bytes().to_vec());
+        let Some(target) = inner_target(root, place, &target) else {
+            // No download accepts a symlink to the outside.
+            return fs::write(to.with_added_extension("symlink"), target.as_os_str().as_bytes());
+        };
         let _ = fs::remove_file(to);
         return symlink(path(&target), to);
     }

@@ -306,6 +306,12 @@ impl Workspace {
         Ok(())
     }
 
+    /// Returns true for an input that a predecessor has written in a cache, so that the project lacks it.
+    pub(crate) fn is_from_cache(&self, place: &[u8]) -> bool {
+        let is_cache = |above: &[u8]| self.caches.iter().any(|cache| cache == above);
+        parents(place).chain([place]).any(is_cache) && self.own.contains_key(place)
+    }
+
     /// Returns the input at a path, if that is a symlink.
     pub(crate) fn symlink_input(&self, place: &[u8]) -> Option<&Entry> {
         let input = self.own.get(place).map(|(entry, _)| entry).or_else(|| Some(&self.shared[self.position(place)?]));

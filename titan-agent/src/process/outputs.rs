@@ -59,10 +59,15 @@ pub(super) fn send(
         }
         for place in &places {
             let change = changes.at(place).or_else(|| changes.at(&workspace.resolve(place)));
-            if !is_synced || change.is_some_and(|change| wants_disposable || change.role != Role::Disposable) {
-                let content = if change.is_some() { Content::Follows } else { Content::FollowsUnchanged };
+            let is_from_cache = change.is_none() && workspace.is_from_cache(place);
+            let is_new = change.is_some() || is_from_cache;
+            if !is_synced
+                || is_from_cache
+                || change.is_some_and(|change| wants_disposable || change.role != Role::Disposable)
+            {
+                let content = if is_new { Content::Follows } else { Content::FollowsUnchanged };
                 // A symlink shows that it is unchanged by replacing itself.
-                if let Some(link) = workspace.symlink_input(place).filter(|_| change.is_none()) {
+                if let Some(link) = workspace.symlink_input(place).filter(|_| !is_new) {
                     archive::pack_annotation(&link.clone().into_removal(), &mut records)?;
                 }
                 archive::pack(&workspace.path, place, content, &mut records)?;

@@ -90,7 +90,7 @@ impl Misplaced {
 
     /// Warns about local files that may not be what the user expects.
     pub(super) fn warning_lines(&self) -> Vec<String> {
-        let (OutputReport { shared, deleted, edited, not_written, stale, .. }, (backups, replaced)) =
+        let (OutputReport { shared, contested_caches, deleted, edited, not_written, stale, .. }, (backups, replaced)) =
             (&self.report, &self.replaced);
         let backups = format!("\n  the previous versions are in {}", printable(&backups.to_string_lossy()));
         let warnings = [
@@ -100,6 +100,11 @@ impl Misplaced {
                 "several tasks wrote the same files",
                 shared,
                 "\n  each has the version of one task; what tasks append is not merged",
+            ),
+            (
+                "several tasks changed the same files in these directories",
+                contested_caches,
+                "\n  later tasks got one version of each file, not necessarily all from the same task",
             ),
             ("tasks did not write these outputs, which are as they were before", not_written, ""),
             ("the outputs still include files that this batch did not write", stale, ""),

@@ -6,7 +6,7 @@ use std::io;
 use std::sync::Arc;
 
 use titan_collections::SortedMap;
-use titan_manager::journal::{AddedHost, Aside, Entry};
+use titan_manager::journal::{AddedHost, Aside, Entry, NoteKind, Remark};
 use titan_manager::{Backpressure, Effect, End, Event, Kept, Record, Report, TaskEnd};
 use titan_proto::id::TaskId;
 use tokio::sync::mpsc;
@@ -16,6 +16,7 @@ use super::notification::Notification;
 use super::recorder::Recorder;
 use super::{Ended, REFRESH_INTERVAL};
 use crate::ending::Endings;
+use crate::files::Committed;
 use crate::sinks::is_disk_unwritable;
 use crate::tasks::JobTasks;
 
@@ -46,6 +47,7 @@ pub struct Cursor {
 pub(crate) struct Follower<'a> {
     recorder: Recorder<'a>,
     sources: Vec<Arc<dyn JobTasks>>,
+    committed: Committed,
     /// When each task ended on its host, until the end is delivered.
     ended_at_ms: SortedMap<TaskId, u64>,
     /// When the record that is being replayed was written.
@@ -55,8 +57,15 @@ pub(crate) struct Follower<'a> {
 }
 
 impl<'a> Follower<'a> {
-    pub(crate) fn new(recorder: Recorder<'a>, sources: Vec<Arc<dyn JobTasks>>) -> Self {
-        Self { recorder, sources, ended_at_ms: SortedMap::new(), record_at_ms: None, has_leader_finished: false }
+    pub(crate) fn new(recorder: Recorder<'a>, sources: Vec<Arc<dyn JobTasks>>, committed: Committed) -> Self {
+        Self {
+            recorder,
+            sources,
+            committed,
+            ended_at_ms: SortedMap::new(),
+            record_at_ms: None,
+            has_leader_finished: false,
+        }
     }
 
     /// Runs until all results are delivered, or a signal arrives. `setup` tells the manager of hosts and jobs.
@@ -149,6 +158,13 @@ impl<'a> Follower<'a> {
                     self.recorder.journal.append([entry], None);
                 }
                 Entry::Began { .. } | Entry::Jobs(_) | Entry::Changed { .. } | Entry::CancelRequested => {
+                    self.recorder.journal.append([entry], None);
+                }
+                // Only the leader knows which inputs it has given to tasks.
+                Entry::Output(ref note)
+                    if matches!(note.kind, NoteKind::Remark(Remark::Edited | Remark::ContestedCache)) =>
+                {
+                    self.committed.lock().add_note(note);
                     self.recorder.journal.append([entry], None);
                 }
                 // The rest describes the leader's own files.

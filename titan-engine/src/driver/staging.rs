@@ -309,8 +309,8 @@ impl Shared {
         read.await.unwrap_or_else(|error| Err(format!("cannot read the task's chunk: {error}")))
     }
 
-    fn note_edit(&self, task: TaskId, path: &[u8]) {
-        let note = OutputNote { task, path: path.to_vec(), kind: NoteKind::Remark(Remark::Edited) };
+    fn note(&self, task: TaskId, remark: Remark, path: &[u8]) {
+        let note = OutputNote { task, path: path.to_vec(), kind: NoteKind::Remark(remark) };
         if self.committed.lock().add_note(&note) {
             self.journal.write([journal::Entry::Output(note)], None);
         }
@@ -320,17 +320,17 @@ impl Shared {
         let shared = Arc::clone(&self);
         let _permit = shared.readers.acquire().await;
         let read = move || {
-            let mut reads = 1;
+            let (inputs, mut reads) = (view.local_inputs(&self.root), 1);
             loop {
                 // A missing file that was named explicitly is an error. One that was only discovered may have been
                 // renamed since the previous pass, so later passes take only files that stay in place.
                 let locals = match (tried + reads).saturating_sub(2) {
-                    0 => listing::list(&self.root, &view.inputs)?,
-                    moves => {
-                        listing::list_settled(&self.root, &view.inputs, SETTLE_DELAY * moves.min(MAX_SETTLE_FACTOR))?
-                    }
+                    0 => listing::list(&self.root, &inputs)?,
+                    moves => listing::list_settled(&self.root, &inputs, SETTLE_DELAY * moves.min(MAX_SETTLE_FACTOR))?,
                 };
-                match view.describe(locals, &self.root, &self.contents, is_local, &|path| self.note_edit(task, path)) {
+                match view.describe(locals, &self.root, &self.contents, is_local, &|remark, path| {
+                    self.note(task, remark, path);
+                }) {
                     // Files may also have moved while they were read, so they are listed again.
                     Err(_) if reads < MAX_READS => reads += 1,
                     described => return described,

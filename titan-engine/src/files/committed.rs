@@ -57,7 +57,7 @@ pub(crate) enum Location {
     SavedAs(Key),
     Unplaced,
     /// See [`NoteKind::Cached`].
-    Cached,
+    Cached(Option<(u32, i64)>),
 }
 
 /// Who wrote a local file, as seen from one task.
@@ -96,6 +96,14 @@ impl Committed {
 }
 
 impl Version {
+    pub(super) fn is_cached(&self) -> bool {
+        matches!(self.location, Location::Cached(_))
+    }
+
+    pub(super) fn is_in_project(&self) -> bool {
+        matches!(self.location, Location::AtPath | Location::SavedAs(_))
+    }
+
     /// Returns the local path at which this version of `path` was written.
     pub(crate) fn written_at<'a>(&'a self, path: &'a [u8]) -> &'a [u8] {
         if let Location::SavedAs(other) = &self.location { other } else { path }
@@ -110,8 +118,8 @@ impl Versions {
             NoteKind::Remark(remark) => {
                 return self.remarks.insert((remark, path), *task).is_none_or(|known| known.job != task.job);
             }
-            NoteKind::Cached(content) => {
-                return self.insert(path, *task, Version { anchor: 0, content, location: Location::Cached });
+            NoteKind::Cached { content, metadata } => {
+                return self.insert(path, *task, Version { anchor: 0, content, location: Location::Cached(metadata) });
             }
             NoteKind::Renamed { other, .. } => self.contested.extend(other.map(|_| Key::clone(&path))),
             NoteKind::Unplaced { anchor, content, .. } => {
@@ -260,9 +268,7 @@ impl Versions {
     /// Returns the files and symlinks that tasks have put into the project, each once, sorted by job and path.
     pub(crate) fn files(&self) -> Vec<PathBuf> {
         let mut listed = SortedSet::new();
-        let placed = self.by_path.iter().filter(|(_, it)| {
-            it.content.blob().is_some() && !matches!(it.location, Location::Unplaced | Location::Cached)
-        });
+        let placed = self.by_path.iter().filter(|(_, it)| it.content.blob().is_some() && it.is_in_project());
         let files: SortedSet<(JobId, &[u8])> =
             placed.map(|((path, task), it)| (task.job, it.written_at(path))).collect();
         files.into_iter().filter(|(_, path)| listed.insert(*path)).map(|(_, path)| path_of(path).to_owned()).collect()

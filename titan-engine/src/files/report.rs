@@ -34,6 +34,8 @@ pub struct OutputReport {
     pub deleted: Vec<Vec<u8>>,
     /// Outputs that later tasks got with edits of the user.
     pub edited: Vec<Vec<u8>>,
+    /// Caches in which later tasks got one of several versions of a file.
+    pub contested_caches: Vec<Vec<u8>>,
     /// Declared outputs that were only sent to their tasks.
     pub not_written: Vec<Vec<u8>>,
     /// Files from before the batch that its declared outputs cover.
@@ -50,7 +52,7 @@ impl OutputReport {
                     report.conflicts.push(Conflict { task, path: path.to_vec(), saved_as, taken, other });
                 }
                 NoteKind::Unplaced { reason, .. } => report.unplaced.push((task, path.to_vec(), reason)),
-                NoteKind::Remark(_) | NoteKind::Cached(_) => {}
+                NoteKind::Remark(_) | NoteKind::Cached { .. } => {}
             }
         }
         for ((remark, path), task) in &versions.remarks {
@@ -61,6 +63,7 @@ impl OutputReport {
                     report.deleted.push(path.to_vec());
                 }
                 Remark::Edited => report.edited.push(path.to_vec()),
+                Remark::ContestedCache => report.contested_caches.push(path.to_vec()),
                 Remark::NotWritten => report.not_written.push(without_escapes(path)),
                 Remark::Collection if has_finished => search.add(path),
                 Remark::Deleted | Remark::Collection => {}

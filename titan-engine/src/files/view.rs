@@ -8,21 +8,25 @@ use std::path::Path;
 
 use titan_collections::{SortedMap, SortedSet};
 use titan_config::paths::at;
-use titan_manager::journal::PlacedContent;
-use titan_proto::files::{Entry, OutputPattern, is_inside, parents};
+use titan_manager::journal::{PlacedContent, Remark};
+use titan_proto::files::{CACHE_MARKERS, Entry, OutputPattern, is_inside, parents};
 use titan_proto::id::{JobId, TaskId};
 
 use super::committed::{Key, Location, Version, Versions};
 use super::contents::{Contents, Listing, cannot, changed};
-use super::listing::{Local, LocalKind, place_of};
+use super::listing::{Local, LocalKind, named_paths, place_of};
 use super::{Input, TaskFiles, bytes_of, companions, path_of};
 
 #[derive(Debug, Default)]
 pub(crate) struct View {
     /// Inputs that are read as they are now.
-    pub(crate) inputs: Vec<Input>,
+    inputs: Vec<Input>,
+    /// Inputs that need not exist locally, because they cover versions that are not in the project.
+    optional_inputs: Vec<Input>,
+    /// Paths in caches that independent predecessors have changed.
+    contested: Vec<Vec<u8>>,
     /// The versions of predecessors by their paths in the task directory, with the local paths that they were written to.
-    inherited: SortedMap<Vec<u8>, (Vec<u8>, PlacedContent)>,
+    inherited: SortedMap<Vec<u8>, (Vec<u8>, Version)>,
     /// True if the task is to send its changes in caches, for its own successors.
     pub(crate) passes_on_caches: bool,
 }
@@ -47,6 +51,14 @@ impl View {
         self.inputs.is_empty() && self.inherited.is_empty()
     }
 
+    /// Returns the inputs to list in the project.
+    pub(crate) fn local_inputs(&self, root: &Path) -> Vec<Input> {
+        let exists = |input| {
+            named_paths(root, std::slice::from_ref(input)).is_ok_and(|paths| paths.iter().any(|it| it.exists()))
+        };
+        self.inputs.iter().filter(|input| !self.optional_inputs.contains(input) || exists(*input)).cloned().collect()
+    }
+
     /// Adds the paths that the jobs in `of_jobs` have written. A synced task gets those of all its predecessors.
     fn add_jobs(&mut self, task: TaskId, files: &TaskFiles, versions: &Versions) {
         let jobs: Vec<JobId> = match files.is_synced {
@@ -56,21 +68,21 @@ impl View {
         let written =
             jobs.into_iter().filter_map(|job| versions.order.related(task, job)).flat_map(|it| versions.of_tasks(it));
         let mut added = SortedSet::new();
+        let written = written.filter(|(_, version)| files.is_synced || !version.is_cached());
         for (path, &Version { anchor, .. }) in written.filter(|(path, it)| added.insert((*path, it.anchor))) {
-            for (rank, version) in newest(versions, task, path).into_iter().enumerate() {
+            for (rank, version) in self.select(versions, task, path).into_iter().enumerate() {
                 let (source, anchor) = (version.written_at(path), anchor as usize);
                 // Versions that conflict with the first appear under the names that they have in the project.
                 let place = match version.location {
-                    Location::Cached if !files.is_synced => continue,
                     _ if rank == 0 => path[anchor..].to_vec(),
                     Location::SavedAs(_) => source[anchor..].to_vec(),
                     _ => continue,
                 };
-                if version.content.is_symlink() && !files.is_synced {
+                if version.content.is_symlink() && !files.is_synced && !version.is_cached() {
                     // The task may lack the target, so it gets that instead.
                     self.inputs.push(Input { text: source.to_vec(), is_glob: false, anchor, place: Some(place) });
                 } else {
-                    self.inherited.insert(place, (source.to_vec(), version.content));
+                    self.inherited.insert(place, (source.to_vec(), version.clone()));
                 }
             }
         }
@@ -93,36 +105,63 @@ impl View {
                 },
                 None => continue,
             };
-            match newest(versions, task, path).first().filter(|_| is_inside(&place)) {
+            match self.select(versions, task, path).into_iter().next().filter(|_| is_inside(&place)) {
                 // A symlink that is named stands for its target.
-                Some(version) if version.content.is_symlink() && named == Some(path) => {
+                Some(version) if version.content.is_symlink() && named == Some(path) && !version.is_cached() => {
                     self.inherited.remove(&place);
                 }
                 Some(version) => {
-                    self.inherited.insert(place, (version.written_at(path).to_vec(), version.content));
+                    self.inherited.insert(place, (version.written_at(path).to_vec(), version.clone()));
+                    if !version.is_in_project()
+                        && version.content != PlacedContent::Deleted
+                        && self.optional_inputs.last() != Some(input)
+                    {
+                        self.optional_inputs.push(input.clone());
+                    }
                 }
                 None => {}
             }
         }
     }
 
-    /// Describes the files for an agent. `locals` is the listing of [`Self::inputs`]. `edited` gets the local path of each
-    /// version whose only copy the user has edited.
+    /// Returns the newest versions of a path, and notes a conflict in a cache, which no commit has seen.
+    fn select<'v>(&mut self, versions: &'v Versions, task: TaskId, path: &Key) -> Vec<&'v Version> {
+        let newest = newest(versions, task, path);
+        let is_marker = CACHE_MARKERS.iter().any(|marker| path_of(path).ends_with(marker));
+        if newest.len() > 1
+            && !is_marker
+            && newest.iter().any(|it| it.is_cached())
+            && newest.iter().any(|it| it.content.blob().is_some())
+        {
+            self.contested.push(path.to_vec());
+        }
+        newest
+    }
+
+    /// Describes the files for an agent. `locals` is the listing of [`Self::local_inputs`]. `remark` is told where they
+    /// differ from what the predecessors have written.
     pub(crate) fn describe(
         &self,
         mut locals: Vec<Local>,
         root: &Path,
         contents: &Contents,
         is_local: bool,
-        edited: &dyn Fn(&[u8]),
+        remark: &dyn Fn(Remark, &[u8]),
     ) -> Result<Listing, String> {
+        for path in &self.contested {
+            let cache = parents(path).find(|above| self.inherited.contains_key(&Entry::cache_mark(above).place));
+            remark(Remark::ContestedCache, cache.or_else(|| parents(path).next()).unwrap_or(path));
+        }
         let mut inherited = SortedMap::new();
-        for (place, (source, content)) in &self.inherited {
-            let local = locate(place, &at(root, path_of(source)), *content, contents)?;
+        for (place, (source, Version { content, location, .. })) in &self.inherited {
+            let mut local = locate(place, &at(root, path_of(source)), *content, contents)?;
+            if let Location::Cached(Some(metadata)) = *location {
+                (local.mode, local.mtime_ns) = metadata;
+            }
             if let (&LocalKind::File { stamp }, PlacedContent::File(blob)) = (&local.kind, content)
                 && contents.blob(&local.path, stamp)? != *blob
             {
-                edited(source);
+                remark(Remark::Edited, source);
             }
             // The journals of an older version would corrupt a database. Its own come later in the order.
             if matches!(content, PlacedContent::File(_)) && companions::is_database(&local.path) {

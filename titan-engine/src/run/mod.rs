@@ -270,7 +270,8 @@ impl<'a> Ready<'a> {
                 (0..self.hosts.len() as u32).map(|id| Event::HostStarting { host: HostId(id) }).collect();
             setup.push(Event::Submit(self.jobs.into_iter().map(|job| job.spec).collect()));
             setup.extend(self.sources.iter().map(|(job, _)| Event::Close { job: *job }));
-            let ended = Follower::new(recorder, sources).run(setup, download, endings).await;
+            let follower = Follower::new(recorder, sources, committer.committed.clone());
+            let ended = follower.run(setup, download, endings).await;
             Ok(commit_outputs(ended, outputs, &committer))
         })
     }

@@ -106,7 +106,12 @@ pub enum NoteKind {
     /// Further tasks of the job for which the same holds need not log it.
     Remark(Remark),
     /// The path is in a cache, which successors get but the project does not.
-    Cached(PlacedContent),
+    Cached {
+        /// What it is.
+        content: PlacedContent,
+        /// The mode and the modification time of a file, since files with the same content share one stored copy.
+        metadata: Option<(u32, i64)>,
+    },
 }
 
 /// A way in which a path may differ from what the user expects of a local run.
@@ -122,6 +127,8 @@ pub enum Remark {
     Collection,
     /// It is an output of a predecessor, and the task got it with an edit of the user.
     Edited,
+    /// It is a cache in which independent predecessors of the task have changed the same files.
+    ContestedCache,
 }
 
 /// A host that was added while the batch ran.

@@ -111,7 +111,7 @@ pub(crate) struct Commit {
 impl Commit {
     /// Returns true if every output is at its path.
     pub(super) fn is_whole(&self) -> bool {
-        self.notes.iter().all(|(_, note)| matches!(note, NoteKind::Remark(_) | NoteKind::Cached(_)))
+        self.notes.iter().all(|(_, note)| matches!(note, NoteKind::Remark(_) | NoteKind::Cached { .. }))
     }
 }
 

@@ -16,6 +16,7 @@ use titan_proto::id::TaskId;
 
 use super::{Base, ChangeSet, Committer, Declared, NewFile, follow_symlink};
 use crate::files::contents::symlink_content;
+use crate::files::listing::mtime_ns;
 use crate::files::{Output, TaskFiles, bytes_of, path_of};
 use crate::state::disk::sync_folders_of;
 use crate::state::spool::each_record;
@@ -263,13 +264,14 @@ impl<'a> Unpacker<'a> {
                     changes.others.push(PlacedFile { path: bytes_of(path).to_vec(), anchor, content });
                 }
                 (temporary, destination) => {
+                    let file = temporary.as_ref().and_then(|it| it.symlink_metadata().ok()).filter(Metadata::is_file);
                     if let Some(temporary) = temporary.as_ref().filter(|_| has_successors) {
                         self.committer.backups.store(content, temporary)?;
                     }
                     temporary.iter().for_each(|temporary| self.committer.discard(temporary));
                     let note = match destination {
                         Destination::Blocked(reason) => NoteKind::Unplaced { anchor, content, reason },
-                        _ => NoteKind::Cached(content),
+                        _ => NoteKind::Cached { content, metadata: file.map(|it| (it.mode() & MODES, mtime_ns(&it))) },
                     };
                     changes.notes.push((bytes_of(path).to_vec(), note));
                 }
