@@ -108,7 +108,8 @@ impl Fetch<'_> {
             }
             fetched.extend(sources.attempts.keys().map(|attempt| format!("{attempt}\n")));
             fetched.extend(sources.undelivered.as_ref().map(|_| format!("{OUTPUTS}\n")));
-            match self.download(task, &sources, &mut found.hosts, &directory).await {
+            let received = leftovers.received.get(&task).copied();
+            match self.download((task, received), sources, &mut found.hosts, &directory).await {
                 Ok(task) => {
                     let _ = make_folders(folder_of(&record)).and_then(|()| write_file(&record, fetched.as_bytes()));
                     outcome.fetched.extend(task);
@@ -200,32 +201,40 @@ impl Fetch<'_> {
     }
 
     /// Puts the newest files into `directory` unless that exists, and each other attempt into a subdirectory of it.
+    /// Undelivered outputs stay together with the kept files of their attempt, which is `received`.
     async fn download(
         &self,
-        task: TaskId,
-        sources: &Sources,
+        (task, received): (TaskId, Option<AttemptId>),
+        mut sources: Sources,
         hosts: &mut [(String, Helper)],
         directory: &Path,
     ) -> io::Result<Vec<FetchedTask>> {
         let mut fetched = Vec::new();
+        let mut receive = async |(attempt, index): (AttemptId, usize), unpacker: &mut Unpacker| {
+            let ((name, helper), request) =
+                (&mut hosts[index], Request::SendKept { key: kept_key(self.secret), task, attempt });
+            receive_archive(helper, &request, unpacker)
+                .await
+                .map_err(|error| io::Error::other(format!("{name}: {error}")))?
+        };
         // What a host has kept includes its checkpoint.
         let checkpoint = sources.checkpoint.as_ref().filter(|_| sources.attempts.is_empty());
         if let Some(archive) = sources.undelivered.as_ref().or(checkpoint) {
             let to = if directory.exists() { directory.join(OUTPUTS) } else { directory.to_owned() };
-            fetched.push(create(task, to, async |unpacker| unpacker.read_all(File::open(archive)?)).await?);
+            let kept = received.and_then(|attempt| Some((attempt, sources.attempts.remove(&attempt)?)));
+            let unpack = async |unpacker: &mut Unpacker| {
+                if let Some(kept) = kept {
+                    receive(kept, unpacker).await?;
+                }
+                unpacker.read_all(File::open(archive)?)
+            };
+            fetched.push(create(task, to, unpack).await?);
         }
         for (&attempt, &index) in sources.attempts.iter().rev() {
             let to =
                 if directory.exists() { directory.join(format!("attempt-{attempt}")) } else { directory.to_owned() };
-            let ((name, helper), request) =
-                (&mut hosts[index], Request::SendKept { key: kept_key(self.secret), task, attempt });
-            let receive = async |unpacker: &mut Unpacker| {
-                receive_archive(helper, &request, unpacker)
-                    .await
-                    .map_err(|error| io::Error::other(format!("{name}: {error}")))?
-            };
             if !to.exists() {
-                fetched.push(create(task, to, receive).await?);
+                fetched.push(create(task, to, async |unpacker| receive((attempt, index), unpacker).await).await?);
             }
         }
         Ok(fetched)

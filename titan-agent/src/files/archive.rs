@@ -156,7 +156,7 @@ pub struct Unpacker {
     entries: EntryReader,
     /// The file that is being written, and the number of bytes that it still lacks.
     open: Option<(File, Entry, u64)>,
-    /// Number of files that were created.
+    /// Number of files that were added.
     pub files: u64,
     /// Their total size.
     pub bytes: u64,
@@ -250,8 +250,10 @@ impl Unpacker {
         parents(&entry.place).try_for_each(|parent| create_directory(parent, 0o777))?;
         let target = self.root.join(path(&entry.place));
         if entry.kind != EntryKind::Folder {
-            let _ = fs::remove_file(&target);
-            self.files += 1;
+            match target.symlink_metadata().and_then(|old| fs::remove_file(&target).map(|()| old)) {
+                Ok(old) => self.bytes = self.bytes.saturating_sub(if old.is_file() { old.len() } else { 0 }),
+                Err(_) => self.files += 1,
+            }
         }
         match &entry.kind {
             EntryKind::Folder => create_directory(&entry.place, entry.mode),

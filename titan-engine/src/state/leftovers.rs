@@ -35,6 +35,8 @@ pub struct Leftovers {
     pub reports: Vec<(String, KeptFiles)>,
     /// The attempt that completed each task.
     completed: SortedMap<TaskId, Option<AttemptId>>,
+    /// The attempt whose outputs were last received, for each task.
+    pub(crate) received: SortedMap<TaskId, AttemptId>,
     /// Tasks with an attempt that was lost with its agent, whose files may not have been reported.
     lost: SortedSet<TaskId>,
     /// Jobs whose attempts continue each other's work, so that none is superseded.
@@ -65,6 +67,9 @@ impl Leftovers {
             }
             Entry::Manager { record: Record::Ended { end, .. }, .. } if end.state == Lifecycle::Completed => {
                 leftovers.completed.insert(end.task, end.attempt);
+            }
+            Entry::Manager { record: Record::Kept(kept), .. } => {
+                leftovers.received.insert(kept.task, kept.attempt);
             }
             Entry::Aside { aside: Aside::InVain { task, why: Why::Lost, .. }, .. } => drop(leftovers.lost.insert(task)),
             _ => {}

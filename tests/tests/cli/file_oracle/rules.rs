@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::run::Run;
-use super::scenario::{DATABASE, Scenario, Task};
+use super::scenario::{CACHED, DATABASE, Scenario, Task};
 use super::tree::{Node, Tree, minus};
 
 /// How often each case has been checked, to show that the seeds reach it.
@@ -76,6 +76,7 @@ impl Rules<'_> {
         let mut expected = minus(&run.initial, &run.sent);
         let ignored = expected.clone();
         expected.extend(run.sequential(self.scenario, &all));
+        expected.retain(|path, _| !CACHED.contains(&path.as_str()));
         let is_deleted =
             |path: &String| expected.get(path) == ignored.get(path) && self.is_mentioned("tasks deleted", path);
         let mut different = [minus(&expected, &run.project), minus(&run.project, &expected)];
@@ -95,7 +96,9 @@ impl Rules<'_> {
                         && !self.scenario.are_ordered(number, other)
                         && self.saved_as(&tasks[other], path).is_none()
                 });
-                if let Some(saved_as) = self.saved_as(task, path) {
+                if CACHED.contains(&path.as_str()) {
+                    self.require("cached", now.is_none() && run.fetched(task).get(path) == Some(node), &detail)?;
+                } else if let Some(saved_as) = self.saved_as(task, path) {
                     self.require("conflict", run.project.get(saved_as) == Some(node), &detail)?;
                     self.require("complete set", minus(&written[number], &run.fetched(task)).is_empty(), &detail)?;
                 } else if writers.any(|later| {

@@ -9,6 +9,8 @@ pub(super) const PYTHON: &str = "/usr/bin/python3";
 /// The files that may exist at the start, and that tasks work on. Git ignores `*.log` and `out/`.
 const FILES: [&str; 10] =
     ["w/a", "w/b.txt", "w/c d", "w/sub/e", "w/sub/f", "w/g.log", "w/h.log", "w/out/i", "w/x.db", "w/new/j"];
+/// Files in a cache, which successors get but the project does not.
+pub(super) const CACHED: [&str; 2] = ["w/new/node_modules/k", "w/new/node_modules/l"];
 /// Paths through the project's symlinks, with the files that they lead to.
 const ALIASES: [(&str, &str); 2] = [("w/link", "w/a"), ("w/alias/e", "w/sub/e")];
 pub(super) const DATABASE: [&str; 2] = ["w/x.db", "w/x.db-wal"];
@@ -62,6 +64,7 @@ impl Scenario {
         let mut scenario =
             Self { mode: Mode::Local, is_synced, setup: setup(random), batch_file: String::new(), tasks: Vec::new() };
         let files: Vec<&str> = (0..random.between(2, 8)).map(|_| random.pick(&FILES)).collect();
+        let with_caches = [&files[..], if is_synced && random.chance(40) { &CACHED } else { &[] }].concat();
         let (jobs, width) = (random.between(2, 4) as usize, random.between(1, 2) as usize);
         for job in 0..jobs {
             let after: Vec<(usize, bool)> =
@@ -82,7 +85,7 @@ impl Scenario {
                     awaited.flat_map(|(number, it)| it.predecessors.iter().copied().chain([number])).collect();
                 let mut task = Task { job, index, predecessors, ..Task::default() };
                 for step in 0..random.between(1, 4) {
-                    let next = operation(random, &files, &format!("{}.{step}", task.name()), is_synced);
+                    let next = operation(random, &with_caches, &format!("{}.{step}", task.name()), is_synced);
                     let mut independent =
                         scenario.tasks.iter().enumerate().filter(|(it, _)| !task.predecessors.contains(it));
                     if allows_conflicts || !independent.any(|(_, other)| interfere(&next, other)) {
@@ -163,9 +166,10 @@ fn operation(random: &mut Random, files: &[&'static str], tag: &str, is_synced: 
         11 if is_synced => (format!("echo {tag} | tee {} >> {}", DATABASE[1], DATABASE[0]), vec![], DATABASE.into()),
         _ => (format!("rm -f '{file}'"), vec![], vec![file]),
     };
-    let directory = if writes.contains(&"w/new/j") { "mkdir -p w/new; " } else { "" };
+    let new = writes.iter().filter(|it| it.contains("new"));
+    let directories: Vec<_> = new.map(|it| format!("mkdir -p {}; ", it.rsplit_once('/').unwrap().0)).collect();
     Task {
-        script: directory.to_owned() + &script,
+        script: directories.concat() + &script,
         reads: reads.into_iter().collect(),
         writes: writes.into_iter().collect(),
         ..Task::default()
