@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use titan_collections::{SortedMap, SortedSet};
-use titan_manager::journal::{Entry, Identity, JobName, NoteKind, PlacedContent, PlacedFile};
+use titan_manager::journal::{Attributes, Entry, Identity, JobName, NoteKind, OutputNote, PlacedContent, PlacedFile};
 use titan_manager::{Lifecycle, Record};
 use titan_proto::files::{BlobId, parents};
 use titan_proto::id::{JobId, TaskId};
@@ -19,8 +19,8 @@ use titan_proto::id::{JobId, TaskId};
 use crate::batch::Batch;
 use crate::faults::lock;
 use crate::files::contents::{content_at, hash_of};
-use crate::files::path_of;
 use crate::files::store::VersionStore;
+use crate::files::{listing, path_of};
 use crate::snapshot::{OutputVersions, Snapshot};
 use crate::state::Stored;
 use crate::state::view;
@@ -29,8 +29,16 @@ use titan_config::paths::folder_of;
 /// Most earlier batches that are looked at.
 const MAX_BATCHES: usize = 20;
 
-/// The files of a task that is not run. One that a later task has replaced comes with the stored copy to restore.
-pub(crate) type ReusedFiles = Vec<(PlacedFile, Option<PathBuf>)>;
+/// A file of a task that is not run.
+#[derive(Debug, Clone)]
+pub(crate) struct ReusedFile {
+    pub(crate) file: PlacedFile,
+    pub(crate) attributes: Option<Attributes>,
+    /// The content to restore, if a later task has replaced the file or changed its attributes.
+    pub(crate) stored: Option<PathBuf>,
+}
+
+pub(crate) type ReusedFiles = Vec<ReusedFile>;
 
 /// Files that earlier batches have made. Clones share them.
 #[derive(Debug, Clone, Default)]
@@ -40,11 +48,13 @@ pub struct Reuse(Option<Arc<Mutex<Inner>>>);
 struct Inner {
     root: PathBuf,
     /// Files that earlier tasks have left, by the identity of the task.
-    known: SortedMap<Identity, Vec<Arc<Vec<PlacedFile>>>>,
+    known: SortedMap<Identity, Vec<Arc<ReusedFiles>>>,
     /// Tasks that weren't run, until their sink has been told.
     taken: SortedMap<TaskId, ReusedFiles>,
     /// The directory and the outputs of each earlier batch, and then the directory of this one.
     batches: Vec<(PathBuf, OutputVersions)>,
+    /// The attributes that their tasks have given to each path. Any others are the user's.
+    attributes: SortedMap<Vec<u8>, Vec<Attributes>>,
     count: u64,
     /// Jobs of which a task has run in this batch.
     run: SortedSet<JobId>,
@@ -55,10 +65,11 @@ struct Inner {
 impl Reuse {
     /// Collects what these batches, the newest first, have left in that folder.
     pub fn of<'b>(batches: impl Iterator<Item = &'b Stored>, root: &Path) -> Self {
-        let mut known: SortedMap<Identity, Vec<Arc<Vec<PlacedFile>>>> = SortedMap::new();
+        let mut known: SortedMap<Identity, Vec<Arc<ReusedFiles>>> = SortedMap::new();
         // Tasks of later batches, by the names of their jobs.
         let mut newer: SortedMap<String, SortedSet<u32>> = SortedMap::new();
         let mut earlier = Vec::new();
+        let mut attributes: SortedMap<Vec<u8>, Vec<Attributes>> = SortedMap::new();
         for batch in batches.take(MAX_BATCHES) {
             let mut made = Made::default();
             // An error is ignored: what can't be read isn't reused.
@@ -71,7 +82,7 @@ impl Reuse {
                 outputs.insert((file.path.clone(), file.content.blob()));
             }
             earlier.push((batch.path.clone(), outputs));
-            let mut of_batch: SortedMap<Identity, Vec<Arc<Vec<PlacedFile>>>> = SortedMap::new();
+            let mut of_batch: SortedMap<Identity, Vec<Arc<ReusedFiles>>> = SortedMap::new();
             for (task, identity, files) in made.complete() {
                 let later = newer.get(made.name(task.job));
                 if !files.is_empty() || later.is_none_or(|tasks| !tasks.contains(&task.index)) {
@@ -83,6 +94,9 @@ impl Reuse {
                 let tasks = made.identities.range(job_tasks(0)..=job_tasks(u32::MAX));
                 newer.entry(job.name.clone()).or_default().extend(tasks.map(|(task, _)| task.index));
             }
+            for ((_, path), left) in made.attributes {
+                attributes.entry(path).or_default().push(left);
+            }
             // For each identity the newest batch counts.
             of_batch.into_iter().for_each(|(identity, files)| {
                 known.entry(identity).or_insert(files);
@@ -90,7 +104,16 @@ impl Reuse {
         }
         let (root, taken) = (root.to_owned(), SortedMap::new());
         let (run, is_resumed) = (SortedSet::new(), false);
-        Self(Some(Arc::new(Mutex::new(Inner { root, known, taken, batches: earlier, count: 0, run, is_resumed }))))
+        Self(Some(Arc::new(Mutex::new(Inner {
+            root,
+            known,
+            taken,
+            batches: earlier,
+            attributes,
+            count: 0,
+            run,
+            is_resumed,
+        }))))
     }
 
     /// From now on counts all jobs as run, since an earlier titan may have run tasks of any in this batch.
@@ -144,19 +167,12 @@ impl Inner {
     }
 
     /// Returns `None` if a file is neither in place nor can be restored.
-    fn locate(&self, file: &PlacedFile) -> Option<(PlacedFile, Option<PathBuf>)> {
-        let path = self.root.join(path_of(&file.path));
-        let is_output =
-            |blob| self.batches.iter().any(|(_, outputs)| outputs.contains(&(file.path.clone(), Some(blob))));
-        let is_in_place = match file.content {
-            PlacedContent::File(blob) | PlacedContent::UnchangedInput(blob) => match hash_of(&path).ok()? {
-                now if now != blob && is_output(now) && !path.is_symlink() => {
-                    let mut copies = self.batches.iter().map(|(batch, _)| VersionStore::of_batch(batch).path(blob));
-                    let copy = copies.find(|copy| hash_of(copy).is_ok_and(|stored| stored == blob))?;
-                    return Some((file.clone(), Some(copy)));
-                }
-                now => now == blob,
-            },
+    fn locate(&self, reused: &ReusedFile) -> Option<ReusedFile> {
+        let path = self.root.join(path_of(&reused.file.path));
+        let is_in_place = match reused.file.content {
+            PlacedContent::File(blob) | PlacedContent::UnchangedInput(blob) => {
+                return self.locate_file(reused, blob, path);
+            }
             PlacedContent::Symlink(blob) | PlacedContent::UnchangedSymlink(blob) => {
                 content_at(&path).is_ok_and(|now| now == PlacedContent::Symlink(blob))
             }
@@ -164,7 +180,35 @@ impl Inner {
             PlacedContent::Folder => path.is_dir() || folder_of(&path) == path,
             PlacedContent::Deleted => true,
         };
-        is_in_place.then(|| (file.clone(), None))
+        is_in_place.then(|| reused.clone())
+    }
+
+    fn locate_file(
+        &self,
+        ReusedFile { file, attributes, .. }: &ReusedFile,
+        blob: BlobId,
+        path: PathBuf,
+    ) -> Option<ReusedFile> {
+        let (content, now) = (hash_of(&path).ok()?, listing::attributes(&path.metadata().ok()?));
+        let of_tasks = self.attributes.get(&file.path).map_or(&[][..], Vec::as_slice);
+        let mut attributes = attributes.filter(|_| !path.is_symlink()).unwrap_or(now);
+        // The user's `chmod` or `touch` stays.
+        if of_tasks.iter().all(|it| it.mode != now.mode) {
+            attributes.mode = now.mode;
+        }
+        if content == blob && of_tasks.iter().all(|it| it.mtime_ns != now.mtime_ns) {
+            attributes.mtime_ns = now.mtime_ns;
+        }
+        let is_output = || self.batches.iter().any(|(_, it)| it.contains(&(file.path.clone(), Some(content))));
+        let stored = if content == blob {
+            (attributes != now).then_some(path)
+        } else if is_output() && !path.is_symlink() {
+            let mut copies = self.batches.iter().map(|(batch, _)| VersionStore::of_batch(batch).path(blob));
+            Some(copies.find(|copy| hash_of(copy).is_ok_and(|stored| stored == blob))?)
+        } else {
+            return None;
+        };
+        Some(ReusedFile { file: file.clone(), attributes: Some(attributes), stored })
     }
 }
 
@@ -175,6 +219,7 @@ struct Made {
     identities: SortedMap<TaskId, Identity>,
     completed: SortedMap<TaskId, bool>,
     placed: SortedMap<TaskId, Vec<PlacedFile>>,
+    attributes: SortedMap<(TaskId, Vec<u8>), Attributes>,
     /// Tasks whose files are not all at their paths.
     misplaced: SortedSet<TaskId>,
 }
@@ -193,6 +238,9 @@ impl Made {
                 self.completed.remove(&task);
                 self.placed.remove(&task);
             }
+            Entry::Output(OutputNote { task, path, kind: NoteKind::Attributes(attributes) }) => {
+                self.attributes.insert((task, path), attributes);
+            }
             Entry::Output(note) if !matches!(note.kind, NoteKind::Remark(_)) => drop(self.misplaced.insert(note.task)),
             Entry::Downloaded { .. }
             | Entry::Manager { .. }
@@ -209,12 +257,19 @@ impl Made {
         }
     }
 
+    fn files(&self, task: TaskId) -> impl Iterator<Item = ReusedFile> {
+        self.placed.get(&task).into_iter().flatten().map(move |file| {
+            let attributes = self.attributes.get(&(task, file.path.clone())).copied();
+            ReusedFile { file: file.clone(), attributes, stored: None }
+        })
+    }
+
     fn name(&self, job: JobId) -> &str {
         self.jobs.get(job.0 as usize).map_or("", |job| &job.name)
     }
 
     /// Returns the tasks that are COMPLETED with all others of their group, each with its identity and the files that the group has left.
-    fn complete(&self) -> Vec<(TaskId, Identity, Arc<Vec<PlacedFile>>)> {
+    fn complete(&self) -> Vec<(TaskId, Identity, Arc<ReusedFiles>)> {
         let group = |job: JobId| self.jobs.get(job.0 as usize).map_or(1, |job| job.group.max(1));
         let mut complete = Vec::new();
         let mut groups: SortedMap<(JobId, u32), Vec<TaskId>> = SortedMap::new();
@@ -225,7 +280,7 @@ impl Made {
             let is_completed =
                 |task: &TaskId| self.completed.get(task) == Some(&true) && !self.misplaced.contains(task);
             if tasks.len() as u32 == group(job) && tasks.iter().all(is_completed) {
-                let files = tasks.iter().filter_map(|task| self.placed.get(task)).flatten().cloned();
+                let files = tasks.iter().flat_map(|task| self.files(*task));
                 let files = Arc::new(files.collect::<Vec<_>>());
                 complete.extend(tasks.iter().map(|task| (*task, self.identities[task], Arc::clone(&files))));
             }

@@ -18,6 +18,12 @@ pub fn are_unreliable(path: &Path) -> bool {
     crate::fs::medium(path) == crate::Medium::Memory
 }
 
+/// Returns true if a regular file can change without a new timestamp. On any file system, that holds for a program that
+/// has already written to its mapping of the file.
+pub fn can_miss_writes(file: &Path) -> bool {
+    are_unreliable(file) || crate::fs::is_in_use(file)
+}
+
 /// Returns true if a write through `mmap` changes a file's timestamps in this directory. On tmpfs, for one, it does not.
 pub fn reveal_mapped_writes(directory: &Path) -> bool {
     let Ok(device) = fs::metadata(directory).map(|metadata| metadata.dev()) else { return false };

@@ -132,6 +132,12 @@ pub fn relative_target(place: &[u8], target: &[u8]) -> Vec<u8> {
     if names.is_empty() { b".".to_vec() } else { names.join(&b'/') }
 }
 
+/// Converts nanoseconds since the Unix epoch. A time that the system cannot represent becomes the epoch.
+pub fn time_of(nanoseconds: i64) -> SystemTime {
+    let (epoch, offset) = (SystemTime::UNIX_EPOCH, Duration::from_nanos(nanoseconds.unsigned_abs()));
+    if nanoseconds < 0 { epoch.checked_sub(offset) } else { epoch.checked_add(offset) }.unwrap_or(epoch)
+}
+
 impl Entry {
     /// Returns the entry of a directory with default metadata.
     pub fn directory(place: Vec<u8>) -> Self {
@@ -181,10 +187,7 @@ impl Entry {
 
     /// Returns the time of its last change, or 1970 if the system can't represent that time.
     pub fn modified(&self) -> SystemTime {
-        let span = Duration::from_nanos(self.mtime_ns.unsigned_abs());
-        let epoch = SystemTime::UNIX_EPOCH;
-        let at = if self.mtime_ns < 0 { epoch.checked_sub(span) } else { epoch.checked_add(span) };
-        at.unwrap_or(epoch)
+        time_of(self.mtime_ns)
     }
 
     /// Returns what is wrong with the entry if it would lead out of its folder.

@@ -146,6 +146,72 @@ fn a_retry_gets_an_edited_output_of_its_predecessor() {
 }
 
 #[test]
+fn a_retry_gets_a_local_chmod_and_other_paths_keep_the_same_content() {
+    let build = ("a", "", "echo echo old | tee x y > z; mkdir node_modules; cp x node_modules");
+    let desk = desk();
+    write_jobs(&desk, "sync = true", &[build, ("b", "after = ['a']", "./x && cat y z node_modules/x > out")]);
+    desk.run("batch b.toml").expect(1);
+    desk.sh("chmod +x x; echo new > y").expect(0);
+    desk.run("resume --retry-failed --inputs old").expect(1).says("changed since the batch started: x, y");
+    desk.run("resume --retry-failed").expect(0);
+    assert_eq!(desk.text("out"), "new\necho old\necho old\n");
+}
+
+#[test]
+fn a_version_has_its_own_mode_and_time() {
+    let jobs = [
+        ("a", "", "echo true | tee x > y; touch -d @1 x y"),
+        ("b", "after = ['a']", "chmod +x x; touch -d @2 y"),
+        ("c", "after = ['b']", "echo other > x; chmod 600 y"),
+        ("e", "after = ['c']", "chmod 700 x; touch -d @3 x"),
+        ("wait", "", "until test -e $P/done; do sleep 0.05; done"),
+        ("signal", "after = ['e']", "touch done"),
+        ("d", "after = ['b', 'wait']", "stat -c %a:%Y x y > seen"),
+    ];
+    for place in PLACES {
+        let desk = Desk::new();
+        write_cluster(&desk, &["alpha", "beta"], 1);
+        write_jobs(&desk, "sync = true", &jobs);
+        for options in ["", "--reuse", "--reuse"] {
+            desk.run(&format!("batch b.toml -j2 {place} {options}")).expect(0).never_says("several");
+            assert_eq!(
+                desk.sh("cat seen; rm seen; stat -c %a:%Y x y").text(),
+                "755:1\n644:2\n700:3\n600:2\n",
+                "{options}"
+            );
+        }
+    }
+}
+
+#[test]
+fn a_file_keeps_its_local_mode_unless_the_task_changes_it() {
+    for options in ["--sync", "-i d -o d"] {
+        let desk = desk();
+        desk.sh("mkdir d; cd d; touch a b c e f; chmod 664 a f; chmod 600 b; chmod 777 c").expect(0);
+        map(&desk, options, "cd d; echo | tee a > e; chmod 644 b; chmod 755 c; chmod +x $P/d/e", "1").expect(0);
+        assert_eq!(desk.sh("stat -c %a d/*").text(), "664\n644\n755\n755\n664\n", "{options}");
+    }
+}
+
+#[test]
+fn the_modes_of_directories_reach_successors_and_no_other_task() {
+    let show = "stat -c %a w/closed w/open w/new";
+    for defaults in ["sync = true", ""] {
+        let desk = desk();
+        desk.sh("mkdir -p w/open w/closed; touch w/open/f w/closed/f; chmod 700 w/closed").expect(0);
+        let keys = if defaults.is_empty() { "shared_inputs = ['w']\noutputs = ['w']" } else { "" };
+        let jobs = [
+            ("a", keys, "cd w; chmod 700 open; chmod 755 closed; mkdir -m 750 new; touch new/f open/g"),
+            ("b", "after = ['a']\nshared_inputs = ['w']", &format!("{show} > $P/../b")),
+            ("c", "shared_inputs = ['w']", &format!("{show} > $P/../c; true")),
+        ];
+        write_jobs(&desk, defaults, &jobs);
+        desk.run("batch b.toml --cluster c.toml").expect(0).never_says("deleted");
+        assert_eq!(desk.sh(&format!("{show}; cat ../b ../c")).text(), "755\n700\n750\n".repeat(2) + "700\n755\n");
+    }
+}
+
+#[test]
 fn after_a_conflict_all_files_of_the_task_are_available_together() {
     let desk = desk();
     map(&desk, "--sync", "mkdir run; echo {} | tee run/settings > run/best{}", "1 2").expect(0).says("titan fetch");
@@ -615,4 +681,44 @@ fn a_mapped_edit_of_a_large_input_on_tmpfs_does_not_pass_for_the_snapshot() {
     assert_eq!(ran.expect(1).says("was modified").text(), "aa");
     let resumed = desk.sh(&format!("cd {project}; $titan resume --retry-failed"));
     assert_eq!(resumed.expect(0).says("changed since the batch started: t").text(), "Xa");
+}
+
+#[test]
+fn an_output_on_tmpfs_is_backed_up_since_a_mapped_edit_leaves_no_trace() {
+    let Some((memory, write)) = mapped_write() else { return };
+    let (desk, project) = (desk(), memory.path().display());
+    for (directory, output) in [(project.to_string(), "t".to_owned()), (".".to_owned(), format!("{project}/./t"))] {
+        fs::write(memory.path().join("t"), "aa").unwrap();
+        let run =
+            |edit: &str| desk.sh(&format!("cd {directory}; $titan map -o {output} -s '{edit}; echo > {{}}' ::: t"));
+        let ran = run(&format!("{write} {project}/t")).expect(0);
+        ran.says("tasks replaced local files");
+        let backups = ran.stderr.lines().find_map(|line| line.split_once("the previous versions are in ")).unwrap().1;
+        assert_eq!(desk.sh(&format!("find {backups} -type f | xargs cat")).text(), "Xa");
+        run(":").expect(0).never_says("replaced");
+    }
+}
+
+#[test]
+fn a_mapped_edit_of_an_input_on_tmpfs_reaches_later_tasks() {
+    let Some((memory, write)) = mapped_write() else { return };
+    let (desk, project) = (desk(), memory.path().display());
+    let (input, edit) = (format!("inputs = ['{project}/./t']"), format!("{write} {project}/t"));
+    fs::write(memory.path().join("t"), "aa").unwrap();
+    write_jobs(&desk, "", &[("a", &input, &edit), ("b", &format!("{input}\nafter = ['a']"), "cp t $P/seen")]);
+    desk.run("batch b.toml --cluster c.toml").expect(0);
+    assert_eq!(desk.text("seen"), "Xa");
+}
+
+#[test]
+fn an_input_that_stays_mapped_is_hashed_for_every_batch() {
+    if !has_programs(&[PYTHON]) {
+        return;
+    }
+    let desk = desk();
+    desk.write("t", "a".repeat(33 << 20));
+    let code = "import mmap, subprocess, sys; f = open('t', 'r+b'); m = mmap.mmap(f.fileno(), 0)\n\
+                for m[0] in b'XYZ': subprocess.run(sys.argv[1:], check=True)";
+    let ran = desk.sh(&format!("{PYTHON} -c \"{code}\" $titan map --cluster c.toml --base t head -c1 ::: t"));
+    assert_eq!(ran.expect(0).text(), "XYZ");
 }

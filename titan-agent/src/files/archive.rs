@@ -15,8 +15,8 @@ use titan_proto::files::{
 
 use super::place::path;
 
-/// Permissions that this host withholds from new files, including those that tasks make (umask).
-static MASK: LazyLock<u32> = LazyLock::new(|| titan_platform::fs::umask().unwrap_or(USUAL_MASK));
+/// Permissions that this machine withholds from new files, including those that tasks make (umask).
+pub static UMASK: LazyLock<u32> = LazyLock::new(|| titan_platform::fs::umask().unwrap_or(USUAL_MASK));
 /// Mask that is assumed where the system doesn't tell it.
 const USUAL_MASK: u32 = 0o022;
 /// Number of bytes read at once.
@@ -92,10 +92,17 @@ pub(crate) fn obstacle(root: &Path, place: &[u8]) -> Option<String> {
 }
 
 /// Packs one path, without what is below it. Symlinks become relative; a path with an obstacle is left out.
+/// `given_mode` is that of the input at the path. It is packed if, and only if, the path still has it.
 ///
 /// # Errors
 /// The path cannot be read, or `records` fails.
-pub fn pack(root: &Path, place: &[u8], content: Content, records: Records<'_>) -> io::Result<()> {
+pub fn pack(
+    root: &Path,
+    place: &[u8],
+    content: Content,
+    given_mode: Option<u32>,
+    records: Records<'_>,
+) -> io::Result<()> {
     let (source, cannot) = (root.join(path(place)), |error| named(place, &error));
     let mut metadata = fs::symlink_metadata(&source).map_err(cannot)?;
     let mut file = None;
@@ -114,7 +121,10 @@ pub fn pack(root: &Path, place: &[u8], content: Content, records: Records<'_>) -
         return Ok(());
     };
     let mtime_ns = metadata.mtime().saturating_mul(1_000_000_000).saturating_add(metadata.mtime_nsec());
-    let entry = Entry { place: place.to_vec(), mode: asked_mode(metadata.mode() & 0o7777, *MASK), mtime_ns, kind };
+    let actual = metadata.mode() & 0o7777;
+    let asked = asked_mode(actual, *UMASK);
+    let mode = if given_mode.is_some_and(|given| given == actual || given == asked) { actual } else { asked };
+    let entry = Entry { place: place.to_vec(), mode, mtime_ns, kind };
     let encoded = encode_entry(&entry).filter(|_| entry.problem().is_none());
     records(Channel::Entry, &encoded.ok_or_else(|| cannot(io::Error::other("the path is too long")))?)?;
     let Some(mut file) = file else { return Ok(()) };
@@ -143,7 +153,7 @@ pub fn pack_all(root: &Path, write: &mut dyn FnMut(Vec<u8>) -> io::Result<()>) -
     let mut places = SortedSet::new();
     list(root, b"", &mut places)?;
     let mut records = |channel, bytes: &[u8]| write([&header(channel, bytes.len() as u32)[..], bytes].concat());
-    places.iter().try_for_each(|place| pack(root, place, Content::Follows, &mut records))
+    places.iter().try_for_each(|place| pack(root, place, Content::Follows, None, &mut records))
 }
 
 /// Unpacks an archive as it arrives. Its sender is not trusted: nothing is written outside the directory, or through a symlink.

@@ -1,9 +1,9 @@
 //! Sends what a task has changed in caches such as `target/` or `node_modules/`, for its successors.
 
 use std::fs::File;
-use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::{fmt, io};
 
 use titan_collections::SortedMap;
 use titan_proto::files::{Content, Entry};
@@ -22,6 +22,24 @@ const MAX_BYTES: u64 = 2 << 30;
 pub(crate) struct CacheChanges<'c> {
     written: Vec<&'c Change>,
     deleted: Vec<&'c Entry>,
+}
+
+/// Reason why the changes in a cache cannot be sent.
+enum SendError {
+    File { path: PathBuf, obstacle: String },
+    TooLarge,
+}
+
+impl fmt::Display for SendError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let gib = MAX_BYTES >> 30;
+        match self {
+            Self::File { path, obstacle } => write!(f, "cannot send {}: {obstacle}", path.display()),
+            Self::TooLarge => {
+                write!(f, "a host sends at most {gib} GiB of caches; name the files that they need in 'outputs'")
+            }
+        }
+    }
 }
 
 /// Returns the changes that can be sent, by cache, and adds their size to `sent_bytes`.
@@ -51,27 +69,22 @@ pub(crate) fn select<'c>(
 }
 
 impl CacheChanges<'_> {
-    fn reserve(&self, root: &Path, sent_bytes: &AtomicU64) -> Result<(), String> {
+    fn reserve(&self, root: &Path, sent_bytes: &AtomicU64) -> Result<(), SendError> {
         for change in &self.written {
             let file = root.join(path(&change.place));
             let unreadable = || (!file.is_symlink()).then(|| File::open(&file))?.err().map(|error| error.to_string());
             if let Some(obstacle) = archive::obstacle(root, &change.place).or_else(unreadable) {
-                return Err(format!("cannot send {}: {obstacle}", path(&change.place).display()));
+                return Err(SendError::File { path: path(&change.place).to_owned(), obstacle });
             }
         }
         let bytes: u64 = self.written.iter().map(|change| change.bytes.max(MIN_BYTES)).sum();
         let add = |sent: u64| sent.checked_add(bytes).filter(|total| *total <= MAX_BYTES);
-        sent_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).map(drop).map_err(|_| {
-            format!(
-                "a host sends at most {} GiB of caches; name the files that they need in 'outputs'",
-                MAX_BYTES >> 30
-            )
-        })
+        sent_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).map(drop).map_err(|_| SendError::TooLarge)
     }
 
     pub(crate) fn pack(&self, root: &Path, cache: &[u8], records: Records<'_>) -> io::Result<()> {
         archive::pack_annotation(&Entry::cache_mark(cache), records)?;
         self.deleted.iter().try_for_each(|&input| archive::pack_annotation(&input.clone().into_removal(), records))?;
-        self.written.iter().try_for_each(|change| archive::pack(root, &change.place, Content::Follows, records))
+        self.written.iter().try_for_each(|change| archive::pack(root, &change.place, Content::Follows, None, records))
     }
 }

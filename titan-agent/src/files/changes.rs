@@ -59,12 +59,17 @@ impl<'a> ChangeList<'a> {
     }
 
     pub(crate) fn add(&mut self, place: &[u8], metadata: &Metadata) {
+        if !is_disposable(place) && self.caches.containing(place).is_none() && self.is_cache(place, metadata) {
+            self.caches.0.insert(place.to_vec());
+        }
+        self.add_existing(place, metadata);
+    }
+
+    /// Adds a path that cannot be a new cache.
+    pub(crate) fn add_existing(&mut self, place: &[u8], metadata: &Metadata) {
         let role = if is_disposable(place) {
             Role::Disposable
         } else if self.caches.containing(place).is_some() {
-            Role::Cache
-        } else if self.is_cache(place, metadata) {
-            self.caches.0.insert(place.to_vec());
             Role::Cache
         } else {
             Role::Result

@@ -120,7 +120,7 @@ pub(super) fn put(root: &Path, entry: &Entry, stores: &[PathBuf]) -> Result<Meta
             let original = open(source);
             let (from, offset, is_trusted) = match File::open(blobs::find(stores, *blob)) {
                 Ok(stored) => (stored, 0, true),
-                Err(_) => (original?, *offset, *offset == 0 && !timestamps::are_unreliable(path(source))),
+                Err(_) => (original?, *offset, *offset == 0 && !timestamps::can_miss_writes(path(source))),
             };
             let modified = is_trusted.then(|| entry.modified());
             if !copy_verified(from, (offset, bytes), modified, *blob, &mut file).map_err(&cannot)? {

@@ -218,10 +218,11 @@ impl Workspace {
         for directory in directories {
             self.add_directory(&self.resolve_directory(directory), &mut touched)?;
         }
+        self.finish_directories(touched)?;
         for entry in added.rev().filter(|entry| entry.kind == EntryKind::Folder) {
             finish_directory(&self.path, entry).map_err(PlaceError::at(&entry.place))?;
         }
-        self.finish_directories(touched)
+        Ok(())
     }
 
     /// Deletes the copy of a shared input that a predecessor has deleted.
@@ -291,9 +292,14 @@ impl Workspace {
             from = [i64::MIN; 2];
         }
         for (entry, stamp) in self.own.values_mut() {
+            if entry.kind == EntryKind::Folder
+                && let Ok(metadata) = self.path.join(path(&entry.place)).symlink_metadata()
+            {
+                entry.mode = metadata.mode() & 0o7777;
+            }
             // The manager needs the hash too, if it cannot otherwise tell whether the original has been edited.
             if let EntryKind::File { content, .. } = &mut entry.kind
-                && matches!(content, Content::Here(original) if stamp.3 >= from || timestamps::are_unreliable(path(original)))
+                && matches!(content, Content::Here(original) if stamp.3 >= from || timestamps::can_miss_writes(path(original)))
             {
                 *content = Content::Blob(hash_of(&self.path, &entry.place)?);
             }
@@ -312,10 +318,13 @@ impl Workspace {
         parents(place).chain([place]).any(is_cache) && self.own.contains_key(place)
     }
 
+    pub(crate) fn input(&self, place: &[u8]) -> Option<&Entry> {
+        self.own.get(place).map(|(entry, _)| entry).or_else(|| Some(&self.shared[self.position(place)?]))
+    }
+
     /// Returns the input at a path, if that is a symlink.
     pub(crate) fn symlink_input(&self, place: &[u8]) -> Option<&Entry> {
-        let input = self.own.get(place).map(|(entry, _)| entry).or_else(|| Some(&self.shared[self.position(place)?]));
-        input.filter(|entry| matches!(entry.kind, EntryKind::Link { .. }))
+        self.input(place).filter(|entry| matches!(entry.kind, EntryKind::Link { .. }))
     }
 
     fn position(&self, place: &[u8]) -> Option<usize> {
@@ -356,14 +365,24 @@ impl Workspace {
     pub(crate) fn scan(&mut self) -> Changes {
         let (mut written, mut foreign) = (ChangeList::new(&self.path, self.caches.clone()), Vec::new());
         let (mut intact, mut intact_own) = (vec![None; self.shared.len()], HashSet::new());
+        let mut removed = Vec::new();
         walk(&self.path, |place, metadata| {
             let index = self.position(place);
             let own = self.own.get(place).filter(|(entry, copied)| self.is_intact(entry, *copied, metadata));
             intact_own.extend(own.map(|(entry, _)| &entry.place));
-            if let Some(index) = index
-                && self.stamps[index].is_some_and(|copied| self.is_intact(&self.shared[index], copied, metadata))
-            {
-                intact[index] = Some(stamp(metadata));
+            let shared = index.filter(|index| {
+                self.stamps[*index].is_some_and(|copied| self.is_intact(&self.shared[*index], copied, metadata))
+            });
+            let has_new_mode = |input: &Entry| metadata.is_dir() && (input.mode ^ metadata.mode()) & 0o777 != 0;
+            let input = own.map(|(entry, _)| entry).or(shared.map(|index| &self.shared[index]));
+            if let Some(directory) = input.filter(|input| has_new_mode(input)) {
+                written.add_existing(place, metadata);
+                removed.push(directory.clone());
+            }
+            if let Some(index) = shared {
+                // A mode that was changed in the same clock tick leaves the stamp as it is.
+                intact[index] =
+                    Some(if has_new_mode(&self.shared[index]) { Stamp::default() } else { stamp(metadata) });
                 return;
             }
             let is_shared_directory = metadata.is_dir() && self.is_shared_directory(place);
@@ -373,7 +392,7 @@ impl Workspace {
             }
         });
         let own = self.own.values().map(|(entry, _)| entry);
-        let mut removed: Vec<Entry> = own.filter(|entry| !intact_own.contains(&entry.place)).cloned().collect();
+        removed.extend(own.filter(|entry| !intact_own.contains(&entry.place)).cloned());
         for ((entry, copied), now) in self.shared.iter().zip(&mut self.stamps).zip(intact) {
             removed.extend((copied.is_some() && now.is_none()).then(|| entry.clone()));
             // A directory with a new stamp needs its mode and time restored.

@@ -150,8 +150,9 @@ impl Saver {
             true => Ok(()),
             false => Err(io::ErrorKind::Interrupted.into()),
         };
-        let packed =
-            expected.iter().try_for_each(|(place, _)| archive::pack(&self.root, place, Content::Follows, &mut records));
+        let packed = expected
+            .iter()
+            .try_for_each(|(place, _)| archive::pack(&self.root, place, Content::Follows, None, &mut records));
         let is_stable = expected == state(&self.root, &self.checkpoint);
         let is_complete = is_stable && packed.is_ok() && sink.flush_waiting(&gives_up) && !sink.is_lost();
         self.sent_bytes += sink.total().0;

@@ -3,7 +3,7 @@
 use std::io;
 
 use titan_collections::{SortedMap, SortedSet};
-use titan_proto::files::{CACHE_REQUEST, Content, OutputPattern, is_in_repository};
+use titan_proto::files::{CACHE_REQUEST, Content, EntryKind, OutputPattern, is_in_repository};
 
 use super::Attempt;
 use super::directory::TaskDirectory;
@@ -70,7 +70,9 @@ pub(super) fn send(
                 if let Some(link) = workspace.symlink_input(place).filter(|_| !is_new) {
                     archive::pack_annotation(&link.clone().into_removal(), &mut records)?;
                 }
-                archive::pack(&workspace.path, place, content, &mut records)?;
+                let given_mode =
+                    workspace.input(place).filter(|it| is_new || it.kind != EntryKind::Folder).map(|input| input.mode);
+                archive::pack(&workspace.path, place, content, given_mode, &mut records)?;
                 sent.insert(change.map_or(place, |change| &change.place).clone());
             }
         }

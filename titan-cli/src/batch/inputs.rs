@@ -112,17 +112,19 @@ pub(crate) fn choose(batch: &Batch, directory: &BatchDir, past: &Past, version: 
             return Ok(());
         }
     };
-    let InputChanges { modified, added, unavailable, outdated_copies } = changes;
+    let InputChanges { modified, added, unavailable, .. } = &changes;
     if modified.is_empty() && added.is_empty() {
         return Ok(());
     }
-    let changed = format!("changed since the batch started: {}", named(modified.iter().chain(&added)));
+    let changed = format!("changed since the batch started: {}", named(modified.iter().chain(added)));
     if version == Version::New {
         announce(
             batch,
             &format!("{changed}; the remaining tasks get the new version (for the old one, use --inputs old)"),
         );
-        outdated_copies.iter().for_each(|copy| drop(std::fs::remove_file(copy)));
+        changes
+            .accept_edited_outputs(directory.path())
+            .map_err(|error| Failure::plain(exit::USAGE, format!("cannot use the new inputs: {error}")))?;
         return take(batch, directory);
     }
     announce(batch, &format!("{changed}; the remaining tasks get the old version (for the new one, use --inputs new)"));

@@ -53,7 +53,9 @@ impl Misplaced {
         let _ = archive::list(&backups, b"", &mut paths);
         let metadata = |root: &Path, path: &[u8]| root.join(OsStr::from_bytes(path)).symlink_metadata();
         let files = paths.into_iter().filter(|path| metadata(&backups, path).is_ok_and(|it| !it.is_dir()));
-        let (paths, journals) = files.partition(|path| metadata(&batch.root, path).is_ok());
+        // A file outside the project is saved under its absolute path.
+        let exists = |path: &Vec<u8>| [&batch.root, Path::new("/")].iter().any(|root| metadata(root, path).is_ok());
+        let (paths, journals) = files.partition(exists);
         Self {
             kept,
             deleted,

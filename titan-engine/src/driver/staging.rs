@@ -328,7 +328,7 @@ impl Shared {
                     0 => listing::list(&self.root, &inputs)?,
                     moves => listing::list_settled(&self.root, &inputs, SETTLE_DELAY * moves.min(MAX_SETTLE_FACTOR))?,
                 };
-                match view.describe(locals, &self.root, &self.contents, is_local, &|remark, path| {
+                match view.describe(locals, &self.root, &self.contents.for_task(), is_local, &|remark, path| {
                     self.note(task, remark, path);
                 }) {
                     // Files may also have moved while they were read, so they are listed again.

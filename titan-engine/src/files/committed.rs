@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use titan_collections::{SortedMap, SortedSet};
 use titan_config::paths::at;
-use titan_manager::journal::{NoteKind, OutputNote, Past, PlacedContent, PlacedFile, Remark};
+use titan_manager::journal::{Attributes, NoteKind, OutputNote, Past, PlacedContent, PlacedFile, Remark};
 use titan_proto::files::BlobId;
 use titan_proto::id::{JobId, TaskId};
 
@@ -31,6 +31,7 @@ pub(crate) struct Versions {
     pub(super) order: TaskOrder,
     by_path: SortedMap<(Key, TaskId), Version>,
     by_task: SortedMap<TaskId, Vec<Key>>,
+    attributes: SortedMap<(TaskId, Key), Attributes>,
     /// The contents that have been at each path, with their tasks. Any task may replace a content that has none.
     landed: SortedSet<(Key, BlobId, Option<TaskId>)>,
     /// The notes about renamed and unplaced files.
@@ -48,6 +49,7 @@ pub(crate) struct Version {
     pub(super) anchor: u32,
     pub(crate) content: PlacedContent,
     pub(crate) location: Location,
+    pub(super) attributes: Option<Attributes>,
 }
 
 /// Where a version was written.
@@ -57,7 +59,7 @@ pub(crate) enum Location {
     SavedAs(Key),
     Unplaced,
     /// See [`NoteKind::Cached`].
-    Cached(Option<(u32, i64)>),
+    Cached,
 }
 
 /// Who wrote a local file, as seen from one task.
@@ -97,7 +99,7 @@ impl Committed {
 
 impl Version {
     pub(super) fn is_cached(&self) -> bool {
-        matches!(self.location, Location::Cached(_))
+        self.location == Location::Cached
     }
 
     pub(super) fn is_in_project(&self) -> bool {
@@ -111,19 +113,18 @@ impl Version {
 }
 
 impl Versions {
-    /// Adds a note, before the files of its task. Returns false if it says nothing new.
+    /// Adds a note, before the version that it is about. Returns false if it says nothing new.
     pub(crate) fn add_note(&mut self, OutputNote { task, path, kind }: &OutputNote) -> bool {
         let path = Key::from(&path[..]);
         match *kind {
             NoteKind::Remark(remark) => {
                 return self.remarks.insert((remark, path), *task).is_none_or(|known| known.job != task.job);
             }
-            NoteKind::Cached { content, metadata } => {
-                return self.insert(path, *task, Version { anchor: 0, content, location: Location::Cached(metadata) });
-            }
+            NoteKind::Attributes(new) => return self.attributes.insert((*task, path), new) != Some(new),
+            NoteKind::Cached(content) => return self.insert(path, *task, 0, content, Location::Cached),
             NoteKind::Renamed { other, .. } => self.contested.extend(other.map(|_| Key::clone(&path))),
             NoteKind::Unplaced { anchor, content, .. } => {
-                self.insert(Key::clone(&path), *task, Version { anchor, content, location: Location::Unplaced });
+                self.insert(Key::clone(&path), *task, anchor, content, Location::Unplaced);
             }
         }
         self.misplaced.insert((*task, path), kind.clone()).is_none()
@@ -148,12 +149,14 @@ impl Versions {
                 Some(original) => (Key::clone(original), Location::SavedAs(written_at)),
                 None => (written_at, Location::AtPath),
             };
-            self.insert(path, task, Version { anchor, content, location });
+            self.insert(path, task, anchor, content, location);
         }
     }
 
     /// Returns false if the task already had a version of the path.
-    fn insert(&mut self, path: Key, task: TaskId, version: Version) -> bool {
+    fn insert(&mut self, path: Key, task: TaskId, anchor: u32, content: PlacedContent, location: Location) -> bool {
+        let attributes = self.attributes.get(&(task, Key::clone(&path))).copied();
+        let version = Version { anchor, content, location, attributes };
         let is_new = self.by_path.insert((Key::clone(&path), task), version).is_none();
         self.by_task.entry(task).or_default().extend(is_new.then_some(path));
         is_new
@@ -168,6 +171,7 @@ impl Versions {
             {
                 self.landed.insert((written_at, blob, None));
             }
+            self.attributes.remove(&(task, Key::clone(&path)));
             self.misplaced.remove(&(task, path));
         }
     }
@@ -253,6 +257,13 @@ impl Versions {
         };
         let contents = [content].into_iter().chain(content.is_symlink().then_some(PlacedContent::Link));
         contents.filter_map(PlacedContent::blob).find_map(author_of).unwrap_or(Author::User)
+    }
+
+    /// Returns true if a task that is not a predecessor has put this content at a path too, as with `chmod` or `touch`.
+    pub(crate) fn has_independent_author(&self, task: TaskId, path: &Path, blob: BlobId) -> bool {
+        let key = |task: TaskId| (Key::from(bytes_of(path)), blob, Some(task));
+        let mut authors = self.landed.range(key(FIRST)..=key(LAST)).filter_map(|(.., author)| *author);
+        authors.any(|it| it != task && self.order.related(task, it.job).is_none_or(|related| !related.contains(&it)))
     }
 
     /// Returns the note from an earlier commit of the same result, if that did not put the file at its path.

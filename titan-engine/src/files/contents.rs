@@ -49,14 +49,21 @@ pub(crate) struct HashedFile {
 #[derive(Debug)]
 pub(crate) struct Contents {
     pub(crate) store: VersionStore,
-    known: Mutex<SortedMap<Stamp, BlobId>>,
+    known: Arc<Mutex<SortedMap<Stamp, BlobId>>>,
+    /// The hashes of files that can change without a new stamp. See [`Self::for_task`].
+    volatile: Mutex<SortedMap<Stamp, BlobId>>,
     /// True if all contents are hashed, whoever reads them.
     identifies: bool,
 }
 
 impl Contents {
     pub(crate) fn new(store: VersionStore, identifies: bool) -> Self {
-        Self { store, known: Mutex::default(), identifies }
+        Self { store, known: Arc::default(), volatile: Mutex::default(), identifies }
+    }
+
+    /// Returns a handle for listing the inputs of one task. It shares only the hashes that are certain to stay valid.
+    pub(crate) fn for_task(&self) -> Self {
+        Self { known: Arc::clone(&self.known), ..Self::new(self.store.clone(), self.identifies) }
     }
 
     pub(crate) fn identifies(&self) -> bool {
@@ -102,11 +109,12 @@ impl Contents {
     }
 
     pub(super) fn blob(&self, path: &Path, stamp: Stamp) -> Result<BlobId, String> {
-        if let Some(blob) = lock(&self.known).get(&stamp) {
-            return Ok(*blob);
+        if let Some(blob) = [&*self.known, &self.volatile].iter().find_map(|it| lock(it).get(&stamp).copied()) {
+            return Ok(blob);
         }
+        let hashes = if stamp.reveals_writes(path) { &*self.known } else { &self.volatile };
         let blob = hash_unchanged(path, stamp)?;
-        lock(&self.known).insert(stamp, blob);
+        lock(hashes).insert(stamp, blob);
         Ok(blob)
     }
 }

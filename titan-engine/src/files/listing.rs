@@ -14,11 +14,18 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use titan_agent::files::archive::inner_target;
 use titan_collections::{SortedMap, SortedSet};
+use titan_manager::journal::Attributes;
+use titan_platform::timestamps;
 use titan_proto::files::{has_glob, parents, stays_inside, without_escapes};
 
 use super::companions::existing_journals;
 use super::{Input, shown};
+use crate::state::now_ms;
 use titan_config::paths::{at, folder_of, is_temporary};
+
+/// A file that changed less than this long before it was read may change again without a new timestamp.
+const FINE_RESOLUTION_NS: i64 = 20_000_000;
+const COARSE_RESOLUTION_NS: i64 = 2_000_000_000;
 
 /// A file, folder or link that is to be in a task's folder.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -90,6 +97,17 @@ impl Stamp {
         let changed_ns = nanos(data.ctime(), data.ctime_nsec());
         Self { device: data.dev(), inode: data.ino(), bytes: data.len(), changed_ns }
     }
+
+    /// Returns true if any write from now on changes the stamp of the file, so that it can stand for a hash.
+    pub(crate) fn reveals_writes(self, path: &Path) -> bool {
+        let resolution = if self.changed_ns % 1_000_000 == 0 { COARSE_RESOLUTION_NS } else { FINE_RESOLUTION_NS };
+        self.changed_ns < now_ms().cast_signed().saturating_mul(1_000_000) - resolution
+            && !timestamps::can_miss_writes(path)
+    }
+}
+
+pub(crate) fn attributes(metadata: &Metadata) -> Attributes {
+    Attributes { mode: metadata.mode() & 0o777, mtime_ns: mtime_ns(metadata) }
 }
 
 /// Returns the modification time as entries have it.

@@ -52,7 +52,7 @@ impl OutputReport {
                     report.conflicts.push(Conflict { task, path: path.to_vec(), saved_as, taken, other });
                 }
                 NoteKind::Unplaced { reason, .. } => report.unplaced.push((task, path.to_vec(), reason)),
-                NoteKind::Remark(_) | NoteKind::Cached { .. } => {}
+                NoteKind::Remark(_) | NoteKind::Cached(_) | NoteKind::Attributes(_) => {}
             }
         }
         for ((remark, path), task) in &versions.remarks {

@@ -3,15 +3,17 @@
 //!
 //! They are in the batch directory, named by hash as in a host cache. A symlink is stored as a file with its target.
 
-use std::fs::{self, DirBuilder, File};
+use std::fs::{self, DirBuilder, File, Permissions};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, symlink};
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use sha2::{Digest, Sha256};
 use titan_agent::files::blob_path;
 use titan_config::paths::{folder_of, named};
-use titan_proto::files::BlobId;
+use titan_manager::journal::Attributes;
+use titan_proto::files::{BlobId, time_of};
 
 use super::bytes_of;
 use super::contents::{hash_of, symlink_content};
@@ -60,6 +62,23 @@ impl VersionStore {
         create(&self.path(blob), |partial| copy_unsynced(from, partial).map(drop))
     }
 
+    /// Makes tasks get the project's file instead of this version of it. The copy stays, since other paths may share it.
+    pub(crate) fn mark_outdated(&self, path: &[u8], blob: BlobId) -> io::Result<()> {
+        let (marker, content) = self.outdated_marker(path, blob);
+        create(&marker, |partial| fs::write(partial, content))
+    }
+
+    /// Returns the stored copy of a version of a local path, unless it is outdated.
+    pub(crate) fn find(&self, path: &[u8], blob: BlobId) -> Option<PathBuf> {
+        Some(self.path(blob)).filter(|copy| copy.exists() && !self.outdated_marker(path, blob).0.exists())
+    }
+
+    /// Returns the path and the content of a marker. It is named by its hash, like every file in the store.
+    fn outdated_marker(&self, path: &[u8], blob: BlobId) -> (PathBuf, Vec<u8>) {
+        let content = [b"outdated\0", &blob.0[..], path].concat();
+        (self.path(BlobId(Sha256::digest(&content).into())), content)
+    }
+
     fn files(&self) -> impl Iterator<Item = PathBuf> {
         let children = |directory: &Path| fs::read_dir(directory).into_iter().flatten().flatten().map(|it| it.path());
         children(&self.0).flat_map(move |below| children(&below))
@@ -102,6 +121,13 @@ pub(crate) fn preserve(from: &Path, to: &Path) -> io::Result<()> {
 /// Copies a file with its permissions and its modification time, and syncs the copy.
 pub(crate) fn copy(from: &Path, to: &Path) -> io::Result<()> {
     titan_platform::fs::sync(&copy_unsynced(from, to)?)
+}
+
+/// Copies a stored version back, with the attributes that it had.
+pub(crate) fn restore(from: &Path, to: &Path, Attributes { mode, mtime_ns }: Attributes) -> io::Result<()> {
+    let copy = copy_unsynced(from, to)?;
+    copy.set_modified(time_of(mtime_ns))?;
+    copy.set_permissions(Permissions::from_mode(mode))
 }
 
 fn copy_unsynced(from: &Path, to: &Path) -> io::Result<File> {

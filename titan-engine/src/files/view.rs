@@ -4,11 +4,11 @@
 //! whatever other tasks have done to the project since.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use titan_collections::{SortedMap, SortedSet};
 use titan_config::paths::at;
-use titan_manager::journal::{PlacedContent, Remark};
+use titan_manager::journal::{Attributes, PlacedContent, Remark};
 use titan_proto::files::{CACHE_MARKERS, Entry, OutputPattern, is_inside, parents};
 use titan_proto::id::{JobId, TaskId};
 
@@ -153,11 +153,8 @@ impl View {
             remark(Remark::ContestedCache, cache.or_else(|| parents(path).next()).unwrap_or(path));
         }
         let mut inherited = SortedMap::new();
-        for (place, (source, Version { content, location, .. })) in &self.inherited {
-            let mut local = locate(place, &at(root, path_of(source)), *content, contents)?;
-            if let Location::Cached(Some(metadata)) = *location {
-                (local.mode, local.mtime_ns) = metadata;
-            }
+        for (place, (source, version @ Version { content, .. })) in &self.inherited {
+            let local = locate(place, root, source, version, contents)?;
             if let (&LocalKind::File { stamp }, PlacedContent::File(blob)) = (&local.kind, content)
                 && contents.blob(&local.path, stamp)? != *blob
             {
@@ -166,7 +163,7 @@ impl View {
             // The journals of an older version would corrupt a database. Its own come later in the order.
             if matches!(content, PlacedContent::File(_)) && companions::is_database(&local.path) {
                 for journal in companions::journals(path_of(place)).map(|journal| bytes_of(&journal).to_vec()) {
-                    inherited.insert(journal.clone(), locate(&journal, root, PlacedContent::Deleted, contents)?);
+                    inherited.insert(journal.clone(), removal(&journal));
                 }
             }
             inherited.insert(place.clone(), local);
@@ -206,29 +203,52 @@ fn newest<'v>(versions: &'v Versions, task: TaskId, path: &Key) -> Vec<&'v Versi
     newest
 }
 
-/// Finds a version where it was written, or else in the store. If the user has edited its only copy, that takes its place.
-fn locate(place: &[u8], source: &Path, content: PlacedContent, contents: &Contents) -> Result<Local, String> {
+fn without_file(Entry { place, mode, mtime_ns, .. }: Entry, kind: LocalKind) -> Local {
+    Local { place, path: PathBuf::new(), mode, mtime_ns, kind }
+}
+
+fn removal(place: &[u8]) -> Local {
+    without_file(Entry::directory(place.to_vec()).into_removal(), LocalKind::Folder)
+}
+
+/// Finds a version in the store. One that is not there is still where it was written, though the user may have edited it.
+fn locate(
+    place: &[u8],
+    root: &Path,
+    written_at: &[u8],
+    version: &Version,
+    contents: &Contents,
+) -> Result<Local, String> {
     let read = |path: &Path, metadata: std::io::Result<fs::Metadata>| {
         let local = metadata.and_then(|metadata| Local::new(place.to_vec(), path.to_owned(), &metadata));
         local.map_err(|error| cannot(path, &error))?.ok_or_else(|| changed(path))
     };
-    let without_file =
-        |Entry { place, mode, mtime_ns, .. }, kind| Local { place, path: source.to_owned(), mode, mtime_ns, kind };
-    let directory = Entry::directory(place.to_vec());
-    match content {
-        PlacedContent::Deleted => Ok(without_file(directory.into_removal(), LocalKind::Folder)),
-        PlacedContent::Folder if source.is_dir() => read(source, source.metadata()),
-        PlacedContent::Folder => Ok(without_file(directory, LocalKind::Folder)),
+    let as_written = |local: Local| match version.attributes {
+        Some(Attributes { mode, mtime_ns }) => Local { mode, mtime_ns, ..local },
+        None => local,
+    };
+    let (source, directory) = (&at(root, path_of(written_at)), Entry::directory(place.to_vec()));
+    match version.content {
+        PlacedContent::Deleted => Ok(removal(place)),
+        PlacedContent::Folder if source.is_dir() => read(source, source.metadata()).map(as_written),
+        PlacedContent::Folder => Ok(as_written(without_file(directory, LocalKind::Folder))),
         PlacedContent::Symlink(blob) | PlacedContent::UnchangedSymlink(blob) => {
             let target = fs::read(contents.store.path(blob)).map_err(|error| cannot(source, &error))?;
             Ok(without_file(directory, LocalKind::Link { target }))
         }
         PlacedContent::Link => read(source, source.symlink_metadata()),
         PlacedContent::File(blob) | PlacedContent::UnchangedInput(blob) => {
-            let (current, stored) = (read(source, source.metadata()), contents.store.path(blob));
+            // In this order, because a version is stored before its file is replaced.
+            let current = read(source, source.metadata());
+            let Some(stored) = contents.store.find(written_at, blob) else { return current };
             match current.as_ref().map(|local| &local.kind) {
-                Ok(&LocalKind::File { stamp }) if contents.blob(source, stamp) == Ok(blob) => current,
-                _ => read(&stored, stored.metadata()).or(current),
+                // Formats up to 3 have no attributes, and those of the stored copy may be another file's.
+                Ok(&LocalKind::File { stamp })
+                    if version.attributes.is_none() && contents.blob(source, stamp) == Ok(blob) =>
+                {
+                    current
+                }
+                _ => read(&stored, stored.metadata()).map(as_written),
             }
         }
     }

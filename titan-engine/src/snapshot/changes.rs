@@ -1,9 +1,10 @@
 //! Finds the inputs that have changed since a batch started.
 
-use std::path::{Path, PathBuf};
+use std::io;
+use std::path::Path;
 
 use titan_collections::{SortedMap, SortedSet};
-use titan_manager::journal::Past;
+use titan_manager::journal::{NoteKind, Past};
 use titan_platform::timestamps;
 use titan_proto::files::BlobId;
 
@@ -23,27 +24,39 @@ pub struct InputChanges {
     pub added: SortedSet<Vec<u8>>,
     /// Those of `modified` whose old content only hosts may still have.
     pub unavailable: SortedSet<Vec<u8>>,
-    /// The stored copies of the outputs that were edited. Without them, successors get the edits.
-    pub outdated_copies: Vec<PathBuf>,
+    /// The stored versions of the outputs that were edited.
+    outdated: Vec<(Vec<u8>, BlobId)>,
 }
 
 impl InputChanges {
+    /// Lets successors in the batch at `directory` get the edits of outputs.
+    pub fn accept_edited_outputs(&self, directory: &Path) -> io::Result<()> {
+        let store = VersionStore::of_batch(directory);
+        self.outdated.iter().try_for_each(|(path, blob)| store.mark_outdated(path, *blob))
+    }
+
     fn add_edited_outputs(&mut self, root: &Path, store: &VersionStore, past: &Past) {
-        let mut versions: SortedMap<&[u8], Vec<BlobId>> = SortedMap::new();
+        let mut versions: SortedMap<&[u8], (Vec<BlobId>, Vec<u32>)> = SortedMap::new();
         for file in past.placed().flat_map(|(_, files)| files).filter(|file| !file.content.is_symlink()) {
-            versions.entry(&file.path).or_default().extend(file.content.blob());
+            versions.entry(&file.path).or_default().0.extend(file.content.blob());
         }
-        let (mut outdated, mut replaced) = (SortedSet::new(), SortedSet::new());
-        for (path, blobs) in versions.into_iter().filter(|(_, it)| it.iter().any(|blob| store.path(*blob).exists())) {
-            match hash_of(&root.join(path_of(path))).ok() {
-                Some(now) if !blobs.contains(&now) => {
-                    self.modified.insert(path.to_vec());
-                    outdated.extend(blobs);
-                }
-                now => replaced.extend(blobs.into_iter().filter(|blob| Some(*blob) != now)),
+        for note in past.output_notes.values().flatten() {
+            if let (NoteKind::Attributes(left), Some((_, modes))) = (&note.kind, versions.get_mut(&note.path[..])) {
+                modes.push(left.mode);
             }
         }
-        self.outdated_copies = outdated.difference(&replaced).map(|blob| store.path(*blob)).collect();
+        for (path, (blobs, modes)) in versions {
+            let file = root.join(path_of(path));
+            let is_new_mode = |mode: u32| !modes.is_empty() && !modes.contains(&mode);
+            let is_edited = || {
+                file.metadata().is_ok_and(|now| is_new_mode(listing::attributes(&now).mode))
+                    || hash_of(&file).is_ok_and(|now| !blobs.contains(&now))
+            };
+            if blobs.iter().any(|blob| store.find(path, *blob).is_some()) && is_edited() {
+                self.modified.insert(path.to_vec());
+                self.outdated.extend(blobs.into_iter().map(|blob| (path.to_vec(), blob)));
+            }
+        }
     }
 }
 
@@ -81,8 +94,8 @@ impl Snapshot {
 fn is_unchanged(file: &File, local: &Local) -> bool {
     match (&file.kind, &local.kind) {
         (Kind::File { blob, stamp, .. }, LocalKind::File { stamp: now }) => {
-            (stamp == now && !timestamps::are_unreliable(&local.path))
-                || (file.mode & 0o111 == local.mode & 0o111 && hash_of(&local.path).is_ok_and(|hash| hash == *blob))
+            (stamp == now && !timestamps::can_miss_writes(&local.path))
+                || (file.mode == local.mode && hash_of(&local.path).is_ok_and(|hash| hash == *blob))
         }
         (Kind::Link { target }, LocalKind::Link { target: now }) => target == now,
         _ => false,

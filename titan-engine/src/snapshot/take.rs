@@ -122,7 +122,7 @@ fn describe(sets: Vec<(Vec<JobId>, Vec<Local>)>, stored: &Stored, root: &Path) -
             LocalKind::File { stamp } => match stored.get(&stamp) {
                 Some(&(offset, bytes, blob)) => Kind::File { bytes, blob, stamp, source: Source::Stored(offset) },
                 None => {
-                    let blob = cache.get(stamp).map_or_else(|| hash_unchanged(&path, stamp), Ok)?;
+                    let blob = cache.get_or(&path, stamp, || hash_unchanged(&path, stamp))?;
                     Kind::File {
                         bytes: stamp.bytes,
                         blob,
@@ -134,7 +134,7 @@ fn describe(sets: Vec<(Vec<JobId>, Vec<Local>)>, stored: &Stored, root: &Path) -
         };
         Ok(File { place, mode, mtime_ns, kind })
     };
-    let needs_hash = |local: &Local| matches!(local.kind, LocalKind::File { stamp } if !stored.contains_key(&stamp) && cache.get(stamp).is_none());
+    let needs_hash = |local: &Local| matches!(local.kind, LocalKind::File { stamp } if !stored.contains_key(&stamp) && !cache.contains(stamp));
     let describe_set = |(jobs, files): (Vec<JobId>, Vec<Local>)| {
         // A pool of its own, whose threads do not outlive the hashing.
         let pool = files.iter().any(needs_hash).then(|| rayon::ThreadPoolBuilder::new().build().ok()).flatten();
@@ -145,9 +145,6 @@ fn describe(sets: Vec<(Vec<JobId>, Vec<Local>)>, stored: &Stored, root: &Path) -
         Ok(Set { jobs, files: files?, aliases: Vec::new() })
     };
     let sets = sets.into_iter().map(describe_set).collect::<Result<Vec<Set>, String>>()?;
-    cache.save(sets.iter().flat_map(|set| &set.files).filter_map(|file| match &file.kind {
-        Kind::File { blob, stamp, source: Source::Original(_), .. } => Some((*stamp, *blob)),
-        _ => None,
-    }));
+    cache.save();
     Ok(sets)
 }

@@ -73,7 +73,7 @@ impl<'a> Needed<'a> {
         for job in batch.jobs_feeding_others() {
             let versions = committed.lock();
             let needed = versions.of_job(job).filter(|(_, version)| match (version.content, &version.location) {
-                (PlacedContent::Folder | PlacedContent::Deleted, _) | (_, Location::Unplaced | Location::Cached(_)) => {
+                (PlacedContent::Folder | PlacedContent::Deleted, _) | (_, Location::Unplaced | Location::Cached) => {
                     false
                 }
                 (PlacedContent::Symlink(_) | PlacedContent::UnchangedSymlink(_), _) => named.contains(&job),

@@ -106,12 +106,19 @@ pub enum NoteKind {
     /// Further tasks of the job for which the same holds need not log it.
     Remark(Remark),
     /// The path is in a cache, which successors get but the project does not.
-    Cached {
-        /// What it is.
-        content: PlacedContent,
-        /// The mode and the modification time of a file, since files with the same content share one stored copy.
-        metadata: Option<(u32, i64)>,
-    },
+    Cached(PlacedContent),
+    /// The task left the file or directory with these attributes. They are logged if the batch has dependencies, since
+    /// versions with the same content share one stored copy.
+    Attributes(Attributes),
+}
+
+/// What a version of a file has beside its content.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Attributes {
+    /// The permission bits.
+    pub mode: u32,
+    /// The modification time, since the Unix epoch.
+    pub mtime_ns: i64,
 }
 
 /// A way in which a path may differ from what the user expects of a local run.

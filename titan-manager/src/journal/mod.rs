@@ -20,8 +20,8 @@ use titan_proto::codec::{self, CodecError};
 use titan_wal::{Format, Writer};
 
 pub use entry::{
-    AddedHost, Aside, Boot, Entry, Identity, JobName, NoteKind, OutputNote, PlacedContent, PlacedFile, Remark, Traffic,
-    Why,
+    AddedHost, Aside, Attributes, Boot, Entry, Identity, JobName, NoteKind, OutputNote, PlacedContent, PlacedFile,
+    Remark, Traffic, Why,
 };
 pub use gate::Gate;
 pub use past::Past;

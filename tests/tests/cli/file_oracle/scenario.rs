@@ -5,6 +5,8 @@ use std::fmt::{self, Write};
 
 use titan_tests::random::Random;
 
+use super::tree::MAX_SET_TIME;
+
 pub(super) const PYTHON: &str = "/usr/bin/python3";
 /// The files that may exist at the start, and that tasks work on. Git ignores `*.log` and `out/`.
 const FILES: [&str; 10] =
@@ -147,7 +149,7 @@ fn setup(random: &mut Random) -> String {
 fn operation(random: &mut Random, files: &[&'static str], tag: &str, is_synced: bool) -> Task {
     let (file, other) = (random.pick(files), random.pick(files));
     let path = ALIASES.iter().find(|alias| alias.1 == file && random.chance(40)).map_or(file, |alias| alias.0);
-    let (script, reads, writes) = match random.between(0, 12) {
+    let (script, reads, writes) = match random.between(0, 15) {
         0 | 1 => (format!("echo {tag} > '{path}'"), vec![], vec![file]),
         2 | 3 => (format!("echo {tag} >> '{path}'"), vec![], vec![file]),
         4 => (format!("echo row >> '{path}'"), vec![], vec![file]),
@@ -159,11 +161,19 @@ fn operation(random: &mut Random, files: &[&'static str], tag: &str, is_synced: 
                 "import mmap; f = open('{path}', 'r+b'); m = mmap.mmap(f.fileno(), 0); m[:4] = m[:1] + b'{}'",
                 tag.replace(['j', '-', '.'], "")
             );
-            (format!("{PYTHON} -SE -c \"{code}\""), vec![], vec![file])
+            // Only some file systems update the time.
+            let touch = format!("find -L '{path}' ! -newermt @{MAX_SET_TIME} -exec touch '{path}' ';'");
+            (format!("{PYTHON} -SE -c \"{code}\"; {touch}"), vec![], vec![file])
         }
-        9 => (format!("echo {tag} >> '{file}'; chmod +x '{file}'; touch -d @1000000000 '{file}'"), vec![], vec![file]),
+        9 => (
+            format!("echo {tag} >> '{file}'; chmod +x '{file}'; touch -d @{MAX_SET_TIME} '{file}'"),
+            vec![],
+            vec![file],
+        ),
         10 => (format!("ln -sfn {tag} {LATEST}"), vec![], vec![LATEST]),
         11 if is_synced => (format!("echo {tag} | tee {} >> {}", DATABASE[1], DATABASE[0]), vec![], DATABASE.into()),
+        12 | 13 => (format!("chmod {} '{path}'", random.pick(&["+x", "+x", "-x", "u+x"])), vec![], vec![file]),
+        14 => (format!("touch -c -d @{} '{path}'", random.between(1, MAX_SET_TIME as u64)), vec![], vec![file]),
         _ => (format!("rm -f '{file}'"), vec![], vec![file]),
     };
     let new = writes.iter().filter(|it| it.contains("new"));

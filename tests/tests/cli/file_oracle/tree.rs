@@ -2,12 +2,19 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+
+pub(super) const MAX_SET_TIME: i64 = 1_000_000_000;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Node {
-    File { text: String, is_executable: bool },
+    /// `set_time` is a modification time that a task has chosen.
+    File {
+        text: String,
+        mode: u32,
+        set_time: Option<i64>,
+    },
     Symlink(String),
 }
 
@@ -27,7 +34,8 @@ pub(super) fn read(root: &Path) -> Tree {
             } else {
                 Node::File {
                     text: fs::read_to_string(&path).unwrap(),
-                    is_executable: metadata.permissions().mode() & 0o100 != 0,
+                    mode: metadata.mode() & 0o777,
+                    set_time: Some(metadata.mtime()).filter(|time| *time <= MAX_SET_TIME),
                 }
             };
             tree.insert(path.strip_prefix(root).unwrap().display().to_string(), node);

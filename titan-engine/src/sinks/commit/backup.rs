@@ -6,7 +6,7 @@ use std::sync::{Mutex, OnceLock};
 use std::{fs, io};
 
 use titan_collections::SortedMap;
-use titan_config::paths::at;
+use titan_config::paths::{at, folder_of};
 use titan_manager::journal::PlacedContent;
 use titan_proto::files::BlobId;
 
@@ -53,12 +53,17 @@ impl Backups {
         Replaced { path, file, version, is_unseen }: &Replaced,
     ) -> io::Result<()> {
         if *is_unseen && project.began_ms.is_some() {
+            let path = if path.starts_with("..") {
+                &fs::canonicalize(folder_of(file))?.join(file.file_name().unwrap_or_default())
+            } else {
+                path
+            };
             let names = path.components().filter(|component| matches!(component, Component::Normal(_)));
             let backup = self.directory.join(REPLACED).join(names.collect::<PathBuf>());
             preserve(file, &backup)?;
             lock(&self.unsynced).push(backup);
         }
-        let has_successors = !project.feeding.is_empty();
+        let has_successors = project.has_dependencies();
         if let Some(version) = version.filter(|_| has_successors) {
             return self.store(version, file);
         }
@@ -82,6 +87,11 @@ impl Backups {
         let stored = content.blob().map(|blob| self.store.add(blob, file)).transpose()?;
         lock(&self.unsynced).extend(stored);
         Ok(())
+    }
+
+    /// Like [`Self::store`], for a file that stays in the project.
+    pub(super) fn store_copy(&self, blob: BlobId, file: &Path) -> io::Result<()> {
+        self.store.add_copy(blob, file)
     }
 
     pub(super) fn sync(&self) -> io::Result<()> {

@@ -13,6 +13,7 @@ use titan_collections::{SortedMap, SortedSet};
 use titan_config::paths::at;
 use titan_manager::journal::{NoteKind, PlacedContent};
 use titan_platform::fs::is_in_use;
+use titan_platform::timestamps;
 use titan_proto::id::TaskId;
 
 use super::backup::Replaced;
@@ -65,6 +66,8 @@ pub(super) struct Base {
     pub(super) content: Option<PlacedContent>,
     /// The size and the modification time of a regular file.
     pub(super) metadata: Option<(u64, i64)>,
+    /// The mode of a regular file, unless the task has changed it.
+    pub(super) kept_mode: Option<u32>,
 }
 
 impl Base {
@@ -72,7 +75,7 @@ impl Base {
     fn of_unchanged(file: &NewFile) -> Option<Self> {
         let PlacedContent::UnchangedInput(blob) = file.content else { return None };
         let metadata = file.temporary.metadata().ok().map(|it| (it.len(), mtime_ns(&it)));
-        Some(Self { content: Some(PlacedContent::File(blob)), metadata })
+        Some(Self { content: Some(PlacedContent::File(blob)), metadata, kept_mode: None })
     }
 
     fn has_metadata(&self, metadata: &Metadata) -> bool {
@@ -131,6 +134,11 @@ impl<'a> Judge<'a> {
         Self { committer, task, label, files, paths, bases, inodes: SortedSet::new(), conflicts: SortedMap::new() }
     }
 
+    /// See [`Base::kept_mode`].
+    pub(super) fn kept_mode(&self, file: &NewFile) -> Option<u32> {
+        self.bases.get(&file.path)?.kept_mode
+    }
+
     /// Decides about all files, in their order.
     pub(super) fn plan(&mut self) -> Vec<Planned> {
         self.files.iter().map(|file| self.plan_file(file)).collect()
@@ -182,6 +190,7 @@ impl<'a> Judge<'a> {
         if !matches!(file.content, PlacedContent::File(_)) {
             return decision;
         }
+        let is_new_content = replaced.as_ref().is_some_and(|old| old.version != Some(file.content));
         let database = companions::database(&file.path);
         let companions = database.map_or_else(|| companions::journals(&file.path).into(), |it| vec![it.to_owned()]);
         for path in companions.into_iter().filter(|path| !self.paths.contains(bytes_of(path))) {
@@ -194,7 +203,7 @@ impl<'a> Judge<'a> {
                 if is_database || file.declared == Declared::No {
                     return self.rename(file, &path, existing.task());
                 }
-            } else if database.is_none() && replaced.is_some() && (is_database || existing.is_base == Some(true)) {
+            } else if database.is_none() && is_new_content && (is_database || existing.is_base == Some(true)) {
                 let is_unseen = existing.author == Author::User;
                 stale_journals.push(Replaced { path, file: local, version: existing.content, is_unseen });
             }
@@ -225,7 +234,11 @@ impl<'a> Judge<'a> {
         }
         // The usual case of a rerun needs no hash.
         if !is_touched && metadata.is_file() && file.declared != Declared::No {
-            return write(replaced(None, false), false);
+            let may_be_edited = !was_input
+                && metadata.len() > 0
+                && timestamps::can_miss_writes(&file.destination)
+                && content_at(&file.destination).ok() != Some(file.content);
+            return write(replaced(None, may_be_edited), false);
         }
         let existing = self.examine(&file.path, &file.destination, metadata);
         let (is_symlink, is_independent) =
@@ -233,17 +246,21 @@ impl<'a> Judge<'a> {
         let is_unseen = existing.author == Author::User && existing.is_base != Some(true);
         let is_same_kind = existing.metadata.is_file() || (is_symlink && file.content.is_symlink());
         let is_same = existing.content.and_then(PlacedContent::blob) == file.content.blob();
+        let version = existing.content.filter(|_| existing.author != Author::User);
+        let has_coauthor = matches!((existing.author, version), (Author::Predecessor(_), Some(PlacedContent::File(blob)))
+            if self.committer.committed.lock().has_independent_author(self.task, &file.path, blob));
         if is_same && existing.is_in_use {
             Decision::Skip
         } else if is_same {
             let could_have_appended = !is_symlink && existing.metadata.len() > 0 && existing.is_base != Some(true);
-            write(None, is_independent && could_have_appended)
+            let is_other_mode = file.temporary.symlink_metadata().is_ok_and(|it| it.mode() != existing.metadata.mode());
+            let is_shared = (is_independent || has_coauthor) && (could_have_appended || is_other_mode);
+            write(version.and_then(|_| replaced(version, false)), is_shared)
         } else if is_symlink && is_same_kind && existing.task().is_some() {
             // A symlink such as `latest` holds no work.
             write(None, is_independent)
         } else if existing.is_replaceable() && (is_same_kind || !is_unseen) {
-            let version = existing.content.filter(|_| existing.author != Author::User);
-            write(replaced(version, is_unseen && file.declared == Declared::No), false)
+            write(replaced(version, is_unseen && file.declared == Declared::No), has_coauthor)
         } else {
             self.rename(file, &file.path, existing.task())
         }

@@ -14,8 +14,9 @@ mod replace;
 mod tests;
 mod unpack;
 
-use std::fs;
+use std::fs::{self, Metadata, Permissions};
 use std::io::{self, Read};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -26,8 +27,8 @@ use titan_manager::journal::{Entry, JobName, NoteKind, OutputNote, PlacedContent
 use titan_proto::id::{JobId, TaskId};
 
 use crate::files::contents::content_at;
-use crate::files::{Committed, TaskFiles, bytes_of, path_of, store};
-use crate::reuse::ReusedFiles;
+use crate::files::{Committed, TaskFiles, bytes_of, listing, path_of, store};
+use crate::reuse::ReusedFile;
 use crate::state::dir::BatchDir;
 use crate::state::disk::{sync_files, sync_folders_of};
 use crate::state::journal::Journal;
@@ -64,6 +65,12 @@ pub(crate) struct Project {
     pub(crate) feeding: SortedSet<JobId>,
     /// True if their outputs become shared inputs, which local edits must not affect.
     pub(crate) extends_snapshot: bool,
+}
+
+impl Project {
+    fn has_dependencies(&self) -> bool {
+        !self.feeding.is_empty()
+    }
 }
 
 /// What one task has changed.
@@ -111,7 +118,7 @@ pub(crate) struct Commit {
 impl Commit {
     /// Returns true if every output is at its path.
     pub(super) fn is_whole(&self) -> bool {
-        self.notes.iter().all(|(_, note)| matches!(note, NoteKind::Remark(_) | NoteKind::Cached { .. }))
+        !self.notes.iter().any(|(_, note)| matches!(note, NoteKind::Renamed { .. } | NoteKind::Unplaced { .. }))
     }
 }
 
@@ -136,21 +143,23 @@ impl Committer {
     }
 
     /// Commits the files of an earlier batch. Those that its later tasks have replaced are restored first.
-    pub(super) fn commit_reused(&self, task: TaskId, reused: &ReusedFiles) -> io::Result<Commit> {
+    pub(super) fn commit_reused(&self, task: TaskId, reused: &[ReusedFile]) -> io::Result<Commit> {
         let mut changes = ChangeSet::default();
-        for (file, stored) in reused {
+        for &ReusedFile { ref file, attributes, ref stored } in reused {
             let (path, anchor, content) = (path_of(&file.path).to_owned(), file.anchor, file.content);
             let destination = at(&self.project.root, &path);
-            let Some(stored) = stored else {
+            let logged = attributes.filter(|_| self.project.has_dependencies());
+            changes.notes.extend(logged.map(|it| (file.path.clone(), NoteKind::Attributes(it))));
+            let (Some(stored), Some(attributes)) = (stored, attributes) else {
                 self.store_for_successors(task, content, &destination)?;
                 changes.others.push(file.clone());
                 continue;
             };
             let (current, temporary) = (content_at(&destination)?, self.temporary_for(&destination));
-            self.temporaries.make(&temporary, || store::copy(stored, &temporary))?;
+            self.temporaries.make(&temporary, || store::restore(stored, &temporary, attributes))?;
             // The task that wrote the current version is likely to be reused next.
             self.backups.store(current, &destination)?;
-            changes.bases.insert(path.clone(), Base { content: Some(current), metadata: None });
+            changes.bases.insert(path.clone(), Base { content: Some(current), metadata: None, kept_mode: None });
             changes.files.push(NewFile { temporary, path, destination, anchor, content, declared: Declared::ByName });
         }
         self.commit(task, changes)
@@ -195,6 +204,7 @@ impl Committer {
             Decision::Write { replaced, is_shared, stale_journals } => {
                 let saved = || stale_journals.iter().chain(&replaced);
                 saved().try_for_each(|replaced| self.backups.save(&self.project, replaced))?;
+                self.keep_local_mode(judge, file)?;
                 if !self.write(file, observed, &stale_journals)? {
                     saved().for_each(|replaced| self.backups.unlink(&replaced.file));
                     let decision = judge.decide_after_edit(file);
@@ -218,6 +228,25 @@ impl Committer {
         }
         self.temporaries.forget(&file.temporary);
         commit.files.push(PlacedFile { path, anchor: file.anchor, content: file.content });
+        Ok(())
+    }
+
+    /// Gives a file the mode of the one that it replaces, as an edit in place would, unless the task has changed it.
+    fn keep_local_mode(&self, judge: &Judge<'_>, file: &NewFile) -> io::Result<()> {
+        let (blob, given) = match (file.content, judge.kept_mode(file)) {
+            (PlacedContent::File(blob), given @ Some(_)) | (PlacedContent::UnchangedInput(blob), given) => {
+                (blob, given)
+            }
+            _ => return Ok(()),
+        };
+        let Some(local) = file.destination.symlink_metadata().ok().filter(Metadata::is_file) else { return Ok(()) };
+        let mode = listing::attributes(&local).mode;
+        // The project's file then no longer is the version that successors get.
+        if given.is_some_and(|given| given != mode) && self.project.feeding.contains(&judge.task.job) {
+            self.backups.store_copy(blob, &file.temporary)?;
+        }
+        // Some file systems have no modes.
+        let _ = fs::set_permissions(&file.temporary, Permissions::from_mode(mode));
         Ok(())
     }
 

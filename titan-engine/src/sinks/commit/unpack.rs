@@ -4,19 +4,18 @@ use std::fs::{self, File, Metadata, OpenOptions, Permissions};
 use std::io::{self, BufWriter, Read, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
 
 use sha2::{Digest, Sha256};
+use titan_agent::files::archive::UMASK;
 use titan_collections::{SortedMap, SortedSet};
 use titan_config::paths::{at, folder_of, named};
-use titan_manager::journal::{NoteKind, PlacedContent, PlacedFile, Remark};
+use titan_manager::journal::{Attributes, NoteKind, PlacedContent, PlacedFile, Remark};
 use titan_proto::capture::Channel;
-use titan_proto::files::{BlobId, Content, Entry, EntryKind, EntryReader};
+use titan_proto::files::{BlobId, Content, Entry, EntryKind, EntryReader, time_of};
 use titan_proto::id::TaskId;
 
 use super::{Base, ChangeSet, Committer, Declared, NewFile, follow_symlink};
 use crate::files::contents::symlink_content;
-use crate::files::listing::mtime_ns;
 use crate::files::{Output, TaskFiles, bytes_of, path_of};
 use crate::state::disk::sync_folders_of;
 use crate::state::spool::each_record;
@@ -60,8 +59,9 @@ struct Incoming {
     anchor: u32,
     content: PlacedContent,
     declared: Declared,
-    mode: u32,
-    modified: SystemTime,
+    attributes: Attributes,
+    /// The mode before the umask.
+    sent_mode: u32,
 }
 
 #[derive(Clone, PartialEq, Eq)]
@@ -119,23 +119,36 @@ impl<'a> Unpacker<'a> {
             EntryKind::File { content: Content::FollowsUnchanged, .. } => PlacedContent::UnchangedInput(blob),
             EntryKind::File { .. } => PlacedContent::File(blob),
         };
-        let (mode, modified) = (entry.mode, entry.modified());
         if entry.marked_cache().is_some() || self.incoming.last().is_some_and(|it| it.destination == Destination::Cache)
         {
             let (destination, declared) = (Destination::Cache, Declared::No);
+            let attributes = self.attributes(entry, &path, &destination);
             let (temporary, content) = match entry.removed_place() {
                 Some(_) => (None, PlacedContent::Deleted),
-                None => (self.create(entry, &destination).map_err(|error| named(&path, &error))?, content),
+                None => {
+                    (self.create(entry, &destination, attributes.mode).map_err(|error| named(&path, &error))?, content)
+                }
             };
-            self.incoming.push(Incoming { temporary, path, destination, anchor, content, declared, mode, modified });
+            self.incoming.push(Incoming {
+                temporary,
+                path,
+                destination,
+                anchor,
+                content,
+                declared,
+                attributes,
+                sent_mode: entry.mode,
+            });
             return Ok(());
         }
         if entry.removed_place().is_some() {
             let base = match entry.kind {
-                EntryKind::File { bytes, .. } => {
-                    Base { content: entry.blob().map(PlacedContent::File), metadata: Some((bytes, entry.mtime_ns)) }
-                }
-                _ => Base { content: Some(content), metadata: None },
+                EntryKind::File { bytes, .. } => Base {
+                    content: entry.blob().map(PlacedContent::File),
+                    metadata: Some((bytes, entry.mtime_ns)),
+                    kept_mode: Some(entry.mode & MODES),
+                },
+                _ => Base { content: Some(content), metadata: None, kept_mode: None },
             };
             self.removed.insert(path, (anchor, base));
             return Ok(());
@@ -157,9 +170,34 @@ impl<'a> Unpacker<'a> {
         };
         let cannot = |error| named(&path, &error);
         let destination = self.prepare(&path, &output.named(), content).map_err(cannot)?;
-        let temporary = self.create(entry, &destination).map_err(cannot)?;
-        self.incoming.push(Incoming { temporary, path, destination, anchor, content, declared, mode, modified });
+        let attributes = self.attributes(entry, &path, &destination);
+        let temporary = self.create(entry, &destination, attributes.mode).map_err(cannot)?;
+        self.incoming.push(Incoming {
+            temporary,
+            path,
+            destination,
+            anchor,
+            content,
+            declared,
+            attributes,
+            sent_mode: entry.mode,
+        });
         Ok(())
+    }
+
+    /// Returns the attributes that an entry would have after a local run, and notes if the task has changed its mode.
+    fn attributes(&mut self, entry: &Entry, path: &Path, destination: &Destination) -> Attributes {
+        let sent = entry.mode & MODES;
+        let mode = match (&entry.kind, self.removed.get_mut(path), destination) {
+            (EntryKind::File { content: Content::FollowsUnchanged, .. }, ..) => sent,
+            (_, Some((_, base)), _) => {
+                base.kept_mode.take_if(|given| *given != sent);
+                base.kept_mode.unwrap_or(sent & !*UMASK)
+            }
+            (EntryKind::File { .. }, None, Destination::Local(file)) => mode_for(file, sent) & !*UMASK,
+            _ => sent & !*UMASK,
+        };
+        Attributes { mode, mtime_ns: entry.mtime_ns }
     }
 
     /// Returns the hash of the symlink that the task was given at a path.
@@ -211,7 +249,7 @@ impl<'a> Unpacker<'a> {
     }
 
     /// Creates the temporary of a file or symlink. Without a local destination, that is in the batch directory.
-    fn create(&mut self, entry: &Entry, destination: &Destination) -> io::Result<Option<PathBuf>> {
+    fn create(&mut self, entry: &Entry, destination: &Destination, mode: u32) -> io::Result<Option<PathBuf>> {
         let destination = match destination {
             Destination::Local(path) => path.clone(),
             _ => self.committer.backups.directory.join("output"),
@@ -221,7 +259,6 @@ impl<'a> Unpacker<'a> {
             EntryKind::Folder => return Ok(None),
             EntryKind::Link { target } => temporaries.make(&temporary, || symlink(path_of(target), &temporary))?,
             EntryKind::File { .. } => {
-                let mode = mode_for(&destination, entry.mode);
                 let create = || OpenOptions::new().write(true).create_new(true).mode(mode).open(&temporary);
                 self.open = Some((BufWriter::new(temporaries.make(&temporary, create)?), Sha256::new()));
             }
@@ -235,7 +272,7 @@ impl<'a> Unpacker<'a> {
             *blob = BlobId(hash.finalize().into());
         }
         file.flush()
-            .and_then(|()| file.get_ref().set_modified(last.modified))
+            .and_then(|()| file.get_ref().set_modified(time_of(last.attributes.mtime_ns)))
             .map_err(|error| named(&last.path, &error))
     }
 
@@ -243,12 +280,18 @@ impl<'a> Unpacker<'a> {
         let has_successors = self.committer.project.feeding.contains(&self.task.job);
         let mut changes = ChangeSet { notes: self.remarks(), ..ChangeSet::default() };
         let parents: SortedSet<&[u8]> = self.incoming.iter().map(|it| bytes_of(folder_of(&it.path))).collect();
-        // A directory with contents is implied by them.
-        let recorded = self
-            .incoming
-            .iter()
-            .filter(|it| it.content != PlacedContent::Folder || !parents.contains(bytes_of(&it.path)));
-        for &Incoming { ref temporary, ref path, ref destination, anchor, content, declared, .. } in recorded.clone() {
+        // A directory is implied by its contents, unless successors need a mode that a task has chosen.
+        let recorded = self.incoming.iter().filter(|it| {
+            let is_implied = it.content == PlacedContent::Folder && parents.contains(bytes_of(&it.path));
+            let has_own_mode = it.sent_mode != MODES || self.removed.contains_key(&it.path);
+            !is_implied || (has_successors && has_own_mode && !matches!(it.destination, Destination::Blocked(_)))
+        });
+        for &Incoming { ref temporary, ref path, ref destination, anchor, content, declared, attributes, .. } in
+            recorded.clone()
+        {
+            if self.committer.project.has_dependencies() && !content.is_symlink() && content != PlacedContent::Deleted {
+                changes.notes.push((bytes_of(path).to_vec(), NoteKind::Attributes(attributes)));
+            }
             match (temporary.clone(), destination.clone()) {
                 (Some(temporary), Destination::Local(destination)) => {
                     changes.files.push(NewFile {
@@ -264,14 +307,13 @@ impl<'a> Unpacker<'a> {
                     changes.others.push(PlacedFile { path: bytes_of(path).to_vec(), anchor, content });
                 }
                 (temporary, destination) => {
-                    let file = temporary.as_ref().and_then(|it| it.symlink_metadata().ok()).filter(Metadata::is_file);
                     if let Some(temporary) = temporary.as_ref().filter(|_| has_successors) {
                         self.committer.backups.store(content, temporary)?;
                     }
                     temporary.iter().for_each(|temporary| self.committer.discard(temporary));
                     let note = match destination {
                         Destination::Blocked(reason) => NoteKind::Unplaced { anchor, content, reason },
-                        _ => NoteKind::Cached { content, metadata: file.map(|it| (it.mode() & MODES, mtime_ns(&it))) },
+                        _ => NoteKind::Cached(content),
                     };
                     changes.notes.push((bytes_of(path).to_vec(), note));
                 }
@@ -310,10 +352,13 @@ impl<'a> Unpacker<'a> {
             let (None, Destination::Local(directory)) = (&incoming.temporary, &incoming.destination) else { continue };
             let finish = || {
                 let directory = File::open(directory)?;
-                directory.set_modified(incoming.modified)?;
-                // Permissions are only taken away. The owner keeps all, or the next run could not write.
-                let now = directory.metadata()?.mode();
-                directory.set_permissions(Permissions::from_mode(now & (incoming.mode | !MODES) | 0o700))
+                directory.set_modified(time_of(incoming.attributes.mtime_ns))?;
+                // Permissions are only taken away, unless the task has changed those that it was given. The owner keeps
+                // all, or the next run could not write.
+                let was_given = self.removed.contains_key(&incoming.path);
+                let granted = if was_given { incoming.attributes.mode } else { 0 };
+                let kept = directory.metadata()?.mode() & (incoming.sent_mode | !MODES);
+                directory.set_permissions(Permissions::from_mode(kept | granted | 0o700))
             };
             finish().map_err(|error| named(&incoming.path, &error))?;
         }
