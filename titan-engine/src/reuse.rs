@@ -10,6 +10,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
+use titan_agent::files::archive::UMASK;
 use titan_collections::{SortedMap, SortedSet};
 use titan_manager::journal::{Attributes, Entry, Identity, JobName, NoteKind, OutputNote, PlacedContent, PlacedFile};
 use titan_manager::{Lifecycle, Record};
@@ -192,6 +193,7 @@ impl Inner {
         let (content, now) = (hash_of(&path).ok()?, listing::attributes(&path.metadata().ok()?));
         let of_tasks = self.attributes.get(&file.path).map_or(&[][..], Vec::as_slice);
         let mut attributes = attributes.filter(|_| !path.is_symlink()).unwrap_or(now);
+        attributes.mode &= !*UMASK | now.mode;
         // The user's `chmod` or `touch` stays.
         if of_tasks.iter().all(|it| it.mode != now.mode) {
             attributes.mode = now.mode;

@@ -194,6 +194,15 @@ fn a_file_keeps_its_local_mode_unless_the_task_changes_it() {
 }
 
 #[test]
+fn an_input_that_ends_as_it_was_is_neither_a_conflict_nor_an_old_output() {
+    let desk = desk();
+    desk.sh("echo old > x; mkdir out; cp -p x out").expect(0);
+    map(&desk, "--sync -o out", "cp -p x out", "1").expect(0).never_says("not write");
+    map(&desk, "--sync", "chmod 644 x; echo mine > $P/x", "1").expect(0).never_says("saved as");
+    assert_eq!(desk.text("x"), "mine\n");
+}
+
+#[test]
 fn the_modes_of_directories_reach_successors_and_no_other_task() {
     let show = "stat -c %a w/closed w/open w/new";
     for defaults in ["sync = true", ""] {
@@ -232,6 +241,17 @@ fn a_journal_never_lands_beside_another_version_of_its_database() {
         map(&desk, "--sync", "f={}; echo {#} | tee $f", values).expect(0).says("belongs with");
         let listed = desk.sh(&format!("grep . a.* | sed s/{}/ID/ | LC_ALL=C sort -t: -k1,1 | xargs", id(&desk)));
         assert_eq!(listed.text().trim(), expected);
+    }
+}
+
+#[test]
+fn a_journal_does_not_land_beside_an_edit_of_a_database_that_was_sent_back_unchanged() {
+    for (options, script) in [("-i d -o d", ":"), ("--sync", "chmod u+w d/a.db")] {
+        let desk = desk();
+        desk.sh("mkdir d; printf 'SQLite format 3\\0' > d/a.db").expect(0);
+        let ran = map(&desk, options, &format!("{script}; echo > d/a.db-wal; echo >> $P/d/a.db"), "1");
+        ran.expect(0).says("d/a.db-wal belongs with d/a.db");
+        assert!(!desk.path("d/a.db-wal").exists(), "{options}");
     }
 }
 

@@ -250,20 +250,18 @@ impl Versions {
             let first_of = |tasks: RangeInclusive<TaskId>| {
                 self.landed.range(key(Some(*tasks.start()))..=key(Some(*tasks.end()))).next()?.2
             };
+            let mut authors = self.landed.range(key(Some(FIRST))..=key(Some(LAST))).filter_map(|(.., author)| *author);
+            let is_independent =
+                |other: &TaskId| self.order.related(task, other.job).is_none_or(|it| !it.contains(other));
             (first_of(task..=task).map(|_| Author::Own))
+                // After `chmod` or `touch`, its version has the same content as a predecessor's.
+                .or_else(|| authors.find(is_independent).map(Author::Independent))
                 .or_else(|| self.predecessors_at(task, &path).find_map(first_of).map(Author::Predecessor))
                 .or_else(|| first_of(FIRST..=LAST).map(Author::Independent))
                 .or_else(|| self.landed.contains(&key(None)).then_some(Author::Own))
         };
         let contents = [content].into_iter().chain(content.is_symlink().then_some(PlacedContent::Link));
         contents.filter_map(PlacedContent::blob).find_map(author_of).unwrap_or(Author::User)
-    }
-
-    /// Returns true if a task that is not a predecessor has put this content at a path too, as with `chmod` or `touch`.
-    pub(crate) fn has_independent_author(&self, task: TaskId, path: &Path, blob: BlobId) -> bool {
-        let key = |task: TaskId| (Key::from(bytes_of(path)), blob, Some(task));
-        let mut authors = self.landed.range(key(FIRST)..=key(LAST)).filter_map(|(.., author)| *author);
-        authors.any(|it| it != task && self.order.related(task, it.job).is_none_or(|related| !related.contains(&it)))
     }
 
     /// Returns the note from an earlier commit of the same result, if that did not put the file at its path.

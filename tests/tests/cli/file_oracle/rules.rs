@@ -106,7 +106,10 @@ impl Rules<'_> {
                 }) {
                     *self.counts.entry("newer version").or_default() += 1;
                 } else if is_shared {
-                    self.require("shared", self.is_mentioned("several tasks wrote", path), &detail)?;
+                    // If several tasks only touch a file, the last one sets its time, as in a local run.
+                    let has_given_text = run.before(task).get(path).is_some_and(|given| text(given) == text(node));
+                    let is_only_touched = has_given_text && now.is_some_and(|now| mode(now) == mode(node));
+                    self.require("shared", is_only_touched || self.is_mentioned("several tasks wrote", path), &detail)?;
                 } else {
                     let is_edited = self.is_edited(path) && now.is_some_and(|now| text(now).starts_with(text(node)));
                     self.require("in place", now == Some(node) || is_edited, &detail)?;
@@ -147,4 +150,8 @@ impl Rules<'_> {
 fn text(node: &Node) -> &str {
     let (Node::File { text, .. } | Node::Symlink(text)) = node;
     text
+}
+
+fn mode(node: &Node) -> Option<u32> {
+    if let Node::File { mode, .. } = node { Some(*mode) } else { None }
 }

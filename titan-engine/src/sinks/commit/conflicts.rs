@@ -51,7 +51,7 @@ pub(super) struct Judge<'a> {
     /// The batch and the task, for file names.
     label: String,
     files: &'a [NewFile],
-    paths: SortedSet<&'a [u8]>,
+    contents: SortedMap<&'a [u8], PlacedContent>,
     bases: &'a SortedMap<PathBuf, Base>,
     /// The inodes of the files that were confirmed. Two of a task's paths may be spellings of the same local one.
     inodes: SortedSet<u64>,
@@ -130,8 +130,8 @@ impl<'a> Judge<'a> {
         files: &'a [NewFile],
         bases: &'a SortedMap<PathBuf, Base>,
     ) -> Self {
-        let paths = files.iter().map(|file| bytes_of(&file.path)).collect();
-        Self { committer, task, label, files, paths, bases, inodes: SortedSet::new(), conflicts: SortedMap::new() }
+        let contents = files.iter().map(|file| (bytes_of(&file.path), file.content)).collect();
+        Self { committer, task, label, files, contents, bases, inodes: SortedSet::new(), conflicts: SortedMap::new() }
     }
 
     /// See [`Base::kept_mode`].
@@ -193,17 +193,30 @@ impl<'a> Judge<'a> {
         let is_new_content = replaced.as_ref().is_some_and(|old| old.version != Some(file.content));
         let database = companions::database(&file.path);
         let companions = database.map_or_else(|| companions::journals(&file.path).into(), |it| vec![it.to_owned()]);
-        for path in companions.into_iter().filter(|path| !self.paths.contains(bytes_of(path))) {
+        for path in companions {
+            let sent = self.contents.get(bytes_of(&path));
+            if sent.is_some_and(|content| !content.is_unchanged()) {
+                continue;
+            }
             let local = at(&self.committer.project.root, &path);
             let Some(metadata) = local.symlink_metadata().ok().filter(Metadata::is_file) else { continue };
             let is_database = companions::is_database(if database.is_some() { &local } else { &file.temporary });
             let existing = self.examine(&path, &local, metadata);
+            if sent.is_some_and(|sent| {
+                sent.blob() == existing.content.and_then(PlacedContent::blob) && !existing.is_in_use
+            }) {
+                continue;
+            }
             if !existing.is_replaceable() {
                 // Names alone do not overrule what the user has asked for.
                 if is_database || file.declared == Declared::No {
                     return self.rename(file, &path, existing.task());
                 }
-            } else if database.is_none() && is_new_content && (is_database || existing.is_base == Some(true)) {
+            } else if database.is_none()
+                && sent.is_none()
+                && is_new_content
+                && (is_database || existing.is_base == Some(true))
+            {
                 let is_unseen = existing.author == Author::User;
                 stale_journals.push(Replaced { path, file: local, version: existing.content, is_unseen });
             }
@@ -247,20 +260,18 @@ impl<'a> Judge<'a> {
         let is_same_kind = existing.metadata.is_file() || (is_symlink && file.content.is_symlink());
         let is_same = existing.content.and_then(PlacedContent::blob) == file.content.blob();
         let version = existing.content.filter(|_| existing.author != Author::User);
-        let has_coauthor = matches!((existing.author, version), (Author::Predecessor(_), Some(PlacedContent::File(blob)))
-            if self.committer.committed.lock().has_independent_author(self.task, &file.path, blob));
         if is_same && existing.is_in_use {
             Decision::Skip
         } else if is_same {
             let could_have_appended = !is_symlink && existing.metadata.len() > 0 && existing.is_base != Some(true);
             let is_other_mode = file.temporary.symlink_metadata().is_ok_and(|it| it.mode() != existing.metadata.mode());
-            let is_shared = (is_independent || has_coauthor) && (could_have_appended || is_other_mode);
+            let is_shared = is_independent && (could_have_appended || is_other_mode);
             write(version.and_then(|_| replaced(version, false)), is_shared)
         } else if is_symlink && is_same_kind && existing.task().is_some() {
             // A symlink such as `latest` holds no work.
             write(None, is_independent)
         } else if existing.is_replaceable() && (is_same_kind || !is_unseen) {
-            write(replaced(version, is_unseen && file.declared == Declared::No), has_coauthor)
+            write(replaced(version, is_unseen && file.declared == Declared::No), false)
         } else {
             self.rename(file, &file.path, existing.task())
         }
@@ -296,7 +307,7 @@ impl<'a> Judge<'a> {
     /// Returns the file that a path belongs to, which may be itself.
     fn main_file<'p>(&self, path: &'p Path) -> &'p Path {
         let above = |path: &&'p Path| {
-            let written = companions::main_file(path).filter(|main| self.paths.contains(bytes_of(main)));
+            let written = companions::main_file(path).filter(|main| self.contents.contains_key(bytes_of(main)));
             written.or_else(|| companions::database(path))
         };
         successors(Some(path), above).last().unwrap_or(path)

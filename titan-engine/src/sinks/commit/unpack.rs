@@ -271,6 +271,16 @@ impl<'a> Unpacker<'a> {
         if let PlacedContent::File(blob) | PlacedContent::UnchangedInput(blob) = &mut last.content {
             *blob = BlobId(hash.finalize().into());
         }
+        // An agent cannot tell a write from `ln`, or from a `chmod` that changes nothing. A declared output
+        // is more likely to have been written, as by `cp -p`.
+        if let (PlacedContent::File(blob), Some((_, base))) = (last.content, self.removed.get(&last.path))
+            && last.declared == Declared::No
+            && base.content == Some(last.content)
+            && base.kept_mode.is_some()
+            && base.metadata.is_some_and(|(_, mtime_ns)| mtime_ns == last.attributes.mtime_ns)
+        {
+            last.content = PlacedContent::UnchangedInput(blob);
+        }
         file.flush()
             .and_then(|()| file.get_ref().set_modified(time_of(last.attributes.mtime_ns)))
             .map_err(|error| named(&last.path, &error))
