@@ -18,6 +18,8 @@ use crate::wire::{self, PIECE_BYTES, STALL_TIMEOUT, within};
 
 /// The directory, in an upload of a batch, for results that the previous manager has not delivered, named by attempt.
 pub(crate) const PARTIAL_RESULTS: &str = "results";
+/// The mode of a directory that an upload only implies.
+const PRIVATE: u32 = 0o700;
 
 /// Describes a file, directory or link on the wire. Titan 0.2.0 uses the same encoding.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -123,6 +125,7 @@ pub(crate) async fn receive(
     directory: &Path,
 ) -> io::Result<io::Result<()>> {
     let (mut stored, mut buffer) = (make_folders(directory), vec![0; PIECE_BYTES]);
+    let mut directories = Vec::new();
     while let Some(header) = wire::receive::<Option<Header>>(from, STALL_TIMEOUT).await? {
         let mut file = stored.and_then(|()| create(directory, &header));
         let mut left = if let Kind::File { bytes } = header.kind { bytes } else { 0 };
@@ -133,8 +136,9 @@ pub(crate) async fn receive(
             left -= piece.len() as u64;
         }
         stored = file.and_then(|file| file.map_or(Ok(()), |file| set_metadata(&file, &header)));
+        directories.extend((header.kind == Kind::Directory).then_some(header));
     }
-    Ok(stored)
+    Ok(stored.and_then(|()| finish_directories(directory, &directories)))
 }
 
 /// Creates a directory, a link, or an empty file, which it returns.
@@ -155,24 +159,36 @@ fn create(directory: &Path, header: &Header) -> io::Result<Option<File>> {
         // Overlapping inputs name a link twice.
         Kind::Link { .. } if path.is_symlink() => Ok(None),
         Kind::Link { target } => symlink(OsStr::from_bytes(target), &path).map(|()| None),
-        Kind::File { .. } => make_file(&path).map(Some),
+        Kind::File { .. } => {
+            // An earlier copy may be read-only.
+            let _ = fs::remove_file(&path);
+            make_file(&path).map(Some)
+        }
     }
 }
 
 fn set_metadata(file: &File, header: &Header) -> io::Result<()> {
     let modified = SystemTime::UNIX_EPOCH.checked_add(header.modified).ok_or(io::ErrorKind::InvalidData)?;
     file.set_times(FileTimes::new().set_modified(modified))?;
-    file.set_permissions(Permissions::from_mode(header.mode & 0o777 | 0o600))
+    let required = if header.kind == Kind::Directory { PRIVATE } else { 0o400 };
+    file.set_permissions(Permissions::from_mode(header.mode & 0o777 | required))
+}
+
+/// Sets the modes and times of directories, once their contents are complete.
+fn finish_directories(root: &Path, headers: &[Header]) -> io::Result<()> {
+    headers.iter().try_for_each(|it| set_metadata(&File::open(root.join(OsStr::from_bytes(&it.destination)))?, it))
 }
 
 /// Gives `to` a hard link to each file below `from`, replacing any other file of that name. Returns the paths that changed.
 pub(crate) fn link_tree(from: &Path, to: &Path) -> io::Result<Vec<PathBuf>> {
     let inode = |path: &Path| fs::symlink_metadata(path).map(|metadata| (metadata.dev(), metadata.ino())).ok();
     let (mut changed, temporary) = (Vec::new(), to.join(".link"));
+    let mut directories = Vec::new();
     make_folders(to)?;
     for Source { header, path } in Source::below(from, to)? {
         let destination = PathBuf::from(OsStr::from_bytes(&header.destination));
         if header.kind == Kind::Directory {
+            directories.extend((header.mode != PRIVATE || !destination.exists()).then_some(header));
             make_folders(&destination)?;
         } else if inode(&path) != inode(&destination) {
             let _ = fs::remove_file(&temporary);
@@ -183,7 +199,7 @@ pub(crate) fn link_tree(from: &Path, to: &Path) -> io::Result<Vec<PathBuf>> {
         }
         changed.push(destination);
     }
-    Ok(changed)
+    finish_directories(Path::new(""), &directories).map(|()| changed)
 }
 
 #[cfg(test)]

@@ -187,9 +187,9 @@ fn a_version_has_its_own_mode_and_time() {
 fn a_file_keeps_its_local_mode_unless_the_task_changes_it() {
     for options in ["--sync", "-i d -o d"] {
         let desk = desk();
-        desk.sh("mkdir d; cd d; touch a b c e f; chmod 664 a f; chmod 600 b; chmod 777 c").expect(0);
-        map(&desk, options, "cd d; echo | tee a > e; chmod 644 b; chmod 755 c; chmod +x $P/d/e", "1").expect(0);
-        assert_eq!(desk.sh("stat -c %a d/*").text(), "664\n644\n755\n755\n664\n", "{options}");
+        desk.sh("mkdir d; cd d; touch a b c e f g; chmod 664 a f g; chmod 600 b; chmod 777 c").expect(0);
+        map(&desk, options, "cd d; echo | tee a > e; chmod 644 b; chmod 755 c; chmod +x g $P/d/e", "1").expect(0);
+        assert_eq!(desk.sh("stat -c %a d/*").text(), "664\n644\n755\n755\n664\n775\n", "{options}");
     }
 }
 
@@ -217,6 +217,66 @@ fn the_modes_of_directories_reach_successors_and_no_other_task() {
         write_jobs(&desk, defaults, &jobs);
         desk.run("batch b.toml --cluster c.toml").expect(0).never_says("deleted");
         assert_eq!(desk.sh(&format!("{show}; cat ../b ../c")).text(), "755\n700\n750\n".repeat(2) + "700\n755\n");
+    }
+}
+
+#[test]
+fn a_directory_has_the_latest_time_that_a_predecessor_gave_it() {
+    let desk = desk();
+    desk.sh("mkdir added set same; touch -d @1 added set same; chmod 775 set").expect(0);
+    let show = "find added -prune -newer set; stat -c %a:%Y set same new";
+    let jobs = [
+        ("a", "", "mkdir new; touch added/f set/a new/f; touch -d @2 set new"),
+        ("b", "", "touch set/b; touch -d @3 set"),
+        ("c", "after = ['a', 'b']", &format!("({show}) > seen")),
+    ];
+    write_jobs(&desk, "sync = true", &jobs);
+    desk.run("batch b.toml --cluster c.toml").expect(0).never_says("deleted");
+    assert_eq!(desk.text("seen"), "added\n775:3\n755:1\n755:2\n");
+    assert_eq!(desk.sh("stat -c %a set").text(), "775\n");
+}
+
+#[test]
+fn a_file_in_place_of_a_directory_and_a_removed_empty_directory_are_reported_once() {
+    let desk = desk();
+    desk.sh("mkdir x empty; touch x/f").expect(0);
+    write_jobs(&desk, "sync = true", &[("a", "", "rm -r x empty; echo > x"), ("b", "after = ['a']", "test ! -x x")]);
+    desk.run("batch b.toml").expect(0).says_times(1, "did not write x").says("still exist locally: empty, x/f");
+}
+
+#[test]
+fn the_inputs_of_a_detached_batch_keep_their_modes_and_times() {
+    let desk = desk();
+    desk.sh("mkdir -p d/e; touch d/e/f; chmod 750 d/e; chmod 444 d/e/f; touch -d @1 d d/e d/e/f").expect(0);
+    let show = "stat -c %a:%Y d d/e d/e/f";
+    map(&desk, "--detach -i d -o d", show, "1").expect(0);
+    assert_eq!(desk.sh(&format!("$titan attach && {show}")).text(), "755:1\n750:1\n444:1\n".repeat(2));
+}
+
+#[test]
+fn kept_files_are_readable_and_their_directories_stay_private() {
+    let desk = desk();
+    map(&desk, "--sync", "mkdir -m 700 d; echo > d/f; chmod 0 d/f; false", "1").expect(1);
+    assert_eq!(desk.sh("$titan fetch map >&2; stat -c %a *-1/d *-1/d/f").text(), "700\n400\n");
+}
+
+#[test]
+fn a_retry_gets_every_kind_of_local_fix() {
+    for (predecessor, fix, check) in [
+        ("rm f", "echo new > f", "grep new f"),
+        ("mkdir a; touch a/f", "mv a b", "test -e b/f -a ! -e a"),
+        ("touch lock", "rm lock", "test ! -e lock"),
+        ("ln -s missing link", "ln -sf f link", "cat link"),
+        ("true", "chmod 700 d", "stat -c %a d | grep 700"),
+        ("true", "mkdir out", "touch out/f"),
+    ] {
+        let desk = desk();
+        desk.sh("mkdir d; touch f").expect(0);
+        write_jobs(&desk, "sync = true", &[("a", "", predecessor), ("b", "after = ['a']", check)]);
+        desk.run("batch b.toml").expect(1);
+        desk.run("resume --retry-failed").expect(1).never_says("changed since");
+        desk.sh(&format!("{fix}; $titan resume --retry-failed --inputs old")).expect(1).says("changed since");
+        desk.run("resume --retry-failed").expect(0);
     }
 }
 

@@ -2,10 +2,10 @@
 //!
 //! They are in the host cache, in `kept/BATCH_KEY/TASK_ATTEMPT`.
 
-use std::fs::{self, File};
+use std::fs::{self, DirBuilder, File, Permissions};
 use std::io;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::symlink;
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::Duration;
@@ -170,11 +170,20 @@ pub(crate) fn move_files<'p>(from: &Path, to: &Path, places: impl Iterator<Item 
     for place in places {
         let parent = parents(place).next_back().unwrap_or_default();
         if last_parent.replace(parent) != Some(parent) {
-            result = result.and(fs::create_dir_all(to.join(path(parent))));
+            result = result.and(create_parents(from, to, place));
         }
         result = result.and(move_file(from, &to.join(path(place)), place));
     }
     result
+}
+
+/// Creates the directories above a file, with the modes of the originals.
+fn create_parents(from: &Path, to: &Path, place: &[u8]) -> io::Result<()> {
+    fs::create_dir_all(to)?;
+    parents(place).map(path).try_for_each(|parent| {
+        let mode = from.join(parent).metadata()?.permissions().mode();
+        DirBuilder::new().recursive(true).mode(mode | 0o700).create(to.join(parent))
+    })
 }
 
 fn move_file(root: &Path, to: &Path, place: &[u8]) -> io::Result<()> {
@@ -189,6 +198,10 @@ fn move_file(root: &Path, to: &Path, place: &[u8]) -> io::Result<()> {
         let _ = fs::remove_file(to);
         return symlink(path(&target), to);
     }
+    let readable = Permissions::from_mode(metadata.permissions().mode() | 0o400);
+    if readable != metadata.permissions() {
+        fs::set_permissions(&from, readable.clone())?;
+    }
     if !metadata.is_file() || fs::rename(&from, to).is_ok() {
         return Ok(());
     }
@@ -197,7 +210,7 @@ fn move_file(root: &Path, to: &Path, place: &[u8]) -> io::Result<()> {
         let mut copy = place::create(to)?;
         titan_platform::fs::copy(&mut File::open(&from)?, &mut copy)?;
         copy.set_modified(metadata.modified()?)?;
-        copy.set_permissions(metadata.permissions())
+        copy.set_permissions(readable)
     };
     copy().inspect_err(|_| drop(fs::remove_file(to)))
 }

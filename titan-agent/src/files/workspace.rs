@@ -22,7 +22,7 @@ use titan_proto::command::CHECKPOINT_ARCHIVE;
 use titan_proto::files::{BlobId, Content, Entry, EntryKind, parents};
 
 use super::archive::join;
-use super::changes::{Caches, Change, ChangeList, walk};
+use super::changes::{Caches, Change, ChangeList, is_disposable, walk};
 use super::place::{self, PlaceError, path};
 use super::{blobs, start_marker};
 use crate::{cache, machine};
@@ -39,6 +39,9 @@ const MAX_TICK_MS: u32 = 20;
 type FileTime = [i64; 2];
 /// Metadata that changes with a file: inode, size, modification time and status change time.
 pub(crate) type Stamp = (u64, u64, FileTime, FileTime);
+
+/// The stamp of a directory that is not an input, but was created to hold one or an output.
+const IMPLIED: Stamp = (0, 0, [0; 2], [0; 2]);
 
 pub(crate) fn stamp(metadata: &Metadata) -> Stamp {
     (
@@ -218,6 +221,8 @@ impl Workspace {
         for directory in directories {
             self.add_directory(&self.resolve_directory(directory), &mut touched)?;
         }
+        // A predecessor may have deleted a directory, or replaced it with a file.
+        touched.retain(|index| self.stamps[*index].is_some());
         self.finish_directories(touched)?;
         for entry in added.rev().filter(|entry| entry.kind == EntryKind::Folder) {
             finish_directory(&self.path, entry).map_err(PlaceError::at(&entry.place))?;
@@ -250,7 +255,11 @@ impl Workspace {
     fn add_directory(&mut self, directory: &[u8], touched: &mut SortedSet<usize>) -> Result<(), PlaceError> {
         self.open_directories(directory, touched).map_err(PlaceError::at(directory))?;
         for place in parents(directory).chain([directory]).filter(|place| !place.is_empty()) {
-            self.add_own(Entry::directory(place.to_vec()), Stamp::default());
+            let is_shared = self.position(place).is_some_and(|index| self.stamps[index].is_some());
+            let is_input = is_shared || self.own.contains_key(place);
+            if !is_input || self.input(place).is_some_and(|input| input.kind != EntryKind::Folder) {
+                self.add_own(Entry::directory(place.to_vec()), IMPLIED);
+            }
         }
         Ok(())
     }
@@ -296,6 +305,9 @@ impl Workspace {
                 && let Ok(metadata) = self.path.join(path(&entry.place)).symlink_metadata()
             {
                 entry.mode = metadata.mode() & 0o7777;
+                if *stamp != IMPLIED {
+                    *stamp = self::stamp(&metadata);
+                }
             }
             // The manager needs the hash too, if it cannot otherwise tell whether the original has been edited.
             if let EntryKind::File { content, .. } = &mut entry.kind
@@ -374,8 +386,12 @@ impl Workspace {
                 self.stamps[*index].is_some_and(|copied| self.is_intact(&self.shared[*index], copied, metadata))
             });
             let has_new_mode = |input: &Entry| metadata.is_dir() && (input.mode ^ metadata.mode()) & 0o777 != 0;
-            let input = own.map(|(entry, _)| entry).or(shared.map(|index| &self.shared[index]));
-            if let Some(directory) = input.filter(|input| has_new_mode(input)) {
+            let has_new_time = |copied: Stamp| metadata.is_dir() && copied != IMPLIED && copied.2 != stamp(metadata).2;
+            let input = own.map(|(entry, copied)| (entry, *copied));
+            if let Some((directory, copied)) = input.or_else(|| Some((&self.shared[shared?], self.stamps[shared?]?)))
+                && (has_new_mode(directory) || has_new_time(copied))
+                && !is_disposable(place)
+            {
                 written.add_existing(place, metadata);
                 removed.push(directory.clone());
             }

@@ -45,6 +45,7 @@ pub(crate) struct Versions {
 /// What one task has made of one path.
 #[derive(Debug, Clone)]
 pub(crate) struct Version {
+    pub(super) task: TaskId,
     /// Length of the part of the path that comes before its path in a task directory.
     pub(super) anchor: u32,
     pub(crate) content: PlacedContent,
@@ -156,7 +157,7 @@ impl Versions {
     /// Returns false if the task already had a version of the path.
     fn insert(&mut self, path: Key, task: TaskId, anchor: u32, content: PlacedContent, location: Location) -> bool {
         let attributes = self.attributes.get(&(task, Key::clone(&path))).copied();
-        let version = Version { anchor, content, location, attributes };
+        let version = Version { task, anchor, content, location, attributes };
         let is_new = self.by_path.insert((Key::clone(&path), task), version).is_none();
         self.by_task.entry(task).or_default().extend(is_new.then_some(path));
         is_new

@@ -9,18 +9,17 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
 use titan_agent::files::archive::inner_target;
 use titan_collections::{SortedMap, SortedSet};
 use titan_manager::journal::Attributes;
 use titan_platform::timestamps;
-use titan_proto::files::{has_glob, parents, stays_inside, without_escapes};
+use titan_proto::files::{has_glob, parents, stays_inside, time_of, without_escapes};
 
 use super::companions::existing_journals;
 use super::{Input, shown};
-use crate::state::now_ms;
 use titan_config::paths::{at, folder_of, is_temporary};
 
 /// A file that changed less than this long before it was read may change again without a new timestamp.
@@ -101,8 +100,9 @@ impl Stamp {
     /// Returns true if any write from now on changes the stamp of the file, so that it can stand for a hash.
     pub(crate) fn reveals_writes(self, path: &Path) -> bool {
         let resolution = if self.changed_ns % 1_000_000 == 0 { COARSE_RESOLUTION_NS } else { FINE_RESOLUTION_NS };
-        self.changed_ns < now_ms().cast_signed().saturating_mul(1_000_000) - resolution
-            && !timestamps::can_miss_writes(path)
+        #[expect(clippy::disallowed_methods, reason = "file times follow the system clock")]
+        let now = SystemTime::now();
+        time_of(self.changed_ns.saturating_add(resolution)) < now && !timestamps::can_miss_writes(path)
     }
 }
 

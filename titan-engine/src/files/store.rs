@@ -14,6 +14,7 @@ use titan_agent::files::blob_path;
 use titan_config::paths::{folder_of, named};
 use titan_manager::journal::Attributes;
 use titan_proto::files::{BlobId, time_of};
+use titan_proto::id::TaskId;
 
 use super::bytes_of;
 use super::contents::{hash_of, symlink_content};
@@ -62,20 +63,20 @@ impl VersionStore {
         create(&self.path(blob), |partial| copy_unsynced(from, partial).map(drop))
     }
 
-    /// Makes tasks get the project's file instead of this version of it. The copy stays, since other paths may share it.
-    pub(crate) fn mark_outdated(&self, path: &[u8], blob: BlobId) -> io::Result<()> {
-        let (marker, content) = self.outdated_marker(path, blob);
+    /// Makes successors get what the project has at a path, instead of a task's version. The stored copy stays, since
+    /// other paths may share it.
+    pub(crate) fn mark_outdated(&self, task: TaskId, path: &[u8]) -> io::Result<()> {
+        let (marker, content) = self.outdated_marker(task, path);
         create(&marker, |partial| fs::write(partial, content))
     }
 
-    /// Returns the stored copy of a version of a local path, unless it is outdated.
-    pub(crate) fn find(&self, path: &[u8], blob: BlobId) -> Option<PathBuf> {
-        Some(self.path(blob)).filter(|copy| copy.exists() && !self.outdated_marker(path, blob).0.exists())
+    pub(crate) fn is_outdated(&self, task: TaskId, path: &[u8]) -> bool {
+        self.outdated_marker(task, path).0.exists()
     }
 
     /// Returns the path and the content of a marker. It is named by its hash, like every file in the store.
-    fn outdated_marker(&self, path: &[u8], blob: BlobId) -> (PathBuf, Vec<u8>) {
-        let content = [b"outdated\0", &blob.0[..], path].concat();
+    fn outdated_marker(&self, task: TaskId, path: &[u8]) -> (PathBuf, Vec<u8>) {
+        let content = [format!("outdated\0{task}\0").as_bytes(), path].concat();
         (self.path(BlobId(Sha256::digest(&content).into())), content)
     }
 

@@ -82,7 +82,7 @@ impl View {
                     // The task may lack the target, so it gets that instead.
                     self.inputs.push(Input { text: source.to_vec(), is_glob: false, anchor, place: Some(place) });
                 } else {
-                    self.inherited.insert(place, (source.to_vec(), version.clone()));
+                    self.inherited.insert(place, (source.to_vec(), version));
                 }
             }
         }
@@ -125,12 +125,13 @@ impl View {
     }
 
     /// Returns the newest versions of a path, and notes a conflict in a cache, which no commit has seen.
-    fn select<'v>(&mut self, versions: &'v Versions, task: TaskId, path: &Key) -> Vec<&'v Version> {
-        let newest = newest(versions, task, path);
+    fn select(&mut self, versions: &Versions, task: TaskId, path: &Key) -> Vec<Version> {
+        let mut newest: Vec<Version> = newest(versions, task, path).into_iter().cloned().collect();
+        merge_directories(&mut newest);
         let is_marker = CACHE_MARKERS.iter().any(|marker| path_of(path).ends_with(marker));
         if newest.len() > 1
             && !is_marker
-            && newest.iter().any(|it| it.is_cached())
+            && newest.iter().any(Version::is_cached)
             && newest.iter().any(|it| it.content.blob().is_some())
         {
             self.contested.push(path.to_vec());
@@ -203,6 +204,16 @@ fn newest<'v>(versions: &'v Versions, task: TaskId, path: &Key) -> Vec<&'v Versi
     newest
 }
 
+/// Independent tasks do not conflict on a directory. It gets the latest time, and the permissions that all have left.
+fn merge_directories(versions: &mut [Version]) {
+    let directories = versions.iter().filter(|it| it.content == PlacedContent::Folder).filter_map(|it| it.attributes);
+    let merged = directories
+        .reduce(|one, other| Attributes { mode: one.mode & other.mode, mtime_ns: one.mtime_ns.max(other.mtime_ns) });
+    if let [first @ Version { content: PlacedContent::Folder, .. }, ..] = versions {
+        first.attributes = merged;
+    }
+}
+
 fn without_file(Entry { place, mode, mtime_ns, .. }: Entry, kind: LocalKind) -> Local {
     Local { place, path: PathBuf::new(), mode, mtime_ns, kind }
 }
@@ -228,6 +239,10 @@ fn locate(
         None => local,
     };
     let (source, directory) = (&at(root, path_of(written_at)), Entry::directory(place.to_vec()));
+    if contents.store.is_outdated(version.task, written_at) {
+        let metadata = if version.content.is_symlink() { source.symlink_metadata() } else { source.metadata() };
+        return if metadata.is_ok() { read(source, metadata) } else { Ok(removal(place)) };
+    }
     match version.content {
         PlacedContent::Deleted => Ok(removal(place)),
         PlacedContent::Folder if source.is_dir() => read(source, source.metadata()).map(as_written),
@@ -240,7 +255,7 @@ fn locate(
         PlacedContent::File(blob) | PlacedContent::UnchangedInput(blob) => {
             // In this order, because a version is stored before its file is replaced.
             let current = read(source, source.metadata());
-            let Some(stored) = contents.store.find(written_at, blob) else { return current };
+            let Some(stored) = Some(contents.store.path(blob)).filter(|copy| copy.exists()) else { return current };
             match current.as_ref().map(|local| &local.kind) {
                 // Formats up to 3 have no attributes, and those of the stored copy may be another file's.
                 Ok(&LocalKind::File { stamp })

@@ -4,13 +4,14 @@ use std::io;
 use std::path::Path;
 
 use titan_collections::{SortedMap, SortedSet};
-use titan_manager::journal::{NoteKind, Past};
+use titan_manager::journal::{NoteKind, Past, PlacedContent};
 use titan_platform::timestamps;
 use titan_proto::files::BlobId;
+use titan_proto::id::TaskId;
 
 use super::{File, Kind, Snapshot, Source, list_job};
 use crate::batch::{Batch, InputSpec};
-use crate::files::contents::hash_of;
+use crate::files::contents::{content_at, hash_of};
 use crate::files::listing::{self, Local, LocalKind};
 use crate::files::store::VersionStore;
 use crate::files::{Input, path_of};
@@ -24,37 +25,67 @@ pub struct InputChanges {
     pub added: SortedSet<Vec<u8>>,
     /// Those of `modified` whose old content only hosts may still have.
     pub unavailable: SortedSet<Vec<u8>>,
-    /// The stored versions of the outputs that were edited.
-    outdated: Vec<(Vec<u8>, BlobId)>,
+    /// The versions of the outputs that were edited.
+    outdated: Vec<(TaskId, Vec<u8>)>,
 }
 
 impl InputChanges {
     /// Lets successors in the batch at `directory` get the edits of outputs.
     pub fn accept_edited_outputs(&self, directory: &Path) -> io::Result<()> {
         let store = VersionStore::of_batch(directory);
-        self.outdated.iter().try_for_each(|(path, blob)| store.mark_outdated(path, *blob))
+        self.outdated.iter().try_for_each(|(task, path)| store.mark_outdated(*task, path))
     }
 
-    fn add_edited_outputs(&mut self, root: &Path, store: &VersionStore, past: &Past) {
-        let mut versions: SortedMap<&[u8], (Vec<BlobId>, Vec<u32>)> = SortedMap::new();
-        for file in past.placed().flat_map(|(_, files)| files).filter(|file| !file.content.is_symlink()) {
-            versions.entry(&file.path).or_default().0.extend(file.content.blob());
+    fn add_edited_outputs(&mut self, batch: &Batch, store: &VersionStore, past: &Past) {
+        let mut outputs: SortedMap<&[u8], OutputHistory> = SortedMap::new();
+        for (task, file) in past.placed().flat_map(|(task, files)| files.iter().map(move |file| (task, file))) {
+            outputs.entry(&file.path).or_default().versions.push((task, file.content));
         }
         for note in past.output_notes.values().flatten() {
-            if let (NoteKind::Attributes(left), Some((_, modes))) = (&note.kind, versions.get_mut(&note.path[..])) {
-                modes.push(left.mode);
+            if let (NoteKind::Attributes(left), Some(history)) = (&note.kind, outputs.get_mut(&note.path[..])) {
+                history.modes.push(left.mode);
             }
         }
-        for (path, (blobs, modes)) in versions {
-            let file = root.join(path_of(path));
-            let is_new_mode = |mode: u32| !modes.is_empty() && !modes.contains(&mode);
-            let is_edited = || {
-                file.metadata().is_ok_and(|now| is_new_mode(listing::attributes(&now).mode))
-                    || hash_of(&file).is_ok_and(|now| !blobs.contains(&now))
-            };
-            if blobs.iter().any(|blob| store.find(path, *blob).is_some()) && is_edited() {
+        let feeding = batch.jobs_feeding_others();
+        for (path, history) in outputs {
+            let tasks = history.versions.iter().map(|(task, _)| *task);
+            let mut inherited =
+                tasks.filter(|task| feeding.contains(&task.job) && !store.is_outdated(*task, path)).peekable();
+            if inherited.peek().is_some()
+                && (self.modified.contains(path) || history.is_edited(&batch.root.join(path_of(path)), store))
+            {
                 self.modified.insert(path.to_vec());
-                self.outdated.extend(blobs.into_iter().map(|blob| (path.to_vec(), blob)));
+                self.outdated.extend(inherited.map(|task| (task, path.to_vec())));
+            }
+        }
+    }
+}
+
+/// What tasks have left at one path.
+#[derive(Default)]
+struct OutputHistory {
+    versions: Vec<(TaskId, PlacedContent)>,
+    modes: Vec<u32>,
+}
+
+impl OutputHistory {
+    /// Returns true if the local file is none of the versions, and successors would get one of those instead.
+    fn is_edited(&self, file: &Path, store: &VersionStore) -> bool {
+        let contents = || self.versions.iter().map(|(_, content)| *content);
+        let is_stored = contents().filter_map(PlacedContent::blob).any(|blob| store.path(blob).exists());
+        let is_new = |now: Option<BlobId>| contents().all(|content| content.blob() != now);
+        match file.metadata() {
+            _ if file.is_symlink() && contents().any(PlacedContent::is_symlink) => {
+                is_stored && content_at(file).is_ok_and(|now| is_new(now.blob()))
+            }
+            Ok(now) if now.is_file() && is_stored => {
+                let is_new_mode = !self.modes.is_empty() && !self.modes.contains(&listing::attributes(&now).mode);
+                is_new_mode || hash_of(file).is_ok_and(|now| is_new(Some(now)))
+            }
+            Ok(_) => false,
+            Err(_) => {
+                contents().all(|it| it != PlacedContent::Deleted)
+                    && (is_stored || contents().any(|it| it == PlacedContent::Folder))
             }
         }
     }
@@ -66,9 +97,9 @@ impl Snapshot {
         let (mut changes, outputs) = (InputChanges::default(), outputs(past));
         for set in &self.sets {
             let current = list_job(batch, &batch.jobs[set.jobs[0].0 as usize], Some(directory))?.files;
-            let current = current.into_iter().filter(|local| local.kind != LocalKind::Folder);
-            let mut current: SortedMap<Vec<u8>, Local> = current.map(|local| (local.place.clone(), local)).collect();
-            for file in set.files.iter().filter(|file| file.kind != Kind::Directory) {
+            let mut current: SortedMap<Vec<u8>, Local> =
+                current.into_iter().map(|local| (local.place.clone(), local)).collect();
+            for file in &set.files {
                 if current.remove(&file.place).is_some_and(|local| is_unchanged(file, &local)) {
                     continue;
                 }
@@ -77,10 +108,14 @@ impl Snapshot {
                 }
                 changes.modified.extend((!outputs.contains(&file.place[..])).then(|| file.place.clone()));
             }
+            // A new directory counts only if it is empty; its files stand for any other.
+            current.retain(|_, local| {
+                local.kind != LocalKind::Folder || local.path.read_dir().is_ok_and(|mut it| it.next().is_none())
+            });
             changes.added.extend(current.into_keys().filter(|place| !outputs.contains(&place[..])));
         }
         changes.unavailable.retain(|place| changes.modified.contains(place));
-        changes.add_edited_outputs(&batch.root, &VersionStore::of_batch(directory), past);
+        changes.add_edited_outputs(batch, &VersionStore::of_batch(directory), past);
         if let (Some(key), Ok(current)) = (self.venv, Dependencies::read(&batch.root))
             && !current.matches(key)
             && changes.modified.is_empty()
@@ -98,6 +133,7 @@ fn is_unchanged(file: &File, local: &Local) -> bool {
                 || (file.mode == local.mode && hash_of(&local.path).is_ok_and(|hash| hash == *blob))
         }
         (Kind::Link { target }, LocalKind::Link { target: now }) => target == now,
+        (Kind::Directory, LocalKind::Folder) => file.mode == local.mode,
         _ => false,
     }
 }
@@ -105,7 +141,7 @@ fn is_unchanged(file: &File, local: &Local) -> bool {
 fn outputs(past: &Past) -> SortedSet<&[u8]> {
     past.placed()
         .flat_map(|(_, files)| files)
-        .filter(|file| file.content.blob().is_some())
+        .filter(|file| file.content != PlacedContent::Deleted)
         .map(|file| &file.path[..])
         .collect()
 }

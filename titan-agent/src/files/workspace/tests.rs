@@ -53,12 +53,12 @@ const PROJECT: [(&str, &str); 5] =
 fn whatever_a_task_does_the_next_one_gets_the_original_inputs() {
     for (script, written) in [
         ("true", vec![]),
-        ("echo x > new; mkdir -p out/sub; echo y > empty/r", vec!["empty/r", "new", "out", "out/sub"]),
+        ("echo x > new; mkdir -p out/sub; echo y > empty/r", vec!["empty", "empty/r", "new", "out", "out/sub"]),
         ("cp -p a.py ../old; printf Z > a.py; touch -r ../old a.py; chmod 700 a.py", vec!["a.py"]),
-        ("rm -r pkg deep; chmod 500 empty", vec![]),
+        ("rm -r pkg deep; chmod 500 empty", vec!["empty"]),
         ("rm -r pkg a.py; mkdir a.py; ln -s .. pkg", vec!["a.py", "pkg"]),
         ("mv pkg other", vec!["other", "other/b.py"]),
-        ("mkdir pkg/__pycache__ env; touch pkg/__pycache__/b.pyc env/pyvenv.cfg", vec![]),
+        ("mkdir pkg/__pycache__ env; touch pkg/__pycache__/b.pyc env/pyvenv.cfg", vec!["pkg"]),
     ] {
         let mut fixture = Fixture::new();
         let shared = fixture.entries(&PROJECT);

@@ -17,6 +17,7 @@ use titan_platform::timestamps;
 use titan_proto::id::TaskId;
 
 use super::backup::Replaced;
+use super::modes::ModeChange;
 use super::replace::Observed;
 use super::{Committer, Declared, NewFile};
 use crate::files::contents::content_at;
@@ -66,8 +67,8 @@ pub(super) struct Base {
     pub(super) content: Option<PlacedContent>,
     /// The size and the modification time of a regular file.
     pub(super) metadata: Option<(u64, i64)>,
-    /// The mode of a regular file, unless the task has changed it.
-    pub(super) kept_mode: Option<u32>,
+    /// `None` for a symlink, and if it is unknown.
+    pub(super) mode: Option<ModeChange>,
 }
 
 impl Base {
@@ -75,7 +76,7 @@ impl Base {
     fn of_unchanged(file: &NewFile) -> Option<Self> {
         let PlacedContent::UnchangedInput(blob) = file.content else { return None };
         let metadata = file.temporary.metadata().ok().map(|it| (it.len(), mtime_ns(&it)));
-        Some(Self { content: Some(PlacedContent::File(blob)), metadata, kept_mode: None })
+        Some(Self { content: Some(PlacedContent::File(blob)), metadata, mode: None })
     }
 
     fn has_metadata(&self, metadata: &Metadata) -> bool {
@@ -134,9 +135,8 @@ impl<'a> Judge<'a> {
         Self { committer, task, label, files, contents, bases, inodes: SortedSet::new(), conflicts: SortedMap::new() }
     }
 
-    /// See [`Base::kept_mode`].
-    pub(super) fn kept_mode(&self, file: &NewFile) -> Option<u32> {
-        self.bases.get(&file.path)?.kept_mode
+    pub(super) fn mode_change(&self, file: &NewFile) -> Option<ModeChange> {
+        self.bases.get(&file.path)?.mode
     }
 
     /// Decides about all files, in their order.

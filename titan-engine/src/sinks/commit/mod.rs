@@ -4,11 +4,12 @@
 //! the next process repeats this from the stored result.
 //!
 //! - `unpack`: turns a command's result into a [`ChangeSet`].
-//! - `conflicts`: decides what happens to a file whose path is taken.
+//! - `conflicts`: decides what happens to a file whose path is taken; `modes`: its permissions.
 //! - `backup`: saves what is replaced; `replace`: the rename, unless an edit comes first.
 
 mod backup;
 mod conflicts;
+mod modes;
 mod replace;
 #[cfg(test)]
 mod tests;
@@ -36,6 +37,7 @@ use crate::state::leftovers::file_label;
 use crate::state::temporaries::Temporaries;
 use backup::{Backups, Replaced};
 use conflicts::{Base, Decision, Judge, Planned};
+use modes::ModeChange;
 use replace::{Observed, replace};
 
 /// Bytes of paths in one entry of the journal. The last path may go beyond it.
@@ -159,7 +161,7 @@ impl Committer {
             self.temporaries.make(&temporary, || store::restore(stored, &temporary, attributes))?;
             // The task that wrote the current version is likely to be reused next.
             self.backups.store(current, &destination)?;
-            changes.bases.insert(path.clone(), Base { content: Some(current), metadata: None, kept_mode: None });
+            changes.bases.insert(path.clone(), Base { content: Some(current), metadata: None, mode: None });
             changes.files.push(NewFile { temporary, path, destination, anchor, content, declared: Declared::ByName });
         }
         self.commit(task, changes)
@@ -231,18 +233,19 @@ impl Committer {
         Ok(())
     }
 
-    /// Gives a file the mode of the one that it replaces, as an edit in place would, unless the task has changed it.
+    /// Gives a file the mode of the one that it replaces, with the task's changes, as an edit in place would.
     fn keep_local_mode(&self, judge: &Judge<'_>, file: &NewFile) -> io::Result<()> {
-        let (blob, given) = match (file.content, judge.kept_mode(file)) {
-            (PlacedContent::File(blob), given @ Some(_)) | (PlacedContent::UnchangedInput(blob), given) => {
-                (blob, given)
-            }
-            _ => return Ok(()),
+        let ((PlacedContent::File(blob), change @ Some(_)) | (PlacedContent::UnchangedInput(blob), change)) =
+            (file.content, judge.mode_change(file))
+        else {
+            return Ok(());
         };
         let Some(local) = file.destination.symlink_metadata().ok().filter(Metadata::is_file) else { return Ok(()) };
-        let mode = listing::attributes(&local).mode;
+        let local = listing::attributes(&local).mode;
+        let change = change.unwrap_or(ModeChange::none(local));
+        let mode = change.apply(local);
         // The project's file then no longer is the version that successors get.
-        if given.is_some_and(|given| given != mode) && self.project.feeding.contains(&judge.task.job) {
+        if mode != change.after && self.project.feeding.contains(&judge.task.job) {
             self.backups.store_copy(blob, &file.temporary)?;
         }
         // Some file systems have no modes.

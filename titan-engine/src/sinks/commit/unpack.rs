@@ -1,6 +1,6 @@
 //! Writes the files in a command's result under temporary names, and describes them as a [`ChangeSet`].
 
-use std::fs::{self, File, Metadata, OpenOptions, Permissions};
+use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, BufWriter, Read, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
@@ -14,6 +14,7 @@ use titan_proto::capture::Channel;
 use titan_proto::files::{BlobId, Content, Entry, EntryKind, EntryReader, time_of};
 use titan_proto::id::TaskId;
 
+use super::modes::{MODES, ModeChange, mode_for};
 use super::{Base, ChangeSet, Committer, Declared, NewFile, follow_symlink};
 use crate::files::contents::symlink_content;
 use crate::files::{Output, TaskFiles, bytes_of, path_of};
@@ -22,10 +23,6 @@ use crate::state::spool::each_record;
 
 /// Bytes read at once.
 const READ_BYTES: usize = 256 << 10;
-
-/// Permissions that a host may give: not set-user-id and its like. This user's umask applies to them as it does to
-/// those of a local program's files.
-const MODES: u32 = 0o777;
 
 pub(super) struct Unpacker<'a> {
     committer: &'a Committer,
@@ -142,13 +139,14 @@ impl<'a> Unpacker<'a> {
             return Ok(());
         }
         if entry.removed_place().is_some() {
+            let mode = (!content.is_symlink()).then_some(ModeChange::none(entry.mode & MODES));
             let base = match entry.kind {
                 EntryKind::File { bytes, .. } => Base {
                     content: entry.blob().map(PlacedContent::File),
                     metadata: Some((bytes, entry.mtime_ns)),
-                    kept_mode: Some(entry.mode & MODES),
+                    mode,
                 },
-                _ => Base { content: Some(content), metadata: None, kept_mode: None },
+                _ => Base { content: Some(content), metadata: None, mode },
             };
             self.removed.insert(path, (anchor, base));
             return Ok(());
@@ -168,6 +166,16 @@ impl<'a> Unpacker<'a> {
             named if named == path => Declared::ByName,
             _ => Declared::ByPattern,
         };
+        // The time of an input directory is no reason to create it, or to report what is in its way.
+        let is_input_directory =
+            self.removed.get(&path).is_some_and(|(_, base)| base.content == Some(PlacedContent::Folder));
+        if is_input_directory
+            && (content, declared) == (PlacedContent::Folder, Declared::No)
+            && !self.is_local_directory(&path)
+        {
+            self.removed.remove(&path);
+            return Ok(());
+        }
         let cannot = |error| named(&path, &error);
         let destination = self.prepare(&path, &output.named(), content).map_err(cannot)?;
         let attributes = self.attributes(entry, &path, &destination);
@@ -190,14 +198,26 @@ impl<'a> Unpacker<'a> {
         let sent = entry.mode & MODES;
         let mode = match (&entry.kind, self.removed.get_mut(path), destination) {
             (EntryKind::File { content: Content::FollowsUnchanged, .. }, ..) => sent,
-            (_, Some((_, base)), _) => {
-                base.kept_mode.take_if(|given| *given != sent);
-                base.kept_mode.unwrap_or(sent & !*UMASK)
+            (kind, Some((_, base)), _) => {
+                base.mode.take_if(|_| (*kind == EntryKind::Folder) != (base.content == Some(PlacedContent::Folder)));
+                base.mode = base.mode.map(|given| ModeChange::between(given.before, sent));
+                base.mode.map_or(sent & !*UMASK, |change| change.after)
             }
             (EntryKind::File { .. }, None, Destination::Local(file)) => mode_for(file, sent) & !*UMASK,
             _ => sent & !*UMASK,
         };
         Attributes { mode, mtime_ns: entry.mtime_ns }
+    }
+
+    /// Returns true if the project has a directory at a path, and no symlink leads there.
+    fn is_local_directory(&self, path: &Path) -> bool {
+        let mut paths =
+            path.ancestors().filter(|above| *above != "").map(|above| at(&self.committer.project.root, above));
+        paths.all(|above| above.symlink_metadata().is_ok_and(|it| it.is_dir()))
+    }
+
+    fn mode_change(&self, path: &Path) -> Option<ModeChange> {
+        self.removed.get(path)?.1.mode
     }
 
     /// Returns the hash of the symlink that the task was given at a path.
@@ -276,7 +296,7 @@ impl<'a> Unpacker<'a> {
         if let (PlacedContent::File(blob), Some((_, base))) = (last.content, self.removed.get(&last.path))
             && last.declared == Declared::No
             && base.content == Some(last.content)
-            && base.kept_mode.is_some()
+            && base.mode.is_some_and(ModeChange::is_none)
             && base.metadata.is_some_and(|(_, mtime_ns)| mtime_ns == last.attributes.mtime_ns)
         {
             last.content = PlacedContent::UnchangedInput(blob);
@@ -290,11 +310,8 @@ impl<'a> Unpacker<'a> {
         let has_successors = self.committer.project.feeding.contains(&self.task.job);
         let mut changes = ChangeSet { notes: self.remarks(), ..ChangeSet::default() };
         let parents: SortedSet<&[u8]> = self.incoming.iter().map(|it| bytes_of(folder_of(&it.path))).collect();
-        // A directory is implied by its contents, unless successors need a mode that a task has chosen.
         let recorded = self.incoming.iter().filter(|it| {
-            let is_implied = it.content == PlacedContent::Folder && parents.contains(bytes_of(&it.path));
-            let has_own_mode = it.sent_mode != MODES || self.removed.contains_key(&it.path);
-            !is_implied || (has_successors && has_own_mode && !matches!(it.destination, Destination::Blocked(_)))
+            it.content != PlacedContent::Folder || self.is_recorded(it, parents.contains(bytes_of(&it.path)))
         });
         for &Incoming { ref temporary, ref path, ref destination, anchor, content, declared, attributes, .. } in
             recorded.clone()
@@ -329,17 +346,36 @@ impl<'a> Unpacker<'a> {
                 }
             }
         }
-        let written: SortedSet<&[u8]> = recorded.map(|it| bytes_of(&it.path)).collect();
+        let directories = self
+            .incoming
+            .iter()
+            .filter(|it| it.content == PlacedContent::Folder && self.mode_change(&it.path).is_some());
+        self.add_removals(&recorded.chain(directories).map(|it| bytes_of(&it.path)).collect(), &mut changes);
+        Ok(changes)
+    }
+
+    /// Returns false for a directory that the journal can do without.
+    fn is_recorded(&self, directory: &Incoming, has_contents: bool) -> bool {
+        let change = self.mode_change(&directory.path);
+        // Without `--sync`, a directory is sent even if the task has not touched it.
+        let is_changed = self.declarations.is_synced || change.is_some() || directory.sent_mode != MODES;
+        let has_attributes =
+            change.is_some_and(|it| !it.is_none()) || (is_changed && self.committer.project.has_dependencies());
+        !has_contents || (has_attributes && !matches!(directory.destination, Destination::Blocked(_)))
+    }
+
+    fn add_removals(&self, written: &SortedSet<&[u8]>, changes: &mut ChangeSet) {
+        let has_successors = self.committer.project.feeding.contains(&self.task.job);
+        let parents: SortedSet<&Path> = self.removed.keys().map(|path| folder_of(path)).collect();
         for (path, &(anchor, base)) in &self.removed {
             changes.bases.insert(path.clone(), base);
             if !written.contains(bytes_of(path)) {
                 let deleted = PlacedFile { path: bytes_of(path).to_vec(), anchor, content: PlacedContent::Deleted };
-                let is_file = base.content != Some(PlacedContent::Folder);
-                changes.notes.extend(is_file.then(|| (deleted.path.clone(), NoteKind::Remark(Remark::Deleted))));
+                let is_leaf = !parents.contains(path.as_path());
+                changes.notes.extend(is_leaf.then(|| (deleted.path.clone(), NoteKind::Remark(Remark::Deleted))));
                 changes.others.extend(has_successors.then_some(deleted));
             }
         }
-        Ok(changes)
     }
 
     /// Returns the remarks about declared outputs where old files could pass for results.
@@ -360,17 +396,22 @@ impl<'a> Unpacker<'a> {
     pub(super) fn finish_directories(&self) -> io::Result<()> {
         for incoming in self.incoming.iter().rev() {
             let (None, Destination::Local(directory)) = (&incoming.temporary, &incoming.destination) else { continue };
+            let is_new = self.created_directories.contains(directory);
             let finish = || {
                 let directory = File::open(directory)?;
                 directory.set_modified(time_of(incoming.attributes.mtime_ns))?;
-                // Permissions are only taken away, unless the task has changed those that it was given. The owner keeps
-                // all, or the next run could not write.
-                let was_given = self.removed.contains_key(&incoming.path);
-                let granted = if was_given { incoming.attributes.mode } else { 0 };
-                let kept = directory.metadata()?.mode() & (incoming.sent_mode | !MODES);
-                directory.set_permissions(Permissions::from_mode(kept | granted | 0o700))
+                // A task that was not given the directory only takes permissions away. The owner keeps all, or the next
+                // run could not write.
+                let now = directory.metadata()?.mode();
+                let change = self.mode_change(&incoming.path).filter(|_| !is_new);
+                let mode = change.map_or(now & (incoming.sent_mode | !MODES), |it| it.apply(now));
+                directory.set_permissions(Permissions::from_mode(mode | 0o700))
             };
-            finish().map_err(|error| named(&incoming.path, &error))?;
+            match finish() {
+                // It may belong to another user.
+                Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {}
+                finished => finished.map_err(|error| named(&incoming.path, &error))?,
+            }
         }
         sync_folders_of(&self.created_directories)
     }
@@ -380,12 +421,4 @@ impl<'a> Unpacker<'a> {
         self.incoming.iter().filter_map(|it| it.temporary.as_ref()).for_each(|it| self.committer.discard(it));
         self.created_directories.iter().rev().for_each(|directory| drop(fs::remove_dir(directory)));
     }
-}
-
-/// Returns the permissions for a file that was made with `made_with` on its host. They grant no read or write
-/// access that the replaced file denied, as when a program overwrites an existing file.
-fn mode_for(place: &Path, made_with: u32) -> u32 {
-    let before = fs::metadata(place).ok().filter(Metadata::is_file).map_or(MODES, |data| data.mode());
-    let may_run = (before & 0o444) >> 2;
-    made_with & MODES & (before | may_run | 0o700)
 }
