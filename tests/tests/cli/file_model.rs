@@ -254,6 +254,17 @@ fn the_inputs_of_a_detached_batch_keep_their_modes_and_times() {
 }
 
 #[test]
+fn detached_successors_get_the_modes_and_times_of_their_predecessors() {
+    let desk = desk();
+    desk.sh("mkdir d; touch d/f g; chmod 664 g").expect(0);
+    let jobs =
+        [("a", "", "chmod 700 d; chmod +x g; touch -d @2 d g"), ("b", "after = ['a']", "stat -c %a:%Y d g > seen")];
+    write_jobs(&desk, "sync = true", &jobs);
+    desk.sh("$titan batch b.toml --cluster c.toml --detach && $titan attach").expect(0);
+    assert_eq!(desk.text("seen"), "700:2\n775:2\n");
+}
+
+#[test]
 fn kept_files_are_readable_and_their_directories_stay_private() {
     let desk = desk();
     map(&desk, "--sync", "mkdir -m 700 d; echo > d/f; chmod 0 d/f; false", "1").expect(1);
@@ -265,6 +276,8 @@ fn a_retry_gets_every_kind_of_local_fix() {
     for (predecessor, fix, check) in [
         ("rm f", "echo new > f", "grep new f"),
         ("mkdir a; touch a/f", "mv a b", "test -e b/f -a ! -e a"),
+        ("touch a", "rm a; mkdir a", "touch a/f"),
+        ("mkdir a", "rmdir a; touch a", "cat a"),
         ("touch lock", "rm lock", "test ! -e lock"),
         ("ln -s missing link", "ln -sf f link", "cat link"),
         ("true", "chmod 700 d", "stat -c %a d | grep 700"),

@@ -90,12 +90,15 @@ impl Rules<'_> {
             for (path, node) in &written[number] {
                 let (detail, now) = ((task.name(), path, node), run.project.get(path));
                 let mut writers = (0..tasks.len()).filter(|it| written[*it].contains_key(path));
-                let is_shared = writers.clone().any(|other| {
-                    let is_alike = matches!(node, Node::Symlink(_)) || text(&written[other][path]) == text(node);
-                    is_alike
-                        && !self.scenario.are_ordered(number, other)
-                        && self.saved_as(&tasks[other], path).is_none()
-                });
+                let sharers: Vec<usize> = writers
+                    .clone()
+                    .filter(|&other| {
+                        let is_alike = matches!(node, Node::Symlink(_)) || text(&written[other][path]) == text(node);
+                        is_alike
+                            && !self.scenario.are_ordered(number, other)
+                            && self.saved_as(&tasks[other], path).is_none()
+                    })
+                    .collect();
                 if CACHED.contains(&path.as_str()) {
                     self.require("cached", now.is_none() && run.fetched(task).get(path) == Some(node), &detail)?;
                 } else if let Some(saved_as) = self.saved_as(task, path) {
@@ -105,10 +108,14 @@ impl Rules<'_> {
                     tasks[later].predecessors.contains(&number) && self.saved_as(&tasks[later], path).is_none()
                 }) {
                     *self.counts.entry("newer version").or_default() += 1;
-                } else if is_shared {
-                    // If several tasks only touch a file, the last one sets its time, as in a local run.
-                    let has_given_text = run.before(task).get(path).is_some_and(|given| text(given) == text(node));
-                    let is_only_touched = has_given_text && now.is_some_and(|now| mode(now) == mode(node));
+                } else if !sharers.is_empty() {
+                    // A task that only touches a file sets its time, as in a local run.
+                    let kept_text = |it: usize| run.before(&tasks[it]).get(path).map(text) == Some(text(node));
+                    let is_only_touched = sharers.iter().all(|&other| {
+                        mode(node).is_some()
+                            && mode(node) == mode(&written[other][path])
+                            && (kept_text(number) || kept_text(other))
+                    });
                     self.require("shared", is_only_touched || self.is_mentioned("several tasks wrote", path), &detail)?;
                 } else {
                     let is_edited = self.is_edited(path) && now.is_some_and(|now| text(now).starts_with(text(node)));

@@ -52,7 +52,7 @@ impl Backups {
         project: &Project,
         Replaced { path, file, version, is_unseen }: &Replaced,
     ) -> io::Result<()> {
-        if *is_unseen && project.began_ms.is_some() {
+        if *is_unseen && !project.is_on_host() {
             let path = if path.starts_with("..") {
                 &fs::canonicalize(folder_of(file))?.join(file.file_name().unwrap_or_default())
             } else {

@@ -70,6 +70,11 @@ pub(crate) struct Project {
 }
 
 impl Project {
+    /// Returns true for the partial copy that the manager of a detached batch has. Only successors read it.
+    fn is_on_host(&self) -> bool {
+        self.began_ms.is_none()
+    }
+
     fn has_dependencies(&self) -> bool {
         !self.feeding.is_empty()
     }

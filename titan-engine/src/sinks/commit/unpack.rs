@@ -171,6 +171,7 @@ impl<'a> Unpacker<'a> {
             self.removed.get(&path).is_some_and(|(_, base)| base.content == Some(PlacedContent::Folder));
         if is_input_directory
             && (content, declared) == (PlacedContent::Folder, Declared::No)
+            && !self.committer.project.is_on_host()
             && !self.is_local_directory(&path)
         {
             self.removed.remove(&path);
@@ -280,7 +281,11 @@ impl<'a> Unpacker<'a> {
             EntryKind::Link { target } => temporaries.make(&temporary, || symlink(path_of(target), &temporary))?,
             EntryKind::File { .. } => {
                 let create = || OpenOptions::new().write(true).create_new(true).mode(mode).open(&temporary);
-                self.open = Some((BufWriter::new(temporaries.make(&temporary, create)?), Sha256::new()));
+                let file = temporaries.make(&temporary, create)?;
+                if self.committer.project.is_on_host() && mode & *UMASK != 0 {
+                    file.set_permissions(Permissions::from_mode(mode))?;
+                }
+                self.open = Some((BufWriter::new(file), Sha256::new()));
             }
         }
         Ok(Some(temporary))
