@@ -194,6 +194,28 @@ fn a_file_keeps_its_local_mode_unless_the_task_changes_it() {
 }
 
 #[test]
+fn an_output_that_is_written_again_stays_executable() {
+    let desk = desk();
+    desk.sh("mkdir d; touch a d/b d/c; chmod 755 a d/c; chmod 700 d/b").expect(0);
+    map(&desk, "-o a -o d", "mkdir -p d; echo | tee a d/b d/c d/e; chmod 600 d/c", "1").expect(0);
+    assert_eq!(desk.sh("stat -c %a a d/*").text(), "755\n700\n600\n644\n");
+}
+
+#[test]
+fn a_new_private_directory_above_an_output_stays_private() {
+    let script = "mkdir -p old/a/b/c; chmod 700 old old/a; chmod 750 old/a/b/c; touch old/a/b/c/key old/a.key";
+    for options in ["-o old/a/b/c/key", "-o '**/*key'", "--sync -o old/a/b/c/key", "--detach -o old/a/b/c/key"] {
+        let desk = desk();
+        desk.sh("mkdir old").expect(0);
+        map(&desk, options, script, "1").expect(0);
+        if options.starts_with("--detach") {
+            desk.run("attach").expect(0);
+        }
+        assert_eq!(desk.sh("stat -c %a old old/a old/a/b old/a/b/c").text(), "755\n700\n755\n750\n", "{options}");
+    }
+}
+
+#[test]
 fn an_input_that_ends_as_it_was_is_neither_a_conflict_nor_an_old_output() {
     let desk = desk();
     desk.sh("echo old > x; mkdir out; cp -p x out").expect(0);

@@ -3,7 +3,7 @@
 use std::io;
 
 use titan_collections::{SortedMap, SortedSet};
-use titan_proto::files::{CACHE_REQUEST, Content, EntryKind, OutputPattern, is_in_repository};
+use titan_proto::files::{CACHE_REQUEST, Content, EntryKind, OutputPattern, is_in_repository, parents};
 
 use super::Attempt;
 use super::directory::TaskDirectory;
@@ -57,6 +57,7 @@ pub(super) fn send(
         for input in changes.removed.iter().filter(|input| is_output(&input.place)) {
             archive::pack_annotation(&input.clone().into_removal(), &mut records)?;
         }
+        let mut seen_parents = SortedSet::new();
         for place in &places {
             let change = changes.at(place).or_else(|| changes.at(&workspace.resolve(place)));
             let is_from_cache = change.is_none() && workspace.is_from_cache(place);
@@ -69,6 +70,12 @@ pub(super) fn send(
                 // A symlink shows that it is unchanged by replacing itself.
                 if let Some(link) = workspace.symlink_input(place).filter(|_| !is_new) {
                     archive::pack_annotation(&link.clone().into_removal(), &mut records)?;
+                }
+                for parent in parents(place).filter(|parent| seen_parents.insert(*parent)) {
+                    let is_declared = outputs.iter().any(|output| output.covers(parent));
+                    if !is_declared && archive::is_private_directory(&workspace.path, parent) {
+                        archive::pack(&workspace.path, parent, Content::Follows, None, &mut records)?;
+                    }
                 }
                 let given_mode =
                     workspace.input(place).filter(|it| is_new || it.kind != EntryKind::Folder).map(|input| input.mode);

@@ -2,7 +2,7 @@
 //! declared paths below the task's own folder are taken.
 
 use titan_proto::capture::{Channel, Splitter};
-use titan_proto::files::{Content, Entry, EntryKind, EntryReader, OutputPattern, is_in_repository};
+use titan_proto::files::{Content, Entry, EntryKind, EntryReader, OutputPattern, is_in_repository, parents};
 
 use super::{Output, TaskFiles, shown};
 use titan_config::units::human_size;
@@ -39,6 +39,8 @@ pub(crate) struct OutputCheck {
     seen: Vec<bool>,
     /// True from the first cache on. Those entries are not written to the project.
     is_in_caches: bool,
+    /// An undeclared directory, sent for its mode. The next entry must be below it.
+    parent: Option<Vec<u8>>,
     /// The first problem, once there is one.
     problem: Option<Refused>,
 }
@@ -59,6 +61,7 @@ impl OutputCheck {
             paths_bytes: 0,
             seen,
             is_in_caches: false,
+            parent: None,
             problem: None,
         })
     }
@@ -87,6 +90,9 @@ impl OutputCheck {
         }
         if self.left > 0 {
             return Err(Refused::OfHost("the host sent an incomplete file".to_owned()));
+        }
+        if let Some(parent) = &self.parent {
+            return Err(Refused::OfHost(undeclared(parent)));
         }
         match self.seen.iter().position(|seen| !seen) {
             Some(missing) => {
@@ -139,6 +145,11 @@ impl OutputCheck {
         if self.left > 0 {
             return Err("the host sent an incomplete file".to_owned());
         }
+        if let Some(parent) = self.parent.take()
+            && (entry.is_annotation() || !parents(&entry.place).any(|above| above == parent))
+        {
+            return Err(undeclared(&parent));
+        }
         // Nothing is written for a removal.
         if entry.removed_place().is_some_and(|place| self.outputs.iter().any(|output| output.pattern.covers(place))) {
             return Ok(());
@@ -151,10 +162,10 @@ impl OutputCheck {
             !self.is_in_caches && is_in_repository(&entry.place) && output.pattern == OutputPattern::everything()
         };
         if !self.outputs.iter().any(|output| output.pattern.covers(&entry.place) && !is_refused(output)) {
-            return Err(format!(
-                "the host sent {}, which is not among the task's declared outputs",
-                shown(&entry.place)
-            ));
+            if entry.kind != EntryKind::Folder {
+                return Err(undeclared(&entry.place));
+            }
+            self.parent = Some(entry.place.clone());
         }
         match &entry.kind {
             EntryKind::File { bytes, content: Content::Follows | Content::FollowsUnchanged } => self.left = *bytes,
@@ -168,6 +179,10 @@ impl OutputCheck {
         }
         Ok(())
     }
+}
+
+fn undeclared(place: &[u8]) -> String {
+    format!("the host sent {}, which is not among the task's declared outputs", shown(place))
 }
 
 #[cfg(test)]
@@ -228,6 +243,16 @@ mod tests {
         ] {
             assert_eq!(check(&["out"], &stream), Err(Refused::OfHost(expected.to_owned())));
         }
+    }
+
+    #[test]
+    fn an_undeclared_directory_is_accepted_only_above_the_next_output() {
+        let directory = |place| entry(place, EntryKind::Folder);
+        assert_eq!(check(&["a/b/c"], &[directory("a"), directory("a/b"), file("a/b/c", 0)]), Ok(()));
+        for stream in [[directory("a/x"), file("a/b/c", 0)], [file("a/b/c", 0), directory("a/x")]] {
+            assert_eq!(check(&["a/b/c"], &stream), Err(Refused::OfHost(undeclared(b"a/x"))));
+        }
+        assert!(check(&["**"], &[directory(".git"), directory(".git/hooks")]).is_err());
     }
 
     #[test]

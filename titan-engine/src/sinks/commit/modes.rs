@@ -6,6 +6,8 @@ use std::path::Path;
 
 use titan_agent::files::archive::UMASK;
 
+use super::Declared;
+
 /// Permissions that a host may give: not set-user-id and its like. This user's umask applies to them as it does to
 /// those of a local program's files.
 pub(super) const MODES: u32 = 0o777;
@@ -40,10 +42,14 @@ impl ModeChange {
     }
 }
 
-/// Returns the permissions for a file that was made with `made_with` on its host. They grant no read or write
-/// access that the replaced file denied, as when a program overwrites an existing file.
-pub(super) fn mode_for(place: &Path, made_with: u32) -> u32 {
-    let before = fs::metadata(place).ok().filter(Metadata::is_file).map_or(MODES, |data| data.mode());
+/// Returns the permissions for a file that was made with `made_with` on its host. As when a program overwrites an
+/// existing file, they grant no read or write access that the replaced file denied, and a declared output with the
+/// default mode stays executable. An undeclared file may be that of an independent task.
+pub(super) fn mode_for(place: &Path, made_with: u32, declared: Declared) -> u32 {
+    let Some(before) = fs::metadata(place).ok().filter(Metadata::is_file).map(|data| data.mode()) else {
+        return made_with & !*UMASK;
+    };
     let may_run = (before & 0o444) >> 2;
-    made_with & MODES & (before | may_run | 0o700)
+    let inherited = if made_with == 0o666 && declared != Declared::No { before & 0o111 } else { 0 };
+    (made_with | inherited) & (before | may_run | 0o700) & !*UMASK
 }

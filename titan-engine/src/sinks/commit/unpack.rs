@@ -36,6 +36,8 @@ pub(super) struct Unpacker<'a> {
     /// The inputs that the task has changed or deleted, with their anchors.
     removed: SortedMap<PathBuf, (u32, Base)>,
     created_directories: SortedSet<PathBuf>,
+    /// The undeclared directories above the next entry that are private on the host.
+    private_parents: Vec<Entry>,
 }
 
 /// What has arrived for a declared output.
@@ -74,8 +76,8 @@ impl<'a> Unpacker<'a> {
     pub(super) fn new(committer: &'a Committer, task: TaskId, declarations: &'a TaskFiles) -> Self {
         let declared = declarations.outputs.iter().filter(|_| declarations.has_declared_outputs());
         let outputs = declared.map(|output| (output, Arrived::Nothing)).collect();
-        let (incoming, open, removed, created_directories) = Default::default();
-        Self { committer, task, declarations, outputs, incoming, open, removed, created_directories }
+        let (incoming, open, removed, created_directories, private_parents) = Default::default();
+        Self { committer, task, declarations, outputs, incoming, open, removed, created_directories, private_parents }
     }
 
     pub(super) fn read(&mut self, result: &mut impl Read) -> io::Result<ChangeSet> {
@@ -101,6 +103,10 @@ impl<'a> Unpacker<'a> {
         self.close()?;
         let place = entry.removed_place().unwrap_or(&entry.place);
         let output = self.declarations.outputs.iter().find(|output| output.pattern.covers(place));
+        if output.is_none() && entry.kind == EntryKind::Folder {
+            self.private_parents.push(entry.clone());
+            return Ok(());
+        }
         let output =
             output.ok_or_else(|| io::Error::other("received a file that is not among the declared outputs"))?;
         let path = output.target(place);
@@ -119,7 +125,7 @@ impl<'a> Unpacker<'a> {
         if entry.marked_cache().is_some() || self.incoming.last().is_some_and(|it| it.destination == Destination::Cache)
         {
             let (destination, declared) = (Destination::Cache, Declared::No);
-            let attributes = self.attributes(entry, &path, &destination);
+            let attributes = self.attributes(entry, &path, &destination, declared);
             let (temporary, content) = match entry.removed_place() {
                 Some(_) => (None, PlacedContent::Deleted),
                 None => {
@@ -179,7 +185,8 @@ impl<'a> Unpacker<'a> {
         }
         let cannot = |error| named(&path, &error);
         let destination = self.prepare(&path, &output.named(), content).map_err(cannot)?;
-        let attributes = self.attributes(entry, &path, &destination);
+        self.restrict_parents(output).map_err(cannot)?;
+        let attributes = self.attributes(entry, &path, &destination, declared);
         let temporary = self.create(entry, &destination, attributes.mode).map_err(cannot)?;
         self.incoming.push(Incoming {
             temporary,
@@ -195,7 +202,7 @@ impl<'a> Unpacker<'a> {
     }
 
     /// Returns the attributes that an entry would have after a local run, and notes if the task has changed its mode.
-    fn attributes(&mut self, entry: &Entry, path: &Path, destination: &Destination) -> Attributes {
+    fn attributes(&mut self, entry: &Entry, path: &Path, destination: &Destination, declared: Declared) -> Attributes {
         let sent = entry.mode & MODES;
         let mode = match (&entry.kind, self.removed.get_mut(path), destination) {
             (EntryKind::File { content: Content::FollowsUnchanged, .. }, ..) => sent,
@@ -204,7 +211,7 @@ impl<'a> Unpacker<'a> {
                 base.mode = base.mode.map(|given| ModeChange::between(given.before, sent));
                 base.mode.map_or(sent & !*UMASK, |change| change.after)
             }
-            (EntryKind::File { .. }, None, Destination::Local(file)) => mode_for(file, sent) & !*UMASK,
+            (EntryKind::File { .. }, None, Destination::Local(file)) => mode_for(file, sent, declared),
             _ => sent & !*UMASK,
         };
         Attributes { mode, mtime_ns: entry.mtime_ns }
@@ -267,6 +274,19 @@ impl<'a> Unpacker<'a> {
             }
             _ => Ok(Destination::Local(local)),
         }
+    }
+
+    /// Makes new directories above an output as private as they are on the host. Existing ones are not the task's.
+    fn restrict_parents(&mut self, output: &Output) -> io::Result<()> {
+        for parent in self.private_parents.drain(..) {
+            let directory = at(&self.committer.project.root, output.target(&parent.place));
+            if self.created_directories.contains(&directory) {
+                let mode = directory.metadata()?.mode() & (parent.mode | !0o077);
+                // Some file systems have no modes.
+                let _ = fs::set_permissions(&directory, Permissions::from_mode(mode));
+            }
+        }
+        Ok(())
     }
 
     /// Creates the temporary of a file or symlink. Without a local destination, that is in the batch directory.
