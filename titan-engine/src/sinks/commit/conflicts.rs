@@ -9,7 +9,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use titan_collections::{SortedMap, SortedSet};
+use titan_collections::SortedMap;
 use titan_config::paths::at;
 use titan_manager::journal::{NoteKind, PlacedContent};
 use titan_platform::fs::is_in_use;
@@ -54,8 +54,9 @@ pub(super) struct Judge<'a> {
     files: &'a [NewFile],
     contents: SortedMap<&'a [u8], PlacedContent>,
     bases: &'a SortedMap<PathBuf, Base>,
-    /// The inodes of the files that were confirmed. Two of a task's paths may be spellings of the same local one.
-    inodes: SortedSet<u64>,
+    /// The content of the files written so far, by device and inode. Two of a task's paths may be spellings of the same
+    /// local one. An inode alone does not identify a file, since file systems reuse the numbers immediately.
+    written: SortedMap<(u64, u64), PlacedContent>,
     /// The first conflict of each main file: the path that was taken, and the task that took it.
     conflicts: SortedMap<PathBuf, (PathBuf, Option<TaskId>)>,
 }
@@ -132,7 +133,7 @@ impl<'a> Judge<'a> {
         bases: &'a SortedMap<PathBuf, Base>,
     ) -> Self {
         let contents = files.iter().map(|file| (bytes_of(&file.path), file.content)).collect();
-        Self { committer, task, label, files, contents, bases, inodes: SortedSet::new(), conflicts: SortedMap::new() }
+        Self { committer, task, label, files, contents, bases, written: SortedMap::new(), conflicts: SortedMap::new() }
     }
 
     pub(super) fn mode_change(&self, file: &NewFile) -> Option<ModeChange> {
@@ -158,7 +159,6 @@ impl<'a> Judge<'a> {
 
     /// Decides again if the destination has changed since the plan, or a file that this one belongs with is renamed.
     pub(super) fn confirm(&mut self, file: &NewFile, mut planned: Planned) -> Planned {
-        self.inodes.extend(file.temporary.symlink_metadata().map(|metadata| metadata.ino()));
         if matches!(planned, (Decision::Write { .. }, observed) if !observed.still_holds(&file.destination)) {
             planned = self.plan_file(file);
         }
@@ -169,6 +169,10 @@ impl<'a> Judge<'a> {
             planned.0 = self.rename(file, taken, *other);
         }
         planned
+    }
+
+    pub(super) fn note_written(&mut self, file: &NewFile) {
+        self.written.extend(file.destination.symlink_metadata().map(|it| ((it.dev(), it.ino()), file.content)));
     }
 
     /// Decides about a file whose destination was edited even after the confirmation.
@@ -279,8 +283,9 @@ impl<'a> Judge<'a> {
 
     fn examine(&self, path: &Path, file: &Path, metadata: Metadata) -> Existing {
         let content = content_at(file).ok();
+        let written = self.written.get(&(metadata.dev(), metadata.ino()));
         let author = match content {
-            _ if self.inodes.contains(&metadata.ino()) => Author::Independent(self.task),
+            Some(content) if written.is_some_and(|it| it.blob() == content.blob()) => Author::Independent(self.task),
             Some(content) => {
                 self.committer.committed.lock().author(self.task, &self.committer.project.root, path, content)
             }

@@ -217,6 +217,7 @@ impl Committer {
                     let decision = judge.decide_after_edit(file);
                     return self.place(judge, file, (decision, observed), commit);
                 }
+                judge.note_written(file);
                 for journal in stale_journals {
                     let path = bytes_of(&journal.path).to_vec();
                     commit.files.push(PlacedFile { path, anchor: file.anchor, content: PlacedContent::Deleted });

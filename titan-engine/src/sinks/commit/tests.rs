@@ -148,3 +148,34 @@ fn an_edit_right_before_the_rename_survives_with_its_journal() {
     );
     assert_eq!(commit_during(edit, &[file("b", b"new")])[2..], ["b.task:new", "b:mine"]);
 }
+
+/// Commits `a` and then `b`, and calls `between` with both paths in between. Returns the task that `b` conflicts with.
+fn conflict_within_a_commit(between: impl Fn(&Path, &Path)) -> Option<TaskId> {
+    let fixture = Fixture::new();
+    let project = Project { root: fixture.root.clone(), began_ms: Some(0), ..Project::default() };
+    let committer = Committer::new(project, Committed::default(), &fixture.batch);
+    let declared = TaskFiles { outputs: vec![Output::everything()], ..TaskFiles::default() };
+    let records = [file("a", b"one"), file("b", b"two")].concat();
+    let changes = unpack::Unpacker::new(&committer, TASK, &declared).read(&mut &records[..]).unwrap();
+    let [first, second] = &changes.files[..] else { panic!("{changes:?}") };
+    let mut judge = Judge::new(&committer, TASK, "task".to_owned(), &changes.files, &changes.bases);
+    let mut plan = judge.plan();
+    let confirmed = judge.confirm(first, plan.remove(0));
+    committer.place(&mut judge, first, confirmed, &mut Commit::default()).unwrap();
+    between(&first.destination, &second.destination);
+    match judge.confirm(second, plan.remove(0)).0 {
+        Decision::Rename { other, .. } => other,
+        decision => panic!("{decision:?}"),
+    }
+}
+
+#[test]
+fn two_paths_of_a_task_that_name_the_same_file_conflict() {
+    assert_eq!(conflict_within_a_commit(|a, b| fs::hard_link(a, b).unwrap()), Some(TASK));
+}
+
+#[test]
+fn a_local_file_that_reuses_the_inode_of_an_output_is_a_local_edit() {
+    let reuse_inode = |a: &Path, b: &Path| fs::rename(a, b).and_then(|()| fs::write(b, "mine")).unwrap();
+    assert_eq!(conflict_within_a_commit(reuse_inode), None);
+}
