@@ -118,6 +118,10 @@ fn status_does_not_warn_while_attach_removes_a_finished_batch_from_its_hosts() {
     desk.run("attach").expect(0);
     desk.wait_until_tidy();
     // Deleting this file is the last step of attach.
+    let login = format!(r#""sh","-c","touch {}""#, desk.path("login").display());
+    let hosts = String::from_utf8(hosts).unwrap().replace(r#""sh""#, &login);
+    assert!(hosts.contains(&login));
     fs::write(&hosts_file, hosts).unwrap();
     assert_eq!(desk.run("status").expect(0).stderr, "");
+    assert!(!desk.path("login").exists(), "status contacted a host");
 }

@@ -87,6 +87,10 @@ impl Client {
 
     /// Returns the state of the batch. If its hosts cannot be asked, the status says so, and is the last one known.
     pub async fn status(&self) -> Result<View, Error> {
+        // The download has finished, and the hosts only have their copies to remove.
+        if matches!(self.owner(), Owner::Hosts(_)) && EndMark::read(&self.batch.path).is_some() {
+            return View::at_end(&self.batch);
+        }
         self.reporting_silence(self.query_status()).await
     }
 
