@@ -3,6 +3,7 @@
 use std::fs::{self, File};
 
 use rustix::process::Signal;
+use titan_manager::journal;
 use titan_tests::budget::Permit;
 use titan_tests::cli::batches::{id, newest};
 use titan_tests::cli::hosts::{attach, write_cluster};
@@ -124,4 +125,47 @@ fn status_does_not_warn_while_attach_removes_a_finished_batch_from_its_hosts() {
     fs::write(&hosts_file, hosts).unwrap();
     assert_eq!(desk.run("status").expect(0).stderr, "");
     assert!(!desk.path("login").exists(), "status contacted a host");
+}
+
+#[test]
+fn the_event_log_is_the_same_at_every_point_of_a_download() {
+    for options in ["", "-o {}"] {
+        let (_permit, desk) = (Permit::acquire(1), Desk::new());
+        write_cluster(&desk, &["alpha"], 1);
+        desk.sh(&format!("$titan map --detach --cluster c.toml {options} -s 'echo {{}} | tee {{}}' ::: a b")).expect(0);
+        desk.run("status -f").expect(0);
+        let events = || {
+            let events = desk.run(&format!("logs --json {}", id(&desk))).expect(0).json();
+            let mut events: Vec<_> = events.iter().map(|it| format!("{} {}", it["event"], it["task"])).collect();
+            events.sort();
+            events
+        };
+        let (expected, batch) = (events(), newest(&desk));
+        let (journal_file, hosts_file) = (batch.join("journal"), batch.join("deputies.json"));
+        let count_entries = |journal: &[u8]| {
+            let mut count = 0;
+            let _ = journal::read(journal, |_, _| count += 1);
+            count
+        };
+        let mut entries = count_entries(&fs::read(&journal_file).unwrap());
+
+        // The hosts keep a batch that another machine downloads.
+        let hosts = fs::read_to_string(&hosts_file).unwrap();
+        fs::write(&hosts_file, hosts.replace(r#""adopted":null"#, &format!(r#""adopted":"{}""#, id(&desk)))).unwrap();
+        desk.run("attach").expect(0);
+        assert_eq!(events(), expected);
+        fs::write(&hosts_file, hosts).unwrap();
+
+        let (journal, mut wrong) = (fs::read(&journal_file).unwrap(), Vec::new());
+        for written in (0..=journal.len()).map(|length| &journal[..length]) {
+            if count_entries(written) > entries {
+                entries = count_entries(written);
+                fs::write(&journal_file, written).unwrap();
+                wrong.extend(Some((entries, events())).filter(|(_, events)| *events != expected));
+            }
+        }
+        desk.run("attach").expect(0);
+        assert_eq!(wrong, [], "{options}: expected {expected:?}");
+        desk.wait_until_tidy();
+    }
 }

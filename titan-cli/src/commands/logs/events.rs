@@ -35,7 +35,13 @@ pub(super) async fn print(args: &LogsArgs, mut source: Source) -> Result<u8, Fai
             names.take(&entry);
             if let Some(event) = event {
                 has_end = matches!(entry, Entry::Ended { is_final: true, .. });
-                let key = hasher.hash_one((event.at_ms, event.kind, &event.label, &event.host, &event.what));
+                let key = match &entry {
+                    // The two journals may have different times for the end of a task with output files.
+                    Entry::Manager { record: Record::Ended { end, .. }, .. } if end.has_result => {
+                        hasher.hash_one((event.kind, end.task, end.attempt))
+                    }
+                    _ => hasher.hash_one((event.at_ms, event.kind, &event.label, &event.host, &event.what)),
+                };
                 if !printed.contains(&key) {
                     new.push(key);
                     lines.push_str(&if args.json { line("event", event.json()) } else { event.text() });
