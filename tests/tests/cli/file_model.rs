@@ -202,7 +202,7 @@ fn an_output_that_is_written_again_stays_executable() {
 }
 
 #[test]
-fn a_new_private_directory_above_an_output_stays_private() {
+fn a_private_directory_above_an_output_stays_private() {
     let script = "mkdir -p old/a/b/c; chmod 700 old old/a; chmod 750 old/a/b/c; touch old/a/b/c/key old/a.key";
     for options in ["-o old/a/b/c/key", "-o '**/*key'", "--sync -o old/a/b/c/key", "--detach -o old/a/b/c/key"] {
         let desk = desk();
@@ -211,8 +211,61 @@ fn a_new_private_directory_above_an_output_stays_private() {
         if options.starts_with("--detach") {
             desk.run("attach").expect(0);
         }
-        assert_eq!(desk.sh("stat -c %a old old/a old/a/b old/a/b/c").text(), "755\n700\n755\n750\n", "{options}");
+        assert_eq!(desk.sh("stat -c %a old old/a old/a/b old/a/b/c").text(), "700\n700\n755\n750\n", "{options}");
     }
+}
+
+#[test]
+fn successors_get_a_private_directory_above_an_output() {
+    for (defaults, inputs) in [("", "inputs = [{ job = 'a' }]"), ("", "inputs = ['p']"), ("sync = true", "")] {
+        for detach in ["", "--detach && $titan attach"] {
+            let (desk, keys) = (desk(), format!("after = ['a']\noutputs = ['seen']\n{inputs}"));
+            desk.sh("mkdir p").expect(0);
+            let jobs = [("a", "outputs = ['p/f']", "chmod 700 p; touch p/f"), ("b", &keys, "stat -c %a p > seen")];
+            write_jobs(&desk, defaults, &jobs);
+            desk.sh(&format!("$titan batch b.toml --cluster c.toml {detach}")).expect(0);
+            assert_eq!(desk.text("seen"), "700\n", "{defaults}{inputs} {detach}");
+        }
+    }
+}
+
+#[test]
+fn a_directory_above_an_output_gains_no_permissions_and_keeps_a_local_change() {
+    let desk = desk();
+    desk.sh("mkdir -m 700 p q").expect(0);
+    let outcome = map(&desk, "--sync -o p/f -o q/f", "chmod 755 p $P/q; touch p/f q/f", "1");
+    outcome.expect(0).says("added to directory p are not applied").never_says("directory q");
+    assert_eq!(desk.sh("stat -c %a p q").text(), "700\n755\n");
+}
+
+#[test]
+fn the_umask_of_a_host_is_not_taken_for_a_change_to_a_directory() {
+    for umask in ["002", "027"] {
+        let desk = desk();
+        let login = format!("'sh', '-c', 'umask {umask}; exec sh \"$@\"', 'sh']");
+        desk.write("c.toml", desk.text("c.toml").replace("'sh']", &login));
+        map(&desk, "-o p/f -o '*/g'", "umask > p/f; mkdir q; touch q/g", "1").expect(0).never_says("permissions");
+        assert_eq!(desk.sh("cat p/f; stat -c %a p q").text(), format!("0{umask}\n755\n755\n"));
+    }
+}
+
+#[test]
+fn the_mode_of_a_directory_above_a_shared_input_does_not_reach_the_next_task() {
+    let desk = desk();
+    desk.sh("mkdir d; touch d/f").expect(0);
+    assert_eq!(map(&desk, "--base d/f", "stat -c %a d; chmod 500 d", "1 2").expect(0).text(), "755\n755\n");
+}
+
+#[test]
+fn an_output_that_loses_the_execute_permission_of_the_local_file_is_reported() {
+    let (desk, warning) = (desk(), "without the execute permission of the local files: x");
+    desk.sh("touch x; chmod 755 x").expect(0);
+    let reader = ("b", "after = ['a']\ninputs = [{ job = 'a' }]", "cat x");
+    write_jobs(&desk, "", &[("a", "outputs = ['x']", "echo > x"), reader]);
+    desk.run("batch b.toml --cluster c.toml").expect(0).never_says(warning);
+    desk.sh("$titan batch b.toml --cluster c.toml --detach && $titan attach").expect(0).says(warning);
+    map(&desk, "-i x -o x", "umask 077; echo > x", "1").expect(0).never_says(warning);
+    map(&desk, "-o x", "umask 077; echo > x", "1").expect(0).says(warning);
 }
 
 #[test]

@@ -91,12 +91,6 @@ pub(crate) fn obstacle(root: &Path, place: &[u8]) -> Option<String> {
         .then(|| format!("it is a symlink to {}, outside the task directory", target.display()))
 }
 
-/// Returns true for a directory that grants others fewer permissions than a new one would.
-pub(crate) fn is_private_directory(root: &Path, place: &[u8]) -> bool {
-    let default = 0o077 & !*UMASK;
-    fs::symlink_metadata(root.join(path(place))).is_ok_and(|it| it.is_dir() && it.mode() & default != default)
-}
-
 /// Packs one path, without what is below it. Symlinks become relative; a path with an obstacle is left out.
 /// `given_mode` is that of the input at the path. It is packed if, and only if, the path still has it.
 ///

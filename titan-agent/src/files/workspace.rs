@@ -21,7 +21,7 @@ use titan_platform::timestamps;
 use titan_proto::command::CHECKPOINT_ARCHIVE;
 use titan_proto::files::{BlobId, Content, Entry, EntryKind, parents};
 
-use super::archive::join;
+use super::archive::{UMASK, join};
 use super::changes::{Caches, Change, ChangeList, is_disposable, walk};
 use super::place::{self, PlaceError, path};
 use super::{blobs, start_marker};
@@ -78,6 +78,8 @@ pub(crate) struct Changes {
     pub(crate) caches: Caches,
     /// Everything that is not an intact shared input.
     foreign: Vec<Vec<u8>>,
+    /// Directories that only hold shared inputs and have lost the default mode, with the mode to restore.
+    modes: Vec<(Vec<u8>, u32)>,
 }
 
 impl Changes {
@@ -258,7 +260,8 @@ impl Workspace {
             let is_shared = self.position(place).is_some_and(|index| self.stamps[index].is_some());
             let is_input = is_shared || self.own.contains_key(place);
             if !is_input || self.input(place).is_some_and(|input| input.kind != EntryKind::Folder) {
-                self.add_own(Entry::directory(place.to_vec()), IMPLIED);
+                let mode = self.path.join(path(place)).metadata().map_err(PlaceError::at(place))?.mode() & 0o7777;
+                self.add_own(Entry { mode, ..Entry::directory(place.to_vec()) }, IMPLIED);
             }
         }
         Ok(())
@@ -334,6 +337,15 @@ impl Workspace {
         self.own.get(place).map(|(entry, _)| entry).or_else(|| Some(&self.shared[self.position(place)?]))
     }
 
+    /// Returns the permissions that the task has removed from a directory, and those within the umask that it has added.
+    pub(crate) fn changed_permissions(&self, directory: &[u8]) -> (u32, u32) {
+        let input = self.input(directory).filter(|entry| entry.kind == EntryKind::Folder);
+        let before = input.map_or(!*UMASK, |entry| entry.mode) & 0o777;
+        let metadata = self.path.join(path(directory)).symlink_metadata().ok().filter(Metadata::is_dir);
+        let after = metadata.map_or(before, |metadata| metadata.mode() & 0o777);
+        (before & !after, after & !before & !*UMASK)
+    }
+
     /// Returns the input at a path, if that is a symlink.
     pub(crate) fn symlink_input(&self, place: &[u8]) -> Option<&Entry> {
         self.input(place).filter(|entry| matches!(entry.kind, EntryKind::Link { .. }))
@@ -377,7 +389,7 @@ impl Workspace {
     pub(crate) fn scan(&mut self) -> Changes {
         let (mut written, mut foreign) = (ChangeList::new(&self.path, self.caches.clone()), Vec::new());
         let (mut intact, mut intact_own) = (vec![None; self.shared.len()], HashSet::new());
-        let mut removed = Vec::new();
+        let (mut removed, mut modes) = (Vec::new(), Vec::new());
         walk(&self.path, |place, metadata| {
             let index = self.position(place);
             let own = self.own.get(place).filter(|(entry, copied)| self.is_intact(entry, *copied, metadata));
@@ -403,7 +415,10 @@ impl Workspace {
             }
             let is_shared_directory = metadata.is_dir() && self.is_shared_directory(place);
             foreign.extend((!is_shared_directory).then(|| place.to_vec()));
-            if own.is_none() && !(is_shared_directory && index.is_none()) {
+            if is_shared_directory && index.is_none() {
+                let default = (metadata.mode() | 0o777) & !*UMASK;
+                modes.extend((metadata.mode() != default).then(|| (place.to_vec(), default)));
+            } else if own.is_none() {
                 written.add(place, metadata);
             }
         });
@@ -415,20 +430,22 @@ impl Workspace {
             copied.take_if(|copied| Some(*copied) != now);
         }
         let (written, caches) = written.finish();
-        Changes { written, removed, caches, foreign }
+        Changes { written, removed, caches, foreign, modes }
     }
 
     /// Deletes everything but the intact shared inputs. Returns false if something remains, so that the directory must not be reused.
     pub(crate) fn reset(&mut self, changes: &Changes) -> bool {
         self.own.clear();
         self.untrusted_from = None;
-        let is_private = fs::set_permissions(&self.path, Permissions::from_mode(0o700)).is_ok();
+        let set_mode =
+            |place: &[u8], mode| fs::set_permissions(self.path.join(path(place)), Permissions::from_mode(mode)).is_ok();
+        let has_modes = set_mode(b"", 0o700) && changes.modes.iter().all(|(place, mode)| set_mode(place, *mode));
         let remove = |place: &&Vec<u8>| {
             let path = self.path.join(path(place));
             cache::remove(&path);
             fs::symlink_metadata(&path).is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
         };
-        changes.foreign.iter().filter(remove).count() == changes.foreign.len() && is_private
+        changes.foreign.iter().filter(remove).count() == changes.foreign.len() && has_modes
     }
 }
 

@@ -9,6 +9,8 @@ use super::Attempt;
 use super::directory::TaskDirectory;
 use crate::files::changes::{Role, is_disposable};
 use crate::files::collect::{self, Found};
+use crate::files::place::path;
+use crate::files::workspace::Workspace;
 use crate::files::{archive, caches};
 
 /// Reason why outputs were not sent.
@@ -43,6 +45,7 @@ pub(super) fn send(
         false => SortedMap::new(),
     };
 
+    let mut restricted_parents = restricted_parents(attempt, workspace, places.iter());
     let (mut was_stopped, mut sent) = (false, SortedSet::new());
     let mut records = |channel, bytes: &[u8]| {
         was_stopped = !attempt.sink.take_waiting(channel, bytes, &is_stopped);
@@ -57,7 +60,6 @@ pub(super) fn send(
         for input in changes.removed.iter().filter(|input| is_output(&input.place)) {
             archive::pack_annotation(&input.clone().into_removal(), &mut records)?;
         }
-        let mut seen_parents = SortedSet::new();
         for place in &places {
             let change = changes.at(place).or_else(|| changes.at(&workspace.resolve(place)));
             let is_from_cache = change.is_none() && workspace.is_from_cache(place);
@@ -71,11 +73,8 @@ pub(super) fn send(
                 if let Some(link) = workspace.symlink_input(place).filter(|_| !is_new) {
                     archive::pack_annotation(&link.clone().into_removal(), &mut records)?;
                 }
-                for parent in parents(place).filter(|parent| seen_parents.insert(*parent)) {
-                    let is_declared = outputs.iter().any(|output| output.covers(parent));
-                    if !is_declared && archive::is_private_directory(&workspace.path, parent) {
-                        archive::pack(&workspace.path, parent, Content::Follows, None, &mut records)?;
-                    }
+                for parent in parents(place).filter(|parent| restricted_parents.remove(parent)) {
+                    archive::pack(&workspace.path, parent, Content::Follows, None, &mut records)?;
                 }
                 let given_mode =
                     workspace.input(place).filter(|it| is_new || it.kind != EntryKind::Folder).map(|input| input.mode);
@@ -88,4 +87,27 @@ pub(super) fn send(
     pack().map_err(|error| if was_stopped { Unsent::Stopped } else { Unsent::Failed(format!("output {error}")) })?;
     directory.sent = sent;
     Ok(())
+}
+
+/// Returns the undeclared directories above the outputs from which the task has removed permissions. A host cannot add
+/// permissions to those, so that gives a warning.
+fn restricted_parents<'p>(
+    attempt: &Attempt,
+    workspace: &Workspace,
+    places: impl Iterator<Item = &'p Vec<u8>>,
+) -> SortedSet<&'p [u8]> {
+    let mut directories = SortedSet::new();
+    directories.extend(places.flat_map(|place| parents(place)));
+    directories.retain(|directory| !attempt.command.outputs.iter().any(|output| output.covers(directory)));
+    directories.retain(|directory| {
+        let (removed, added) = workspace.changed_permissions(directory);
+        if added != 0 {
+            attempt.warn(format!(
+                "the permissions that a task added to directory {} are not applied, because it is not a declared output",
+                path(directory).display()
+            ));
+        }
+        removed != 0
+    });
+    directories
 }

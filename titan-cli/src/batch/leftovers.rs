@@ -92,8 +92,9 @@ impl Misplaced {
 
     /// Warns about local files that may not be what the user expects.
     pub(super) fn warning_lines(&self) -> Vec<String> {
-        let (OutputReport { shared, contested_caches, deleted, edited, not_written, stale, .. }, (backups, replaced)) =
-            (&self.report, &self.replaced);
+        let OutputReport { shared, contested_caches, deleted, edited, not_written, not_executable, stale, .. } =
+            &self.report;
+        let (backups, replaced) = &self.replaced;
         let backups = format!("\n  the previous versions are in {}", printable(&backups.to_string_lossy()));
         let warnings = [
             ("tasks replaced local files that were not sent to them", replaced, &backups[..]),
@@ -109,6 +110,11 @@ impl Misplaced {
                 "\n  later tasks got one version of each file, not necessarily all from the same task",
             ),
             ("tasks did not write these outputs, which are as they were before", not_written, ""),
+            (
+                "tasks wrote these outputs without the execute permission of the local files",
+                not_executable,
+                "\n  hint: run 'chmod +x' in the task, or declare the files as inputs too",
+            ),
             ("the outputs still include files that this batch did not write", stale, ""),
             ("later tasks got your edits of these outputs", edited, ""),
             ("files that tasks deleted still exist locally", deleted, ""),

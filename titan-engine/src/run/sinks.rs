@@ -19,6 +19,7 @@ use crate::sinks::print::{Console, Printer};
 use crate::sinks::retryable::Retryable;
 use crate::sinks::runs::RunsSink;
 use crate::sinks::{JobSink, Reporter, SinkThread};
+use crate::state::detached::Detached;
 use crate::tasks::spec::ReadyTasks;
 
 impl Ready<'_> {
@@ -31,7 +32,9 @@ impl Ready<'_> {
         let (job_names, feeding) = (self.job_names(), self.batch.jobs_feeding_others());
         let order = task_order(self.batch.jobs.iter().zip(job_names.iter().map(|job| job.group)));
         let extends_snapshot = began_ms.is_some() && self.batch.has_inheriting_jobs();
-        let project = Project { root: self.batch.root.clone(), began_ms, job_names, feeding, extends_snapshot };
+        let is_download = began_ms.is_some() && Detached::of(self.directory.path()).is_some();
+        let project =
+            Project { root: self.batch.root.clone(), began_ms, job_names, feeding, extends_snapshot, is_download };
         Arc::new(Committer::new(project, Committed::restore(order, &self.past), self.directory))
     }
 

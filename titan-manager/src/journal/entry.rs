@@ -136,6 +136,8 @@ pub enum Remark {
     Edited,
     /// It is a cache in which independent predecessors of the task have changed the same files.
     ContestedCache,
+    /// It replaced an executable file that the task was not given, and is not executable locally or for successors.
+    NotExecutable,
 }
 
 /// A host that was added while the batch ran.

@@ -67,6 +67,8 @@ pub(crate) struct Project {
     pub(crate) feeding: SortedSet<JobId>,
     /// True if their outputs become shared inputs, which local edits must not affect.
     pub(crate) extends_snapshot: bool,
+    /// True if the batch is detached, so that successors get their files from its hosts.
+    pub(crate) is_download: bool,
 }
 
 impl Project {

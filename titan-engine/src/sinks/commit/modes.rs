@@ -1,9 +1,5 @@
 //! The permissions that outputs get in the project.
 
-use std::fs::{self, Metadata};
-use std::os::unix::fs::MetadataExt;
-use std::path::Path;
-
 use titan_agent::files::archive::UMASK;
 
 use super::Declared;
@@ -45,11 +41,15 @@ impl ModeChange {
 /// Returns the permissions for a file that was made with `made_with` on its host. As when a program overwrites an
 /// existing file, they grant no read or write access that the replaced file denied, and a declared output with the
 /// default mode stays executable. An undeclared file may be that of an independent task.
-pub(super) fn mode_for(place: &Path, made_with: u32, declared: Declared) -> u32 {
-    let Some(before) = fs::metadata(place).ok().filter(Metadata::is_file).map(|data| data.mode()) else {
+pub(super) fn mode_for(replaced: Option<u32>, made_with: u32, declared: Declared) -> u32 {
+    let Some(before) = replaced else {
         return made_with & !*UMASK;
     };
     let may_run = (before & 0o444) >> 2;
     let inherited = if made_with == 0o666 && declared != Declared::No { before & 0o111 } else { 0 };
     (made_with | inherited) & (before | may_run | 0o700) & !*UMASK
+}
+
+pub(super) fn is_executable(mode: u32) -> bool {
+    mode & 0o100 != 0
 }

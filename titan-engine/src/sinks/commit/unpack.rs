@@ -1,6 +1,6 @@
 //! Writes the files in a command's result under temporary names, and describes them as a [`ChangeSet`].
 
-use std::fs::{self, File, OpenOptions, Permissions};
+use std::fs::{self, File, Metadata, OpenOptions, Permissions};
 use std::io::{self, BufWriter, Read, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
@@ -14,8 +14,8 @@ use titan_proto::capture::Channel;
 use titan_proto::files::{BlobId, Content, Entry, EntryKind, EntryReader, time_of};
 use titan_proto::id::TaskId;
 
-use super::modes::{MODES, ModeChange, mode_for};
-use super::{Base, ChangeSet, Committer, Declared, NewFile, follow_symlink};
+use super::modes::{MODES, ModeChange, is_executable, mode_for};
+use super::{Base, ChangeSet, Committer, Declared, NewFile, Project, follow_symlink};
 use crate::files::contents::symlink_content;
 use crate::files::{Output, TaskFiles, bytes_of, path_of};
 use crate::state::disk::sync_folders_of;
@@ -36,8 +36,9 @@ pub(super) struct Unpacker<'a> {
     /// The inputs that the task has changed or deleted, with their anchors.
     removed: SortedMap<PathBuf, (u32, Base)>,
     created_directories: SortedSet<PathBuf>,
-    /// The undeclared directories above the next entry that are private on the host.
-    private_parents: Vec<Entry>,
+    /// The undeclared directories above the next entry from which the task has removed permissions.
+    restricted_parents: Vec<Entry>,
+    notes: Vec<(Vec<u8>, NoteKind)>,
 }
 
 /// What has arrived for a declared output.
@@ -76,8 +77,19 @@ impl<'a> Unpacker<'a> {
     pub(super) fn new(committer: &'a Committer, task: TaskId, declarations: &'a TaskFiles) -> Self {
         let declared = declarations.outputs.iter().filter(|_| declarations.has_declared_outputs());
         let outputs = declared.map(|output| (output, Arrived::Nothing)).collect();
-        let (incoming, open, removed, created_directories, private_parents) = Default::default();
-        Self { committer, task, declarations, outputs, incoming, open, removed, created_directories, private_parents }
+        let (incoming, open, removed, created_directories, restricted_parents, notes) = Default::default();
+        Self {
+            committer,
+            task,
+            declarations,
+            outputs,
+            incoming,
+            open,
+            removed,
+            created_directories,
+            restricted_parents,
+            notes,
+        }
     }
 
     pub(super) fn read(&mut self, result: &mut impl Read) -> io::Result<ChangeSet> {
@@ -104,7 +116,7 @@ impl<'a> Unpacker<'a> {
         let place = entry.removed_place().unwrap_or(&entry.place);
         let output = self.declarations.outputs.iter().find(|output| output.pattern.covers(place));
         if output.is_none() && entry.kind == EntryKind::Folder {
-            self.private_parents.push(entry.clone());
+            self.restricted_parents.push(entry.clone());
             return Ok(());
         }
         let output =
@@ -185,7 +197,7 @@ impl<'a> Unpacker<'a> {
         }
         let cannot = |error| named(&path, &error);
         let destination = self.prepare(&path, &output.named(), content).map_err(cannot)?;
-        self.restrict_parents(output).map_err(cannot)?;
+        self.add_parents(output, anchor);
         let attributes = self.attributes(entry, &path, &destination, declared);
         let temporary = self.create(entry, &destination, attributes.mode).map_err(cannot)?;
         self.incoming.push(Incoming {
@@ -211,7 +223,17 @@ impl<'a> Unpacker<'a> {
                 base.mode = base.mode.map(|given| ModeChange::between(given.before, sent));
                 base.mode.map_or(sent & !*UMASK, |change| change.after)
             }
-            (EntryKind::File { .. }, None, Destination::Local(file)) => mode_for(file, sent, declared),
+            (EntryKind::File { .. }, None, Destination::Local(file)) => {
+                let local = fs::metadata(file).ok().filter(Metadata::is_file).map(|it| it.mode());
+                let mode = mode_for(local, sent, declared);
+                // The manager of a detached batch has passed the file on without knowing the local one.
+                let Project { is_download, feeding, .. } = &self.committer.project;
+                let passed_on = if *is_download && feeding.contains(&self.task.job) { sent } else { mode };
+                if declared != Declared::No && local.is_some_and(is_executable) && !is_executable(passed_on) {
+                    self.notes.push((bytes_of(path).to_vec(), NoteKind::Remark(Remark::NotExecutable)));
+                }
+                mode
+            }
             _ => sent & !*UMASK,
         };
         Attributes { mode, mtime_ns: entry.mtime_ns }
@@ -276,17 +298,26 @@ impl<'a> Unpacker<'a> {
         }
     }
 
-    /// Makes new directories above an output as private as they are on the host. Existing ones are not the task's.
-    fn restrict_parents(&mut self, output: &Output) -> io::Result<()> {
-        for parent in self.private_parents.drain(..) {
-            let directory = at(&self.committer.project.root, output.target(&parent.place));
-            if self.created_directories.contains(&directory) {
-                let mode = directory.metadata()?.mode() & (parent.mode | !0o077);
-                // Some file systems have no modes.
-                let _ = fs::set_permissions(&directory, Permissions::from_mode(mode));
+    /// Treats the restricted directories above an output as outputs too, except existing ones outside the project.
+    fn add_parents(&mut self, output: &Output, anchor: u32) {
+        for parent in std::mem::take(&mut self.restricted_parents) {
+            let (path, declared) = (output.target(&parent.place), Declared::No);
+            let directory = at(&self.committer.project.root, &path);
+            if self.created_directories.contains(&directory) || (anchor == 0 && self.is_local_directory(&path)) {
+                let (destination, content) = (Destination::Local(directory), PlacedContent::Folder);
+                let attributes = self.attributes(&parent, &path, &destination, declared);
+                self.incoming.push(Incoming {
+                    temporary: None,
+                    path,
+                    destination,
+                    anchor,
+                    content,
+                    declared,
+                    attributes,
+                    sent_mode: parent.mode,
+                });
             }
         }
-        Ok(())
     }
 
     /// Creates the temporary of a file or symlink. Without a local destination, that is in the batch directory.
@@ -333,7 +364,7 @@ impl<'a> Unpacker<'a> {
 
     fn change_set(&self) -> io::Result<ChangeSet> {
         let has_successors = self.committer.project.feeding.contains(&self.task.job);
-        let mut changes = ChangeSet { notes: self.remarks(), ..ChangeSet::default() };
+        let mut changes = ChangeSet { notes: [self.remarks(), self.notes.clone()].concat(), ..ChangeSet::default() };
         let parents: SortedSet<&[u8]> = self.incoming.iter().map(|it| bytes_of(folder_of(&it.path))).collect();
         let recorded = self.incoming.iter().filter(|it| {
             it.content != PlacedContent::Folder || self.is_recorded(it, parents.contains(bytes_of(&it.path)))
