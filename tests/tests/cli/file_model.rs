@@ -216,6 +216,16 @@ fn a_private_directory_above_an_output_stays_private() {
 }
 
 #[test]
+fn the_mode_of_a_directory_above_an_output_follows_only_a_symlink_that_the_user_has_named() {
+    for (output, mode) in [("p/f", "700\n"), ("'*/f'", "755\n")] {
+        let desk = desk();
+        desk.sh("mkdir target; ln -s target p").expect(0);
+        map(&desk, &format!("-o {output}"), "mkdir -p p; chmod 700 p; touch p/f", "1").expect(0);
+        assert_eq!(desk.sh("stat -c %a target").text(), mode);
+    }
+}
+
+#[test]
 fn successors_get_a_private_directory_above_an_output() {
     for (defaults, inputs) in [("", "inputs = [{ job = 'a' }]"), ("", "inputs = ['p']"), ("sync = true", "")] {
         for detach in ["", "--detach && $titan attach"] {

@@ -303,7 +303,9 @@ impl<'a> Unpacker<'a> {
         for parent in std::mem::take(&mut self.restricted_parents) {
             let (path, declared) = (output.target(&parent.place), Declared::No);
             let directory = at(&self.committer.project.root, &path);
-            if self.created_directories.contains(&directory) || (anchor == 0 && self.is_local_directory(&path)) {
+            // As in `prepare`, symlinks are followed only in the part of the path that the user has written.
+            let is_in_project = anchor == 0 && (output.named().starts_with(&path) || self.is_local_directory(&path));
+            if is_in_project || self.created_directories.contains(&directory) {
                 let (destination, content) = (Destination::Local(directory), PlacedContent::Folder);
                 let attributes = self.attributes(&parent, &path, &destination, declared);
                 self.incoming.push(Incoming {
