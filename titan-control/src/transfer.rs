@@ -9,9 +9,12 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
+use titan_agent::files::archive::normalize;
+use titan_collections::SortedSet;
 use titan_config::paths::{FILES_OF_OTHERS, folder_of, named};
 use titan_engine::state::{make_file, make_folders};
-use titan_proto::files::{is_inside, stays_inside};
+use titan_engine::tasks::inputs::Inputs;
+use titan_proto::files::{is_inside, parents, stays_inside};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 
 use crate::wire::{self, PIECE_BYTES, STALL_TIMEOUT, within};
@@ -61,19 +64,45 @@ impl Source {
         Ok(Self { header: Header { destination, mode: metadata.mode() & 0o777, modified, kind }, path })
     }
 
-    /// Lists the input files at these absolute paths, and everything below them.
-    pub(crate) fn inputs<'p>(paths: impl IntoIterator<Item = &'p PathBuf>) -> io::Result<Vec<Self>> {
+    /// Lists the input files with everything below them, and the directories above inputs and outputs.
+    pub(crate) fn inputs(Inputs { files, output_directories, .. }: &Inputs) -> io::Result<Vec<Self>> {
         let mut sources = Vec::new();
-        for path in paths {
-            let destination = Path::new(FILES_OF_OTHERS).join(path.strip_prefix("/").unwrap_or(path));
-            // A link that the user names stands for its target.
-            let target = fs::canonicalize(path).map_err(|error| named(path, &error))?;
-            sources.push(Self::new(target.clone(), &destination)?);
-            if target.is_dir() {
-                sources.extend(Self::below(&target, &destination)?);
+        for path in files {
+            let source = Self::named(path)?;
+            let destination = Path::new(OsStr::from_bytes(&source.header.destination));
+            let contents = if source.header.kind == Kind::Directory {
+                Self::below(&source.path, destination)?
+            } else {
+                Vec::new()
+            };
+            sources.extend([source].into_iter().chain(contents));
+        }
+        let links = sources.iter().filter(|source| matches!(source.header.kind, Kind::Link { .. }));
+        let links: SortedSet<Vec<u8>> = links.map(|link| link.header.destination.clone()).collect();
+        let innermost =
+            files.iter().filter_map(|path| path.parent()).chain(output_directories.iter().map(PathBuf::as_path));
+        let mut directories = SortedSet::new();
+        directories.extend(innermost.flat_map(Path::ancestors).filter(|path| path.file_name().is_some()));
+        for directory in directories {
+            let source = Self::named(directory)?;
+            let destination = &source.header.destination[..];
+            if !parents(destination).chain([destination]).any(|above| links.contains(above)) {
+                sources.push(source);
             }
         }
         Ok(sources)
+    }
+
+    /// Describes what is at an absolute path that the user has named. A link there stands for its target.
+    fn named(path: &Path) -> io::Result<Self> {
+        let target = fs::canonicalize(path).map_err(|error| named(path, &error))?;
+        // The copy has directories in place of those links, so `..` only removes a name there.
+        let normalized = normalize(path);
+        if normalized != path && fs::canonicalize(&normalized).is_ok_and(|other| other != target) {
+            let problem = format!("'..' after a symlink is ambiguous in a detached batch; use {}", target.display());
+            return Err(named(path, &io::Error::other(problem)));
+        }
+        Self::new(target, &Path::new(FILES_OF_OTHERS).join(normalized.strip_prefix("/").unwrap_or(&normalized)))
     }
 
     /// Lists everything below a directory.

@@ -3,6 +3,7 @@
 use titan_config::{Error, ErrorKind};
 use titan_control::client::{Client, Delivery};
 use titan_engine::request::Action;
+use titan_engine::tasks::inputs::Inputs;
 
 use crate::project::input_path;
 use crate::scenario::{Control, Hold};
@@ -12,7 +13,7 @@ use crate::world::World;
 /// Returns a word for the result.
 pub(crate) async fn send(world: &World, client: &Client, control: Control) -> Result<&'static str, Error> {
     let World { oracle, scenario, .. } = world;
-    let request = async |action: Action| client.request(&action.into(), &titan_collections::SortedSet::new()).await;
+    let request = async |action: Action| client.request(&action.into(), &Inputs::default()).await;
     let delivery = match control {
         Control::Hold(hold) => {
             oracle.hold_requested(hold);
@@ -48,7 +49,8 @@ pub(crate) async fn send(world: &World, client: &Client, control: Control) -> Re
         Control::AddValues => {
             let job = &scenario.jobs[0];
             let added = (job.tasks.len() - job.added..job.tasks.len()).filter(|_| job.files.has_input);
-            let inputs = added.map(|index| world.project.path().join(input_path(index as u32))).collect();
+            let files = added.map(|index| world.project.path().join(input_path(index as u32))).collect();
+            let inputs = Inputs { files, ..Inputs::default() };
             let delivery = client.request(&Action::AddValues(workload::added_values(job)).into(), &inputs).await?;
             if delivery == Delivery::Committed {
                 oracle.addition_acknowledged();

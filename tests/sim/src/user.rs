@@ -21,6 +21,7 @@ use titan_engine::state::dir::{BatchDir, Conclusion, Opened};
 use titan_engine::state::ended::{BatchState, EndMark};
 use titan_engine::state::specification::{Heading, Specification, refuse};
 use titan_engine::state::{Store, Stored, now_ms};
+use titan_engine::tasks::inputs::Inputs;
 use titan_manager::End;
 use titan_manager::journal::Past;
 use tokio::sync::mpsc;
@@ -286,7 +287,7 @@ impl User {
         request: &Request,
         on_commit: impl FnOnce(&Oracle),
     ) -> Result<&'static str, Error> {
-        if self.client(batch).request(request, &titan_collections::SortedSet::new()).await? == Delivery::NoManager {
+        if self.client(batch).request(request, &Inputs::default()).await? == Delivery::NoManager {
             return Ok("no manager");
         }
         on_commit(&self.world.oracle);

@@ -17,6 +17,12 @@ fn desk() -> Desk {
     desk
 }
 
+fn desk_with_host_umask(umask: &str) -> Desk {
+    let (desk, login) = (desk(), format!("'sh', '-c', 'umask {umask}; exec sh \"$@\"', 'sh']"));
+    desk.write("c.toml", desk.text("c.toml").replace("'sh']", &login));
+    desk
+}
+
 /// Runs a script on the host, once per value. `$P` is the local project.
 fn map(desk: &Desk, options: &str, script: &str, values: &str) -> Outcome {
     desk.sh(&format!("$titan map --cluster c.toml --env P=$PWD {options} -s ': {{}}; {script}' ::: {values}"))
@@ -233,8 +239,10 @@ fn successors_get_a_private_directory_above_an_output() {
             desk.sh("mkdir p").expect(0);
             let jobs = [("a", "outputs = ['p/f']", "chmod 700 p; touch p/f"), ("b", &keys, "stat -c %a p > seen")];
             write_jobs(&desk, defaults, &jobs);
-            desk.sh(&format!("$titan batch b.toml --cluster c.toml {detach}")).expect(0);
-            assert_eq!(desk.text("seen"), "700\n", "{defaults}{inputs} {detach}");
+            for run in ["changes the mode", "finds it changed"] {
+                desk.sh(&format!("rm -f seen; $titan batch b.toml --cluster c.toml {detach}")).expect(0);
+                assert_eq!(desk.text("seen"), "700\n", "{defaults}{inputs} {detach}: {run}");
+            }
         }
     }
 }
@@ -246,17 +254,82 @@ fn a_directory_above_an_output_gains_no_permissions_and_keeps_a_local_change() {
     let outcome = map(&desk, "--sync -o p/f -o q/f", "chmod 755 p $P/q; touch p/f q/f", "1");
     outcome.expect(0).says("added to directory p are not applied").never_says("directory q");
     assert_eq!(desk.sh("stat -c %a p q").text(), "700\n755\n");
+    map(&desk, "-o q/f", "chmod g+w q; touch q/f", "1").expect(0).says("added to directory q are not applied");
 }
 
 #[test]
 fn the_umask_of_a_host_is_not_taken_for_a_change_to_a_directory() {
     for umask in ["002", "027"] {
-        let desk = desk();
-        let login = format!("'sh', '-c', 'umask {umask}; exec sh \"$@\"', 'sh']");
-        desk.write("c.toml", desk.text("c.toml").replace("'sh']", &login));
+        let desk = desk_with_host_umask(umask);
         map(&desk, "-o p/f -o '*/g'", "umask > p/f; mkdir q; touch q/g", "1").expect(0).never_says("permissions");
         assert_eq!(desk.sh("cat p/f; stat -c %a p q").text(), format!("0{umask}\n755\n755\n"));
     }
+}
+
+#[test]
+fn a_chmod_of_a_directory_above_an_output_gives_the_mode_of_a_local_run() {
+    let set_up = "for m in 777 775 755 750 2770; do for c in o-rx go-w g-w go= u+w; do mkdir -m $m $m,$c; done; done";
+    let (script, modes) = ("chmod ${d#*,} $d; touch $d/f", "stat -c '%n %a' *,*");
+    let expected = Desk::new().sh(&format!("{set_up}; for d in *,*; do {script}; done; {modes}")).expect(0).text();
+    for (umask, options) in [("022", ""), ("002", ""), ("022", "--sync"), ("022", "--detach")] {
+        let desk = desk_with_host_umask(umask);
+        desk.sh(set_up).expect(0);
+        let mut outcome = map(&desk, &format!("{options} -o {{}}/f"), &format!("d={{}}; {script}"), "*,*");
+        if options == "--detach" {
+            outcome = desk.run("attach");
+        }
+        outcome.expect(0).never_says("permissions");
+        assert_eq!(desk.sh(modes).text(), expected, "{umask} {options}");
+    }
+}
+
+#[test]
+fn a_directory_mode_that_may_differ_from_a_local_run_is_reported() {
+    for (options, script, mode) in [
+        ("-o p", "mkdir -p p; chmod o-rx p", "750\n"),
+        ("--base p/old -o p", "chmod 700 p", "700\n"),
+        ("-o $PWD/./p/f", "chmod 700 p", "775\n"),
+        ("-o p/f", "chmod 755 p", "775\n"),
+        ("-o p/f", "chmod o-rx p; chmod g-w $P/p", "750\n"),
+    ] {
+        let desk = desk_with_host_umask("022");
+        let map = format!("$titan map --cluster c.toml --env P=$PWD -n0 {options} -s '{script}; touch p/f' ::: 1");
+        desk.sh(&format!("umask 002; mkdir p; touch p/old; {map}")).expect(0).says("may differ from a local run");
+        assert_eq!(desk.sh("stat -c %a p").text(), mode, "{options} {script}");
+    }
+}
+
+#[test]
+fn a_chmod_that_looks_like_the_umask_of_the_host_is_reported() {
+    let (desk, map) = (desk_with_host_umask("022"), "umask 002; $titan map --cluster c.toml --sync");
+    desk.sh("umask 002; touch f").expect(0);
+    desk.sh(&format!("{map} -- chmod g-w ::: f")).expect(0).says("may differ from a local run: f");
+    desk.sh(&format!("{map} -s 'echo > new; mv new {{}}' ::: f")).expect(0).never_says("permissions");
+    assert_eq!(desk.sh("stat -c %a f").text(), "664\n");
+}
+
+#[test]
+fn a_new_directory_below_a_setgid_one_has_the_default_mode() {
+    let desk = desk_with_host_umask("077");
+    map(&desk, "-o d", "chmod g+s .; mkdir d", "1").expect(0);
+    assert_eq!(desk.sh("stat -c %a d").text(), "755\n");
+}
+
+#[test]
+fn a_detached_batch_has_files_above_the_project_and_behind_symlinks() {
+    let desk = desk();
+    desk.sh(
+        "mkdir -p project/d/real/e data/in out/p; chmod 750 data/in; echo x > data/in/x; ln -s real project/d/link",
+    )
+    .expect(0);
+    let map = "cd project; $titan map --cluster ../c.toml --detach -n0";
+    let files = "-i ../data/./in/x -o ../out/./p/y -i d -o d/link/e/z";
+    let script = "(cat in/x; stat -c %a in) | tee p/y > d/link/e/z";
+    desk.sh(&format!("{map} {files} -s '{script}' ::: 1 && $titan attach")).expect(0);
+    assert_eq!([desk.text("out/p/y"), desk.text("project/d/real/e/z")], ["x\n750\n"; 2]);
+
+    desk.sh("ln -s ../data project/link; touch f project/f").expect(0);
+    desk.sh(&format!("{map} -i link/.././f -- cat f ::: 1")).says("'..' after a symlink is ambiguous");
 }
 
 #[test]

@@ -61,18 +61,24 @@ fn named(place: &[u8], error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{}: {error}", path(place).display()))
 }
 
+/// Resolves the `..` in an absolute path without following symlinks.
+pub fn normalize(path: &Path) -> PathBuf {
+    let mut normalized = PathBuf::new();
+    for component in path.components() {
+        match component {
+            Component::ParentDir => drop(normalized.pop()),
+            component => normalized.push(component),
+        }
+    }
+    normalized
+}
+
 /// Returns a relative target for a symlink below `root`, or `None` if it points outside.
 pub fn inner_target(root: &Path, place: &[u8], target: &Path) -> Option<Vec<u8>> {
     if stays_inside(place, target.as_os_str().as_bytes()) {
         return Some(target.as_os_str().as_bytes().to_vec());
     }
-    let mut resolved = PathBuf::new();
-    for component in root.join(path(place)).parent()?.join(target).components() {
-        match component {
-            Component::ParentDir => drop(resolved.pop()),
-            component => resolved.push(component),
-        }
-    }
+    let resolved = normalize(&root.join(path(place)).parent()?.join(target));
     let below =
         resolved.strip_prefix(root).ok().or_else(|| resolved.strip_prefix(fs::canonicalize(root).ok()?).ok())?;
     Some(relative_target(place, below.as_os_str().as_bytes()))
@@ -92,7 +98,7 @@ pub(crate) fn obstacle(root: &Path, place: &[u8]) -> Option<String> {
 }
 
 /// Packs one path, without what is below it. Symlinks become relative; a path with an obstacle is left out.
-/// `given_mode` is that of the input at the path. It is packed if, and only if, the path still has it.
+/// `given` is the input at the path. Its mode is packed if, and only if, the path still has it.
 ///
 /// # Errors
 /// The path cannot be read, or `records` fails.
@@ -100,7 +106,7 @@ pub fn pack(
     root: &Path,
     place: &[u8],
     content: Content,
-    given_mode: Option<u32>,
+    given: Option<&Entry>,
     records: Records<'_>,
 ) -> io::Result<()> {
     let (source, cannot) = (root.join(path(place)), |error| named(place, &error));
@@ -121,9 +127,11 @@ pub fn pack(
         return Ok(());
     };
     let mtime_ns = metadata.mtime().saturating_mul(1_000_000_000).saturating_add(metadata.mtime_nsec());
-    let actual = metadata.mode() & 0o7777;
+    // A directory inherits the setgid bit, which says nothing about the mode that a program asked for.
+    let bits = if kind == EntryKind::Folder { 0o777 } else { 0o7777 };
+    let actual = metadata.mode() & bits;
     let asked = asked_mode(actual, *UMASK);
-    let mode = if given_mode.is_some_and(|given| given == actual || given == asked) { actual } else { asked };
+    let mode = if given.is_some_and(|given| [actual, asked].contains(&(given.mode & bits))) { actual } else { asked };
     let entry = Entry { place: place.to_vec(), mode, mtime_ns, kind };
     let encoded = encode_entry(&entry).filter(|_| entry.problem().is_none());
     records(Channel::Entry, &encoded.ok_or_else(|| cannot(io::Error::other("the path is too long")))?)?;

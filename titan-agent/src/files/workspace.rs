@@ -337,13 +337,14 @@ impl Workspace {
         self.own.get(place).map(|(entry, _)| entry).or_else(|| Some(&self.shared[self.position(place)?]))
     }
 
-    /// Returns the permissions that the task has removed from a directory, and those within the umask that it has added.
+    /// Returns the permissions that the task has removed from a directory, and those that it has added.
     pub(crate) fn changed_permissions(&self, directory: &[u8]) -> (u32, u32) {
         let input = self.input(directory).filter(|entry| entry.kind == EntryKind::Folder);
         let before = input.map_or(!*UMASK, |entry| entry.mode) & 0o777;
         let metadata = self.path.join(path(directory)).symlink_metadata().ok().filter(Metadata::is_dir);
         let after = metadata.map_or(before, |metadata| metadata.mode() & 0o777);
-        (before & !after, after & !before & !*UMASK)
+        // A default ACL may give a new directory more than the umask allows.
+        (before & !after, if input.is_some() { after & !before } else { 0 })
     }
 
     /// Returns the input at a path, if that is a symlink.

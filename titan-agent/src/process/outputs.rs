@@ -3,7 +3,7 @@
 use std::io;
 
 use titan_collections::{SortedMap, SortedSet};
-use titan_proto::files::{CACHE_REQUEST, Content, EntryKind, OutputPattern, is_in_repository, parents};
+use titan_proto::files::{CACHE_REQUEST, Content, Entry, EntryKind, OutputPattern, is_in_repository, parents};
 
 use super::Attempt;
 use super::directory::TaskDirectory;
@@ -57,7 +57,9 @@ pub(super) fn send(
     };
     let wants_disposable = outputs.iter().any(|output| is_disposable(&output.text));
     let mut pack = || -> io::Result<()> {
-        for input in changes.removed.iter().filter(|input| is_output(&input.place)) {
+        let is_restricted =
+            |input: &Entry| input.kind == EntryKind::Folder && restricted_parents.contains(&input.place[..]);
+        for input in changes.removed.iter().filter(|input| is_output(&input.place) || is_restricted(input)) {
             archive::pack_annotation(&input.clone().into_removal(), &mut records)?;
         }
         for place in &places {
@@ -74,11 +76,10 @@ pub(super) fn send(
                     archive::pack_annotation(&link.clone().into_removal(), &mut records)?;
                 }
                 for parent in parents(place).filter(|parent| restricted_parents.remove(parent)) {
-                    archive::pack(&workspace.path, parent, Content::Follows, None, &mut records)?;
+                    archive::pack(&workspace.path, parent, Content::Follows, workspace.input(parent), &mut records)?;
                 }
-                let given_mode =
-                    workspace.input(place).filter(|it| is_new || it.kind != EntryKind::Folder).map(|input| input.mode);
-                archive::pack(&workspace.path, place, content, given_mode, &mut records)?;
+                let given = workspace.input(place).filter(|it| is_new || it.kind != EntryKind::Folder);
+                archive::pack(&workspace.path, place, content, given, &mut records)?;
                 sent.insert(change.map_or(place, |change| &change.place).clone());
             }
         }

@@ -115,6 +115,11 @@ impl Misplaced {
                 not_executable,
                 "\n  hint: run 'chmod +x' in the task, or declare the files as inputs too",
             ),
+            (
+                "tasks changed the permissions of these paths, and the result may differ from a local run",
+                &self.report.uncertain_modes,
+                "\n  hint: check them with 'ls -ld'",
+            ),
             ("the outputs still include files that this batch did not write", stale, ""),
             ("later tasks got your edits of these outputs", edited, ""),
             ("files that tasks deleted still exist locally", deleted, ""),

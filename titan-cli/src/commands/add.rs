@@ -4,7 +4,6 @@ use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use titan_collections::SortedSet;
 use titan_config::Error;
 use titan_config::text::{counted, printable};
 use titan_config::units::human_size;
@@ -140,25 +139,19 @@ fn check_header(lists: &Lists, headers: &[Header]) -> Result<(), Error> {
 }
 
 /// Returns the files that the new tasks need, which a manager on a host cannot read from this machine.
-async fn input_files(
-    client: &Client,
-    batch: &Batch,
-    job: &Job,
-    values: &[Values],
-) -> Result<SortedSet<PathBuf>, Error> {
+async fn input_files(client: &Client, batch: &Batch, job: &Job, values: &[Values]) -> Result<Inputs, Error> {
     if !job.has_files() {
-        return Ok(SortedSet::new());
+        return Ok(Inputs::default());
     }
     let first = client.count_tasks().await? as u32;
-    let Inputs { files, missing } = inputs::of_added(batch, job, values, first).map_err(Error::asked)?;
-    missing.first().map_or(Ok(files), |path| {
-        let error = Error::asked(format!("input '{}' does not exist", printable(&path.to_string_lossy())));
-        Err(error.with_remedy("paths are relative to the directory in which the map was started"))
-    })
+    let inputs = inputs::of_added(batch, job, values, first).map_err(Error::asked)?;
+    let Some(path) = inputs.missing.first() else { return Ok(inputs) };
+    let error = Error::asked(format!("input '{}' does not exist", printable(&path.to_string_lossy())));
+    Err(error.with_remedy("paths are relative to the directory in which the map was started"))
 }
 
 /// Sends the values in as many requests as they need.
-async fn send(client: &Client, values: &[Values], mut files: SortedSet<PathBuf>) -> Result<Delivery, Error> {
+async fn send(client: &Client, values: &[Values], mut files: Inputs) -> Result<Delivery, Error> {
     let mut sent = 0;
     loop {
         let mut bytes = 0;

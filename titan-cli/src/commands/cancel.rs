@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::Args;
 use serde_json::json;
-use titan_collections::SortedSet;
+use titan_engine::tasks::inputs::Inputs;
 use titan_manager::journal::{Aside, Entry};
 use titan_manager::{End, Verdict};
 use titan_proto::id::Epoch;
@@ -71,7 +71,7 @@ pub(super) fn run(CancelArgs { target: args, tasks }: &CancelArgs) -> Result<u8,
     if EndMark::read(&batch.path).is_some() && Detached::of(&batch.path).is_none() {
         release_allocations(&store, &batch);
     }
-    let cancel = async |client: Client| client.request(&Request::Cancel, &SortedSet::new()).await;
+    let cancel = async |client: Client| client.request(&Request::Cancel, &Inputs::default()).await;
     let end = match request::run(&batch, "cancel", cancel)? {
         Delivery::Committed => titan_engine::runtime::block_on(wait_until_stopped(&batch))?,
         Delivery::NoManager => None,

@@ -2,12 +2,12 @@
 
 use clap::Args;
 use serde_json::json;
-use titan_collections::SortedSet;
 use titan_config::Error;
 use titan_control::client::{Client, Delivery};
 use titan_engine::request::Action;
 use titan_engine::state::ended::EndMark;
 use titan_engine::state::{Store, Stored};
+use titan_engine::tasks::inputs::Inputs;
 
 use super::request;
 use crate::exit::{self, Failure};
@@ -44,7 +44,7 @@ impl Target {
 
     /// Sends an action, and returns once the batch has logged it.
     pub(super) fn send(&self, action: Action, wording: &Wording<'_>) -> Result<u8, Failure> {
-        self.deliver(&self.find()?, wording, async |client| client.request(&action.into(), &SortedSet::new()).await)
+        self.deliver(&self.find()?, wording, async |client| client.request(&action.into(), &Inputs::default()).await)
     }
 
     /// Does the same for a change that takes more than one request.

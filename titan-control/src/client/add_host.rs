@@ -1,11 +1,11 @@
 //! Adds a host to a running batch. A detached batch first needs a daemon there.
 
-use titan_collections::SortedSet;
 use titan_config::Error;
 use titan_config::cluster::{Host, Ports};
 use titan_config::text::printable;
 use titan_engine::request::Action;
 use titan_engine::state::detached::{Detached, Protocol};
+use titan_engine::tasks::inputs::Inputs;
 use titan_proto::codec;
 
 use super::daemons::Member;
@@ -25,7 +25,7 @@ impl Client {
             _ => Vec::new(),
         };
         let request = Action::AddHost { host: Box::new(host.clone()), daemon }.into();
-        self.request(&request, &SortedSet::new()).await
+        self.request(&request, &Inputs::default()).await
     }
 
     /// Returns the encoded [`Addition`]. Even if the batch never uses the daemon, it is removed with the others.

@@ -30,7 +30,7 @@ use titan_engine::state::ended::EndMark;
 use titan_engine::state::live::Live;
 use titan_engine::state::specification::{Convert, Specification};
 use titan_engine::state::{Store, checkpoints, journal, lock, mailbox, make_file, make_folders, now_ms, view};
-use titan_engine::tasks::inputs::{self, Inputs};
+use titan_engine::tasks::inputs;
 use titan_manager::HostId;
 use titan_manager::journal::{Aside, Entry, Journal, Past, Traffic};
 use tokio::time::{sleep, timeout};
@@ -294,22 +294,22 @@ impl Handover {
         batch.apply_updates(&past);
         // The user may retry failed tasks on the hosts.
         past.reopen_stopped(true);
-        let Inputs { mut files, missing } = inputs::of_unfinished(&batch, &mut past);
+        let mut inputs = inputs::of_unfinished(&batch, &mut past);
         drop(past);
         // A file that has been deleted fails only the tasks whose host lacks it.
         let snapshot = Snapshot::read(&self.batch).unwrap_or_default();
-        files.extend(
+        inputs.files.extend(
             snapshot.originals().map(|original| original.path).filter(|path| path.is_file()).map(Path::to_owned),
         );
         // With several jobs, one may create the inputs of another.
-        if let (Some(first), 1) = (missing.first(), batch.jobs.len())
+        if let (Some(first), 1) = (inputs.missing.first(), batch.jobs.len())
             && !std::mem::replace(&mut self.has_reported_missing, true)
         {
-            let (count, first) = (counted(missing.len() as u64, "missing input"), printable(&first.to_string_lossy()));
+            let (count, first) =
+                (counted(inputs.missing.len() as u64, "missing input"), printable(&first.to_string_lossy()));
             report(&format!("tasks will fail because of {count}, starting with '{first}'"));
         }
-        let inputs = Source::inputs(&files)?;
-        sources.extend(inputs.into_iter().filter(|source| self.uploaded.insert(source.clone())));
+        sources.extend(Source::inputs(&inputs)?.into_iter().filter(|source| self.uploaded.insert(source.clone())));
         let bytes = sources.iter().map(Source::bytes).sum();
         if bytes > REPORTED_BYTES {
             report(&format!("uploading files ({}) to {}", human_size(bytes), printable(self.daemons.first_replica())));

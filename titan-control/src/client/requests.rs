@@ -3,15 +3,14 @@
 //! A request is sent only to a manager that has just responded, so none is left waiting for a suspended one, whichever
 //! release it is. If the client goes away after sending, the manager drops the request unless it has already applied it.
 
-use std::path::PathBuf;
 use std::time::Duration;
 
-use titan_collections::SortedSet;
 use titan_config::Error;
 use titan_engine::request::{Request, Response};
 use titan_engine::state::detached::Detached;
 use titan_engine::state::mailbox;
 use titan_engine::state::owner::Owner;
+use titan_engine::tasks::inputs::Inputs;
 use tokio::time::sleep;
 
 use super::wait::Wait;
@@ -31,7 +30,7 @@ pub enum Delivery {
 
 impl Client {
     /// Sends a request to the manager, and follows the batch if it moves meanwhile. `files` are inputs that the request needs.
-    pub async fn request(&self, request: &Request, files: &SortedSet<PathBuf>) -> Result<Delivery, Error> {
+    pub async fn request(&self, request: &Request, files: &Inputs) -> Result<Delivery, Error> {
         let wait = Wait::new(self);
         match wait.run(self.request_from_owner(request, files, &wait)).await? {
             Some(response) => Ok(response.map(|()| Delivery::Committed)?),
@@ -79,7 +78,7 @@ impl Client {
     async fn request_from_owner(
         &self,
         request: &Request,
-        files: &SortedSet<PathBuf>,
+        files: &Inputs,
         wait: &Wait<'_>,
     ) -> Result<Option<Response>, Error> {
         loop {

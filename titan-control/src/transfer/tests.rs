@@ -67,7 +67,11 @@ async fn an_input_that_is_a_link_arrives_as_its_target() {
     let input = local.path().join("link");
     write(&local.path().join("target"), "content");
     symlink(local.path().join("target"), &input).unwrap();
-    copy(&Source::inputs([&input]).unwrap(), remote.path()).await;
+    copy(
+        &Source::inputs(&Inputs { files: [input.clone()].into_iter().collect(), ..Inputs::default() }).unwrap(),
+        remote.path(),
+    )
+    .await;
     let arrived = remote.path().join(FILES_OF_OTHERS).join(input.strip_prefix("/").unwrap());
     assert!(!arrived.is_symlink());
     assert_eq!(fs::read_to_string(arrived).unwrap(), "content");

@@ -21,6 +21,7 @@ use crate::faults::lock;
 use crate::files::check::OutputCheck;
 use crate::files::chunk::{Divisions, Purpose, TaskChunk};
 use crate::files::contents::{Contents, Listing};
+use crate::files::implied::ImpliedDirectories;
 use crate::files::store::VersionStore;
 use crate::files::view::View;
 use crate::files::{Committed, Input, Output, TaskFiles, bytes_of, listing};
@@ -158,7 +159,8 @@ impl Staging {
             Box::new(FullStart { message, sets, check })
         };
         let has_own_inputs = !files.inputs.is_empty() || !files.of_jobs.is_empty() || files.chunk.is_some();
-        if !has_own_inputs && !has_shared_inputs && checkpoint.is_none() {
+        let reads_files = has_own_inputs || has_shared_inputs || checkpoint.is_some();
+        if !reads_files && ImpliedDirectories::above_outputs(&files.outputs).is_empty() {
             let staged = staged(Vec::from_iter(identity), Ok(full(command, Vec::new())));
             let must_wait = is_serial && self.pending.values().any(|of| *of == worker);
             if !must_wait {
@@ -168,7 +170,7 @@ impl Staging {
             return None;
         }
         let shared = Arc::clone(&self.shared);
-        self.spawn(attempt, worker, is_serial || files.chunk.is_some(), async move {
+        self.spawn(attempt, worker, is_serial || !reads_files || files.chunk.is_some(), async move {
             let view = View::of(task, &files, &shared.committed.lock());
             let cache_request = view.passes_on_caches.then(|| Entry::directory(CACHE_REQUEST.to_vec()));
             let prepare = async {
@@ -176,6 +178,7 @@ impl Staging {
                 let mut own = shared.own_inputs((task, attempt, tried), is_local, view, files.chunk).await?;
                 let of_job_listing = of_job.as_ref().map(|(_, listing)| &**listing);
                 let identities = identity.map(|it| identities(it, of_job_listing, &own)).unwrap_or_default();
+                own.add_implied_directories(of_job_listing);
                 shared.add_attachments(task, &mut own, is_local, checkpoint).await?;
                 own.entries.extend(cache_request);
                 let own = (!own.entries.is_empty()).then(|| (FileSet::Attempt(attempt), Arc::new(own)));

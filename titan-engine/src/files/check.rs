@@ -150,8 +150,9 @@ impl OutputCheck {
         {
             return Err(undeclared(&parent));
         }
-        // Nothing is written for a removal.
-        if entry.removed_place().is_some_and(|place| self.outputs.iter().any(|output| output.pattern.covers(place))) {
+        // Nothing is written for a removal. That of an undeclared directory has the mode that the task was given.
+        let is_declared = |place| self.outputs.iter().any(|output| output.pattern.covers(place));
+        if entry.removed_place().is_some_and(|place| entry.kind == EntryKind::Folder || is_declared(place)) {
             return Ok(());
         }
         if let Some(problem) = entry.problem() {

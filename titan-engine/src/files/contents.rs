@@ -13,6 +13,7 @@ use titan_manager::journal::PlacedContent;
 use titan_proto::files::{BlobId, Content, Entry, EntryKind};
 
 use super::bytes_of;
+use super::implied::is_provided;
 use super::listing::{Local, LocalKind, Stamp};
 use super::store::VersionStore;
 use crate::faults::lock;
@@ -25,6 +26,8 @@ const READ_BYTES: usize = 256 << 10;
 #[derive(Debug, Default)]
 pub(crate) struct Listing {
     pub entries: Vec<Entry>,
+    /// See [`super::implied`]. They are not part of the identity, because outputs create them.
+    pub implied_directories: Vec<Entry>,
     pub sources: Vec<(BlobId, HashedFile)>,
     /// Hash of all places and contents, where that is wanted.
     pub identity: BlobId,
@@ -124,6 +127,13 @@ impl Listing {
     pub(crate) fn append(&mut self, other: Self) {
         self.entries.extend(other.entries);
         self.sources.extend(other.sources);
+    }
+
+    /// Adds the implied directories to the entries, except those that the shared inputs provide.
+    pub(crate) fn add_implied_directories(&mut self, shared: Option<&Self>) {
+        let is_missing =
+            |directory: &Entry| shared.is_none_or(|shared| !is_provided(&directory.place, &shared.entries));
+        self.entries.extend(self.implied_directories.drain(..).filter(is_missing));
     }
 
     /// Makes the identity depend on another listing too.

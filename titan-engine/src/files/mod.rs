@@ -2,7 +2,7 @@
 //!
 //! # Layout
 //! - this file: the inputs and outputs that a task declares.
-//! - [`listing`]: expands declared inputs into files, directories and links.
+//! - [`listing`]: expands declared inputs into files, directories and links; `implied`: the directories above those.
 //! - [`project`]: lists a project directory for `--sync`; `git`: what git tracks and ignores.
 //! - [`chunk`]: the part of a split file that is a task's stdin.
 //! - `committed`: the version that each task has written of each path; [`order`]: which tasks precede which.
@@ -18,6 +18,7 @@ mod committed;
 pub(crate) mod companions;
 pub(crate) mod contents;
 mod git;
+pub(crate) mod implied;
 pub mod listing;
 pub mod order;
 pub mod project;

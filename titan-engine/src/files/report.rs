@@ -40,6 +40,8 @@ pub struct OutputReport {
     pub not_written: Vec<Vec<u8>>,
     /// Declared outputs that have replaced executable files, and are not executable locally or for later tasks.
     pub not_executable: Vec<Vec<u8>>,
+    /// Paths whose modes may differ from those after a local run.
+    pub uncertain_modes: Vec<Vec<u8>>,
     /// Files from before the batch that its declared outputs cover.
     pub stale: Vec<Vec<u8>>,
 }
@@ -67,6 +69,7 @@ impl OutputReport {
                 Remark::Edited => report.edited.push(path.to_vec()),
                 Remark::ContestedCache => report.contested_caches.push(path.to_vec()),
                 Remark::NotExecutable => report.not_executable.push(path.to_vec()),
+                Remark::UncertainMode => report.uncertain_modes.push(path.to_vec()),
                 Remark::NotWritten => report.not_written.push(without_escapes(path)),
                 Remark::Collection if has_finished => search.add(path),
                 Remark::Deleted | Remark::Collection => {}

@@ -14,6 +14,7 @@ use titan_proto::id::{JobId, TaskId};
 
 use super::committed::{Key, Location, Version, Versions};
 use super::contents::{Contents, Listing, cannot, changed};
+use super::implied::ImpliedDirectories;
 use super::listing::{Local, LocalKind, named_paths, place_of};
 use super::{Input, TaskFiles, bytes_of, companions, path_of};
 
@@ -27,6 +28,7 @@ pub(crate) struct View {
     contested: Vec<Vec<u8>>,
     /// The versions of predecessors by their paths in the task directory, with the local paths that they were written to.
     inherited: SortedMap<Vec<u8>, (Vec<u8>, Version)>,
+    output_directories: ImpliedDirectories,
     /// True if the task is to send its changes in caches, for its own successors.
     pub(crate) passes_on_caches: bool,
 }
@@ -38,6 +40,7 @@ impl View {
 
     pub(crate) fn of(task: TaskId, files: &TaskFiles, versions: &Versions) -> Self {
         let mut view = Self::of_inputs(files.inputs.clone());
+        view.output_directories = ImpliedDirectories::above_outputs(&files.outputs);
         view.passes_on_caches =
             files.is_synced && !files.has_declared_outputs() && versions.order.is_inherited(task.job);
         if versions.order.has_predecessors(task.job) {
@@ -48,7 +51,7 @@ impl View {
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.inputs.is_empty() && self.inherited.is_empty()
+        self.inputs.is_empty() && self.inherited.is_empty() && self.output_directories.is_empty()
     }
 
     /// Returns the inputs to list in the project.
@@ -153,7 +156,7 @@ impl View {
             let cache = parents(path).find(|above| self.inherited.contains_key(&Entry::cache_mark(above).place));
             remark(Remark::ContestedCache, cache.or_else(|| parents(path).next()).unwrap_or(path));
         }
-        let mut inherited = SortedMap::new();
+        let (mut inherited, mut implied) = (SortedMap::new(), self.output_directories.clone());
         for (place, (source, version @ Version { content, .. })) in &self.inherited {
             let local = locate(place, root, source, version, contents)?;
             if let (&LocalKind::File { stamp }, PlacedContent::File(blob)) = (&local.kind, content)
@@ -167,12 +170,19 @@ impl View {
                     inherited.insert(journal.clone(), removal(&journal));
                 }
             }
+            if *content != PlacedContent::Deleted {
+                implied.add_above(place, path_of(source));
+            }
             inherited.insert(place.clone(), local);
         }
         locals.retain(|local| !inherited.contains_key(&local.place));
+        for local in &locals {
+            implied.add_above(&local.place, &local.path);
+        }
         locals.extend(inherited.into_values());
         locals.sort_by(|one, other| one.place.cmp(&other.place));
-        contents.describe(locals, is_local, &|place| self.inherited.contains_key(place))
+        let listing = contents.describe(locals, is_local, &|place| self.inherited.contains_key(place))?;
+        Ok(Listing { implied_directories: implied.describe(root, &listing.entries), ..listing })
     }
 }
 

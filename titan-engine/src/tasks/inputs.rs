@@ -7,6 +7,7 @@ use titan_manager::journal::{Past, PlacedContent};
 use titan_proto::id::{JobId, TaskId};
 
 use crate::batch::{Batch, InputSpec, Job, Stdin, Values};
+use crate::files::implied::ImpliedDirectories;
 use crate::files::order::TaskOrder;
 use crate::files::{Committed, Location, listing, path_of};
 use crate::tasks::command;
@@ -15,6 +16,8 @@ use crate::tasks::command;
 #[derive(Debug, Default)]
 pub struct Inputs {
     pub files: SortedSet<PathBuf>,
+    /// The existing directories above outputs. Tasks get their modes, but not their contents.
+    pub output_directories: SortedSet<PathBuf>,
     /// Inputs that do not exist. Another job may still create them.
     pub missing: SortedSet<PathBuf>,
 }
@@ -47,10 +50,10 @@ pub fn of_added(batch: &Batch, job: &Job, added: &[Vec<Vec<u8>>], first: u32) ->
 }
 
 /// Returns the files that the services of a batch are given.
-pub fn of_services(batch: &Batch) -> SortedSet<PathBuf> {
+pub fn of_services(batch: &Batch) -> Inputs {
     let mut needed = Needed::new(&batch.root);
     batch.jobs.iter().filter(|job| job.service.is_some()).for_each(|job| needed.add_array(job));
-    needed.inputs.files
+    needed.inputs
 }
 
 /// The files that tasks are given.
@@ -101,6 +104,11 @@ impl<'a> Needed<'a> {
             let path = self.root.join(chunk.path);
             let set = if path.exists() { &mut self.inputs.files } else { &mut self.inputs.missing };
             set.insert(path);
+        }
+        for path in ImpliedDirectories::above_outputs(&of_task.outputs).local_paths(self.root) {
+            if !self.inputs.output_directories.contains(&path) && path.is_dir() {
+                self.inputs.output_directories.insert(path);
+            }
         }
         for input in &of_task.inputs {
             let paths = listing::named_paths(self.root, std::slice::from_ref(input)).unwrap_or_default();

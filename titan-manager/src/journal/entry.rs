@@ -138,6 +138,8 @@ pub enum Remark {
     ContestedCache,
     /// It replaced an executable file that the task was not given, and is not executable locally or for successors.
     NotExecutable,
+    /// The task has changed its mode, and a local run could have left it with another one.
+    UncertainMode,
 }
 
 /// A host that was added while the batch ran.

@@ -14,7 +14,7 @@ use titan_proto::capture::Channel;
 use titan_proto::files::{BlobId, Content, Entry, EntryKind, EntryReader, time_of};
 use titan_proto::id::TaskId;
 
-use super::modes::{MODES, ModeChange, is_executable, mode_for};
+use super::modes::{DirectoryMode, MODES, ModeChange, is_executable, mode_for};
 use super::{Base, ChangeSet, Committer, Declared, NewFile, Project, follow_symlink};
 use crate::files::contents::symlink_content;
 use crate::files::{Output, TaskFiles, bytes_of, path_of};
@@ -38,6 +38,8 @@ pub(super) struct Unpacker<'a> {
     created_directories: SortedSet<PathBuf>,
     /// The undeclared directories above the next entry from which the task has removed permissions.
     restricted_parents: Vec<Entry>,
+    /// The removals of such directories, by their paths in the task directory.
+    parent_bases: SortedMap<Vec<u8>, Base>,
     notes: Vec<(Vec<u8>, NoteKind)>,
 }
 
@@ -77,7 +79,8 @@ impl<'a> Unpacker<'a> {
     pub(super) fn new(committer: &'a Committer, task: TaskId, declarations: &'a TaskFiles) -> Self {
         let declared = declarations.outputs.iter().filter(|_| declarations.has_declared_outputs());
         let outputs = declared.map(|output| (output, Arrived::Nothing)).collect();
-        let (incoming, open, removed, created_directories, restricted_parents, notes) = Default::default();
+        let (incoming, open, removed, created_directories, restricted_parents, parent_bases, notes) =
+            Default::default();
         Self {
             committer,
             task,
@@ -88,6 +91,7 @@ impl<'a> Unpacker<'a> {
             removed,
             created_directories,
             restricted_parents,
+            parent_bases,
             notes,
         }
     }
@@ -116,13 +120,15 @@ impl<'a> Unpacker<'a> {
         let place = entry.removed_place().unwrap_or(&entry.place);
         let output = self.declarations.outputs.iter().find(|output| output.pattern.covers(place));
         if output.is_none() && entry.kind == EntryKind::Folder {
-            self.restricted_parents.push(entry.clone());
+            match entry.removed_place() {
+                Some(place) => _ = self.parent_bases.insert(place.to_vec(), base_of(entry, PlacedContent::Folder)),
+                None => self.restricted_parents.push(entry.clone()),
+            }
             return Ok(());
         }
         let output =
             output.ok_or_else(|| io::Error::other("received a file that is not among the declared outputs"))?;
         let path = output.target(place);
-        let anchor = (bytes_of(&path).len() - place.len()) as u32;
         // The hash of an output is filled in when it is complete.
         let blob = entry.blob().unwrap_or_default();
         let content = match &entry.kind {
@@ -136,37 +142,11 @@ impl<'a> Unpacker<'a> {
         };
         if entry.marked_cache().is_some() || self.incoming.last().is_some_and(|it| it.destination == Destination::Cache)
         {
-            let (destination, declared) = (Destination::Cache, Declared::No);
-            let attributes = self.attributes(entry, &path, &destination, declared);
-            let (temporary, content) = match entry.removed_place() {
-                Some(_) => (None, PlacedContent::Deleted),
-                None => {
-                    (self.create(entry, &destination, attributes.mode).map_err(|error| named(&path, &error))?, content)
-                }
-            };
-            self.incoming.push(Incoming {
-                temporary,
-                path,
-                destination,
-                anchor,
-                content,
-                declared,
-                attributes,
-                sent_mode: entry.mode,
-            });
-            return Ok(());
+            let content = if entry.removed_place().is_some() { PlacedContent::Deleted } else { content };
+            return self.receive(entry, path, Destination::Cache, content, Declared::No);
         }
         if entry.removed_place().is_some() {
-            let mode = (!content.is_symlink()).then_some(ModeChange::none(entry.mode & MODES));
-            let base = match entry.kind {
-                EntryKind::File { bytes, .. } => Base {
-                    content: entry.blob().map(PlacedContent::File),
-                    metadata: Some((bytes, entry.mtime_ns)),
-                    mode,
-                },
-                _ => Base { content: Some(content), metadata: None, mode },
-            };
-            self.removed.insert(path, (anchor, base));
+            self.removed.insert(path.clone(), (anchor_of(&path, entry), base_of(entry, content)));
             return Ok(());
         }
         let arrived = match content {
@@ -195,22 +175,53 @@ impl<'a> Unpacker<'a> {
             self.removed.remove(&path);
             return Ok(());
         }
-        let cannot = |error| named(&path, &error);
-        let destination = self.prepare(&path, &output.named(), content).map_err(cannot)?;
-        self.add_parents(output, anchor);
+        let destination = self.prepare(&path, &output.named(), content).map_err(|error| named(&path, &error))?;
+        self.add_parents(output)?;
+        self.receive(entry, path, destination, content, declared)
+    }
+
+    /// Adds an entry to the incoming ones, and prepares for its content.
+    fn receive(
+        &mut self,
+        entry: &Entry,
+        path: PathBuf,
+        destination: Destination,
+        content: PlacedContent,
+        declared: Declared,
+    ) -> io::Result<()> {
         let attributes = self.attributes(entry, &path, &destination, declared);
-        let temporary = self.create(entry, &destination, attributes.mode).map_err(cannot)?;
-        self.incoming.push(Incoming {
-            temporary,
-            path,
-            destination,
-            anchor,
-            content,
-            declared,
-            attributes,
-            sent_mode: entry.mode,
-        });
+        let temporary = match content {
+            PlacedContent::Deleted => None,
+            _ => self.create(entry, &destination, attributes.mode).map_err(|error| named(&path, &error))?,
+        };
+        let (anchor, sent_mode) = (anchor_of(&path, entry), entry.mode & MODES);
+        let incoming = Incoming { temporary, path, destination, anchor, content, declared, attributes, sent_mode };
+        if self.has_uncertain_mode(&incoming) {
+            self.report_uncertain_mode(&incoming.path);
+        }
+        self.incoming.push(incoming);
         Ok(())
+    }
+
+    /// Returns true if the task has changed the mode of a local path, and a local run could have left another one.
+    fn has_uncertain_mode(
+        &self,
+        Incoming { path, destination, content, attributes, sent_mode, .. }: &Incoming,
+    ) -> bool {
+        let Destination::Local(local) = destination else { return false };
+        let change = self.mode_change(path);
+        if *content == PlacedContent::Folder {
+            return !self.created_directories.contains(local)
+                && local.metadata().is_ok_and(|it| !DirectoryMode::new(it.mode(), change, *sent_mode).is_certain);
+        }
+        let given_time = self.removed.get(path).and_then(|(_, base)| base.metadata).map(|(_, mtime_ns)| mtime_ns);
+        given_time == Some(attributes.mtime_ns) && change.is_some_and(|it| it.is_masked(*sent_mode))
+    }
+
+    fn report_uncertain_mode(&mut self, path: &Path) {
+        if !self.committer.project.is_on_host() {
+            self.notes.push((bytes_of(path).to_vec(), NoteKind::Remark(Remark::UncertainMode)));
+        }
     }
 
     /// Returns the attributes that an entry would have after a local run, and notes if the task has changed its mode.
@@ -299,27 +310,20 @@ impl<'a> Unpacker<'a> {
     }
 
     /// Treats the restricted directories above an output as outputs too, except existing ones outside the project.
-    fn add_parents(&mut self, output: &Output, anchor: u32) {
+    fn add_parents(&mut self, output: &Output) -> io::Result<()> {
         for parent in std::mem::take(&mut self.restricted_parents) {
-            let (path, declared) = (output.target(&parent.place), Declared::No);
-            let directory = at(&self.committer.project.root, &path);
+            let path = output.target(&parent.place);
+            let (directory, anchor) = (at(&self.committer.project.root, &path), anchor_of(&path, &parent));
             // As in `prepare`, symlinks are followed only in the part of the path that the user has written.
             let is_in_project = anchor == 0 && (output.named().starts_with(&path) || self.is_local_directory(&path));
             if is_in_project || self.created_directories.contains(&directory) {
-                let (destination, content) = (Destination::Local(directory), PlacedContent::Folder);
-                let attributes = self.attributes(&parent, &path, &destination, declared);
-                self.incoming.push(Incoming {
-                    temporary: None,
-                    path,
-                    destination,
-                    anchor,
-                    content,
-                    declared,
-                    attributes,
-                    sent_mode: parent.mode,
-                });
+                self.removed.extend(self.parent_bases.remove(&parent.place).map(|base| (path.clone(), (anchor, base))));
+                self.receive(&parent, path, Destination::Local(directory), PlacedContent::Folder, Declared::No)?;
+            } else if directory.metadata().is_ok_and(|local| local.mode() & MODES != parent.mode) {
+                self.report_uncertain_mode(&path);
             }
         }
+        Ok(())
     }
 
     /// Creates the temporary of a file or symlink. Without a local destination, that is in the batch directory.
@@ -458,12 +462,12 @@ impl<'a> Unpacker<'a> {
             let finish = || {
                 let directory = File::open(directory)?;
                 directory.set_modified(time_of(incoming.attributes.mtime_ns))?;
-                // A task that was not given the directory only takes permissions away. The owner keeps all, or the next
-                // run could not write.
-                let now = directory.metadata()?.mode();
+                let local = directory.metadata()?.mode();
                 let change = self.mode_change(&incoming.path).filter(|_| !is_new);
-                let mode = change.map_or(now & (incoming.sent_mode | !MODES), |it| it.apply(now));
-                directory.set_permissions(Permissions::from_mode(mode | 0o700))
+                let DirectoryMode { mode, .. } = DirectoryMode::new(local, change, incoming.sent_mode);
+                // A host may not add permissions to a directory that is only above the outputs.
+                let is_parent = incoming.declared == Declared::No && !self.outputs.is_empty();
+                directory.set_permissions(Permissions::from_mode(if is_parent { mode & local } else { mode }))
             };
             match finish() {
                 // It may belong to another user.
@@ -478,5 +482,21 @@ impl<'a> Unpacker<'a> {
     pub(super) fn undo(&self) {
         self.incoming.iter().filter_map(|it| it.temporary.as_ref()).for_each(|it| self.committer.discard(it));
         self.created_directories.iter().rev().for_each(|directory| drop(fs::remove_dir(directory)));
+    }
+}
+
+/// Returns the length of the part of an entry's local path that is not in the task directory.
+fn anchor_of(path: &Path, entry: &Entry) -> u32 {
+    (bytes_of(path).len() - entry.removed_place().unwrap_or(&entry.place).len()) as u32
+}
+
+/// Returns the input that a removal describes.
+fn base_of(removal: &Entry, content: PlacedContent) -> Base {
+    let mode = (!content.is_symlink()).then_some(ModeChange::none(removal.mode & MODES));
+    match removal.kind {
+        EntryKind::File { bytes, .. } => {
+            Base { content: removal.blob().map(PlacedContent::File), metadata: Some((bytes, removal.mtime_ns)), mode }
+        }
+        _ => Base { content: Some(content), metadata: None, mode },
     }
 }
