@@ -227,7 +227,10 @@ impl Workspace {
         touched.retain(|index| self.stamps[*index].is_some());
         self.finish_directories(touched)?;
         for entry in added.rev().filter(|entry| entry.kind == EntryKind::Folder) {
-            finish_directory(&self.path, entry).map_err(PlaceError::at(&entry.place))?;
+            let finished = finish_directory(&self.path, entry).map_err(PlaceError::at(&entry.place))?;
+            if let Some((_, stamp)) = self.own.get_mut(&entry.place) {
+                *stamp = finished;
+            }
         }
         Ok(())
     }

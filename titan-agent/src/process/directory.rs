@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::PoisonError;
 
 use titan_collections::SortedSet;
-use titan_proto::files::{OutputPattern, parents};
+use titan_proto::files::{EntryKind, OutputPattern, parents};
 use titan_proto::message::{KeptFiles, Outcome, ToManager};
 
 use super::run::is_stopped;
@@ -14,11 +14,11 @@ use super::{Attempt, AttemptNews, checkpoint, scratch};
 use crate::cache;
 use crate::files::changes::Change;
 use crate::files::kept::move_files;
-use crate::files::parked;
 use crate::files::place::PlaceError;
 use crate::files::pool::{Demand, Permit, total_bytes};
 use crate::files::start_marker::changes_since;
 use crate::files::workspace::{Changes, Workspace};
+use crate::files::{Staged, parked};
 
 /// A task directory in use. [`TaskDirectory::release`] must be called.
 pub(super) struct TaskDirectory {
@@ -46,7 +46,7 @@ impl TaskDirectory {
             was_full: false,
         };
         // A service keeps its directory until the batch ends, so nothing may wait for it.
-        let is_pooled = job.service.is_none() && (staged.shared.is_some() || !staged.own.is_empty());
+        let is_pooled = job.service.is_none() && has_copies(staged);
         let keeps_waiting = |lacks_space: bool| {
             if lacks_space {
                 attempt.warn(format!(
@@ -159,6 +159,11 @@ impl TaskDirectory {
     }
 }
 
+/// Returns false if a task starts with empty directories at most, so that every file in them is its own work.
+fn has_copies(staged: &Staged) -> bool {
+    staged.shared.is_some() || staged.own.iter().any(|input| input.kind != EntryKind::Folder)
+}
+
 /// Takes a copy of the job's project that an earlier batch has left in the host cache.
 fn take_parked(attempt: &Attempt, parent: &Path) -> Option<Workspace> {
     parked::take(attempt.job.spec.project?, &parent.join(format!("cached-{}", attempt.id)))
@@ -176,9 +181,9 @@ fn fill(attempt: &Attempt, scratch: &Path, path: PathBuf, idle: Option<Workspace
         attempt.command.checkpoint.iter().filter_map(|it| parents(&it.path).next_back().map(<[u8]>::to_vec));
     let directories: Vec<Vec<u8>> =
         attempt.command.outputs.iter().map(OutputPattern::known_folder).chain(checkpoint).collect();
-    if staged.shared.is_none() && staged.own.is_empty() {
+    if !has_copies(staged) {
         let mut workspace = Workspace::create(path).map_err(cannot)?;
-        return workspace.add(&[], &directories, &[]).map(|()| workspace);
+        return workspace.add(&staged.own, &directories, &[]).map(|()| workspace);
     }
     let mut workspace = match idle {
         Some(idle) => idle,
