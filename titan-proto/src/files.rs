@@ -11,6 +11,10 @@ use crate::id::{AttemptId, JobId};
 
 /// Most bytes of a blob that are asked for at once.
 pub const MAX_PIECE_BYTES: u64 = 1 << 20;
+/// The modes that an agent sends for outputs that have the default permissions of its host.
+pub const DEFAULT_MODES: [u32; 2] = [0o666, 0o777];
+/// Is added to one of the [`DEFAULT_MODES`] if the output really has that mode. A receiver may ignore it.
+pub const EXACT_MODE: u32 = 1 << 16;
 /// Longest path in bytes, as on Linux.
 const MAX_PATH_BYTES: usize = 4_096;
 
@@ -38,7 +42,7 @@ pub enum FileSet {
 pub struct Entry {
     /// Its path in the task's folder.
     pub place: Vec<u8>,
-    /// Its permissions: the lower 12 bits of `st_mode`.
+    /// Its permissions: the lower 12 bits of `st_mode`. An output may also have [`EXACT_MODE`].
     pub mode: u32,
     /// Time of its last change, in ns since 1970.
     pub mtime_ns: i64,

@@ -287,7 +287,6 @@ fn a_chmod_of_a_directory_above_an_output_gives_the_mode_of_a_local_run() {
 fn a_directory_mode_that_may_differ_from_a_local_run_is_reported() {
     for (options, script, mode) in [
         ("-o p", "mkdir -p p; chmod o-rx p", "750\n"),
-        ("--base p/old -o p", "chmod 700 p", "700\n"),
         ("-o $PWD/./p/f", "chmod 700 p", "775\n"),
         ("-o p/f", "chmod 755 p", "775\n"),
         ("-o p/f", "chmod o-rx p; chmod g-w $P/p", "750\n"),
@@ -333,10 +332,62 @@ fn a_detached_batch_has_files_above_the_project_and_behind_symlinks() {
 }
 
 #[test]
-fn the_mode_of_a_directory_above_a_shared_input_does_not_reach_the_next_task() {
+fn every_task_gets_the_local_modes_of_the_directories_above_a_shared_input() {
+    let (desk, script) = (desk(), "stat -c %a d d/e; chmod 500 d");
+    desk.sh("mkdir -m 750 d; mkdir -m 775 d/e; touch d/e/f").expect(0);
+    for options in ["--base d/e/f", "--base 'd/**/f'", "--base d/e", "--base d/e/f --detach"] {
+        let mut outcome = map(&desk, options, script, "1 2");
+        if options.ends_with("--detach") {
+            outcome = desk.run("attach");
+        }
+        assert_eq!(outcome.expect(0).text(), "750\n775\n".repeat(2), "{options}");
+    }
+    map(&desk, "--base d/e/f -o d", "chmod g-r d; touch d/g", "1").expect(0).never_says("permissions");
+    assert_eq!(desk.sh("stat -c %a d d/e").text(), "710\n775\n");
+}
+
+#[test]
+fn a_directory_above_a_shared_input_does_not_affect_reuse() {
     let desk = desk();
-    desk.sh("mkdir d; touch d/f").expect(0);
-    assert_eq!(map(&desk, "--base d/f", "stat -c %a d; chmod 500 d", "1 2").expect(0).text(), "755\n755\n");
+    let command = format!("cp d/f g; echo ran >> {}", desk.path("runs").display());
+    write_jobs(&desk, "", &[("a", "shared_inputs = ['d/f']\noutputs = ['g']", &command)]);
+    let run = "$titan batch b.toml --cluster c.toml --reuse";
+    desk.sh(&format!("mkdir d; touch d/f; {run} && chmod 700 d && {run}")).expect(0);
+    assert_eq!(desk.text("runs"), "ran\n");
+}
+
+#[test]
+fn there_is_a_warning_if_and_only_if_the_modes_differ_from_a_local_run() {
+    let set_up = "mkdir -p p/d p/shared; touch p/d/f p/shared/f p/open; chmod -R g+w p/shared; chmod 666 p/open";
+    for script in [
+        "mv shared moved",
+        "mv d moved",
+        "cp -p open copy",
+        "cp open copy",
+        "echo >> open; echo >> shared/f; touch shared/g; ln -s open link",
+        "chmod a-w d",
+        "chmod a-w d/f",
+        "chmod g+w d",
+        "chmod g+w d/f",
+        "chmod 777 d/f",
+        "mkdir -m 777 new",
+        "mkdir -m 555 new",
+        "mkdir -m 750 new",
+    ] {
+        let (script, modes) = (format!("(cd p; {script})"), "find p -exec stat -c '%n %a' {} +");
+        let expected = Desk::new().sh(&format!("{set_up}; {script}; {modes}; chmod -R u+w p")).expect(0).text();
+        for options in ["--sync", "-i p -o p"] {
+            let desk = desk();
+            desk.sh(set_up).expect(0);
+            let (outcome, warning) = (map(&desk, options, &script, "1"), "may differ from a local run");
+            let actual = desk.sh(modes).text();
+            if expected.lines().all(|line| actual.lines().any(|it| it == line)) {
+                outcome.expect(0).never_says(warning);
+            } else {
+                outcome.expect(0).says(warning);
+            }
+        }
+    }
 }
 
 #[test]

@@ -10,7 +10,8 @@ use std::sync::LazyLock;
 use titan_collections::SortedSet;
 use titan_proto::capture::{Channel, Splitter, header};
 use titan_proto::files::{
-    Content, Entry, EntryKind, EntryReader, encode_entry, parents, relative_target, stays_inside,
+    Content, DEFAULT_MODES, EXACT_MODE, Entry, EntryKind, EntryReader, encode_entry, parents, relative_target,
+    stays_inside,
 };
 
 use super::place::path;
@@ -131,7 +132,12 @@ pub fn pack(
     let bits = if kind == EntryKind::Folder { 0o777 } else { 0o7777 };
     let actual = metadata.mode() & bits;
     let asked = asked_mode(actual, *UMASK);
-    let mode = if given.is_some_and(|given| [actual, asked].contains(&(given.mode & bits))) { actual } else { asked };
+    let is_exact = DEFAULT_MODES.contains(&actual) && actual & *UMASK != 0 && !metadata.is_symlink();
+    let mode = match given {
+        _ if is_exact => actual | EXACT_MODE,
+        Some(given) if [actual, asked].contains(&(given.mode & bits)) => actual,
+        _ => asked,
+    };
     let entry = Entry { place: place.to_vec(), mode, mtime_ns, kind };
     let encoded = encode_entry(&entry).filter(|_| entry.problem().is_none());
     records(Channel::Entry, &encoded.ok_or_else(|| cannot(io::Error::other("the path is too long")))?)?;
@@ -288,7 +294,7 @@ impl Unpacker {
 /// Returns the permissions that a program asked for, as far as can be told. If the mask explains what a file lacks, the program asked for
 /// all permissions, and another mask may apply where the file goes. Permissions that a program chose itself stay as they are.
 fn asked_mode(mode: u32, mask: u32) -> u32 {
-    [0o666, 0o777].into_iter().find(|all| all & !mask == mode).unwrap_or(mode)
+    DEFAULT_MODES.into_iter().find(|all| all & !mask == mode).unwrap_or(mode)
 }
 
 #[cfg(test)]

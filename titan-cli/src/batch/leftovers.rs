@@ -116,7 +116,7 @@ impl Misplaced {
                 "\n  hint: run 'chmod +x' in the task, or declare the files as inputs too",
             ),
             (
-                "tasks changed the permissions of these paths, and the result may differ from a local run",
+                "the permissions of these paths may differ from a local run",
                 &self.report.uncertain_modes,
                 "\n  hint: check them with 'ls -ld'",
             ),

@@ -129,10 +129,11 @@ impl Listing {
         self.sources.extend(other.sources);
     }
 
-    /// Adds the implied directories to the entries, except those that the shared inputs provide.
+    /// Adds the implied directories to the entries, except those that are declared as shared inputs.
     pub(crate) fn add_implied_directories(&mut self, shared: Option<&Self>) {
-        let is_missing =
-            |directory: &Entry| shared.is_none_or(|shared| !is_provided(&directory.place, &shared.entries));
+        let is_missing = |Entry { place, .. }: &Entry| {
+            shared.is_none_or(|it| !is_provided(place, &it.entries) || is_provided(place, &it.implied_directories))
+        };
         self.entries.extend(self.implied_directories.drain(..).filter(is_missing));
     }
 
@@ -160,6 +161,12 @@ impl ListingBuilder {
         self.identity.update(&entry.place);
         self.identity.update((entry.mode & 0o111).to_le_bytes());
         self.listing.entries.push(entry);
+    }
+
+    /// Adds an entry that is not part of the identity.
+    pub(crate) fn add_implied_directory(&mut self, directory: Entry) {
+        self.listing.implied_directories.push(directory.clone());
+        self.listing.entries.push(directory);
     }
 
     pub(crate) fn offer(&mut self, blob: BlobId, source: HashedFile) {

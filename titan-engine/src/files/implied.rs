@@ -29,7 +29,7 @@ impl ImpliedDirectories {
     }
 
     /// Adds the directories above an input, as far as they have the same names as those above its local path.
-    pub(super) fn add_above(&mut self, place: &[u8], local: &Path) {
+    pub(crate) fn add_above(&mut self, place: &[u8], local: &Path) {
         for (place, local) in parents(place).rev().zip(local.ancestors().skip(1)) {
             if self.0.contains_key(place) || path_of(place).file_name() != local.file_name() {
                 break;
@@ -46,14 +46,14 @@ impl ImpliedDirectories {
         self.0.values().map(|path| at(root, path))
     }
 
-    /// Describes the directories that exist, unless `inputs` provide them. A task can always write to them.
-    pub(super) fn describe(self, root: &Path, inputs: &[Entry]) -> Vec<Entry> {
+    /// Describes the directories that exist, unless the inputs provide them. A task can always write to them.
+    pub(crate) fn describe(self, root: &Path, is_provided: impl Fn(&[u8]) -> bool) -> Vec<Entry> {
         let describe = |(place, path): (Vec<u8>, PathBuf)| {
             let metadata = at(root, &path).metadata().ok().filter(Metadata::is_dir)?;
             let Local { place, mode, mtime_ns, .. } = Local::new(place, path, &metadata).ok()??;
             Some(Entry { place, mode: mode & 0o777 | 0o700, mtime_ns, kind: EntryKind::Folder })
         };
-        self.0.into_iter().filter(|(place, _)| !is_provided(place, inputs)).filter_map(describe).collect()
+        self.0.into_iter().filter(|(place, _)| !is_provided(place)).filter_map(describe).collect()
     }
 }
 

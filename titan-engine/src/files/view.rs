@@ -14,7 +14,7 @@ use titan_proto::id::{JobId, TaskId};
 
 use super::committed::{Key, Location, Version, Versions};
 use super::contents::{Contents, Listing, cannot, changed};
-use super::implied::ImpliedDirectories;
+use super::implied::{ImpliedDirectories, is_provided};
 use super::listing::{Local, LocalKind, named_paths, place_of};
 use super::{Input, TaskFiles, bytes_of, companions, path_of};
 
@@ -182,7 +182,8 @@ impl View {
         locals.extend(inherited.into_values());
         locals.sort_by(|one, other| one.place.cmp(&other.place));
         let listing = contents.describe(locals, is_local, &|place| self.inherited.contains_key(place))?;
-        Ok(Listing { implied_directories: implied.describe(root, &listing.entries), ..listing })
+        let implied_directories = implied.describe(root, |place| is_provided(place, &listing.entries));
+        Ok(Listing { implied_directories, ..listing })
     }
 }
 

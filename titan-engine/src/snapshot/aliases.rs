@@ -47,6 +47,6 @@ fn content(file: &File) -> PlacedContent {
     match &file.kind {
         Kind::File { blob, .. } => PlacedContent::File(*blob),
         Kind::Link { target } => symlink_content(target),
-        Kind::Directory => PlacedContent::Folder,
+        Kind::Directory | Kind::ImpliedDirectory => PlacedContent::Folder,
     }
 }

@@ -98,7 +98,7 @@ impl Snapshot {
             let current = list_job(batch, &batch.jobs[set.jobs[0].0 as usize], Some(directory))?.files;
             let mut current: SortedMap<Vec<u8>, Local> =
                 current.into_iter().map(|local| (local.place.clone(), local)).collect();
-            for file in &set.files {
+            for file in set.files.iter().filter(|file| file.kind != Kind::ImpliedDirectory) {
                 if current.remove(&file.place).is_some_and(|local| is_unchanged(file, &local)) {
                     continue;
                 }

@@ -69,9 +69,18 @@ struct File {
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum Kind {
-    File { bytes: u64, blob: BlobId, stamp: Stamp, source: Source },
+    File {
+        bytes: u64,
+        blob: BlobId,
+        stamp: Stamp,
+        source: Source,
+    },
     Directory,
-    Link { target: Vec<u8> },
+    Link {
+        target: Vec<u8>,
+    },
+    /// See [`crate::files::implied`].
+    ImpliedDirectory,
 }
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -135,7 +144,12 @@ impl Snapshot {
         let data: Arc<Path> = directory.join(SNAPSHOT).join(DATA).into();
         let (mut listing, store) = (ListingBuilder::default(), VersionStore::of_batch(directory));
         for File { place, mode, mtime_ns, kind } in self.set(job).into_iter().flat_map(|set| &set.files) {
+            let entry = |kind| Entry { place: place.clone(), mode: *mode, mtime_ns: *mtime_ns, kind };
             let (kind, blob) = match kind {
+                Kind::ImpliedDirectory => {
+                    listing.add_implied_directory(entry(EntryKind::Folder));
+                    continue;
+                }
                 Kind::Directory => (EntryKind::Folder, None),
                 Kind::Link { target } => (EntryKind::Link { target: target.clone() }, None),
                 &Kind::File { bytes, blob, ref source, .. } => {
@@ -152,7 +166,7 @@ impl Snapshot {
                     (EntryKind::File { bytes, content }, Some(blob))
                 }
             };
-            listing.add(Entry { place: place.clone(), mode: *mode, mtime_ns: *mtime_ns, kind }, blob);
+            listing.add(entry(kind), blob);
         }
         Listing { aliases: self.set(job).map(|set| set.aliases.clone()).unwrap_or_default(), ..listing.finish() }
     }

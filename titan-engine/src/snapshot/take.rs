@@ -9,13 +9,14 @@ use rayon::prelude::*;
 use sha2::{Digest, Sha256};
 use titan_collections::SortedMap;
 use titan_config::paths::named;
-use titan_proto::files::BlobId;
+use titan_proto::files::{BlobId, Entry};
 use titan_proto::id::JobId;
 
 use super::hashes::HashCache;
 use super::{DATA, File, Kind, MANIFEST, MAX_STORED_BYTES, Set, Snapshot, Source, own_directories, write_checked};
 use crate::batch::{self, Batch, Job};
 use crate::files::contents::{cannot, hash_unchanged};
+use crate::files::implied::ImpliedDirectories;
 use crate::files::listing::{Local, LocalKind, Stamp};
 use crate::files::project::{self, SharedFiles};
 use crate::python::Dependencies;
@@ -136,15 +137,30 @@ fn describe(sets: Vec<(Vec<JobId>, Vec<Local>)>, stored: &Stored, root: &Path) -
     };
     let needs_hash = |local: &Local| matches!(local.kind, LocalKind::File { stamp } if !stored.contains_key(&stamp) && !cache.contains(stamp));
     let describe_set = |(jobs, files): (Vec<JobId>, Vec<Local>)| {
+        let implied = implied_directories(&files, root);
         // A pool of its own, whose threads do not outlive the hashing.
         let pool = files.iter().any(needs_hash).then(|| rayon::ThreadPoolBuilder::new().build().ok()).flatten();
         let files: Result<Vec<File>, String> = match pool {
             Some(pool) => pool.install(|| files.into_par_iter().map(describe).collect()),
             None => files.into_iter().map(describe).collect(),
         };
-        Ok(Set { jobs, files: files?, aliases: Vec::new() })
+        let mut files = files?;
+        files.extend(implied);
+        files.sort_by(|one, other| one.place.cmp(&other.place));
+        Ok(Set { jobs, files, aliases: Vec::new() })
     };
     let sets = sets.into_iter().map(describe_set).collect::<Result<Vec<Set>, String>>()?;
     cache.save();
     Ok(sets)
+}
+
+/// Describes the directories above `files` that are not among them. `files` are sorted by place.
+fn implied_directories(files: &[Local], root: &Path) -> Vec<File> {
+    let mut implied = ImpliedDirectories::default();
+    for local in files {
+        implied.add_above(&local.place, &local.path);
+    }
+    let entries = implied.describe(root, |place| files.binary_search_by(|it| it.place[..].cmp(place)).is_ok());
+    let describe = |Entry { place, mode, mtime_ns, .. }| File { place, mode, mtime_ns, kind: Kind::ImpliedDirectory };
+    entries.into_iter().map(describe).collect()
 }

@@ -138,7 +138,7 @@ pub enum Remark {
     ContestedCache,
     /// It replaced an executable file that the task was not given, and is not executable locally or for successors.
     NotExecutable,
-    /// The task has changed its mode, and a local run could have left it with another one.
+    /// The task has set its mode, and a local run could have left it with another one.
     UncertainMode,
 }
 

@@ -1,6 +1,7 @@
 //! The permissions that outputs get in the project.
 
 use titan_agent::files::archive::UMASK;
+use titan_proto::files::DEFAULT_MODES;
 
 use super::Declared;
 
@@ -43,9 +44,8 @@ impl ModeChange {
     }
 }
 
-/// An agent sends these two modes in place of the defaults of its host.
 fn is_host_default(before: u32, sent: u32) -> bool {
-    sent != before && [0o666, 0o777].contains(&sent)
+    sent != before && DEFAULT_MODES.contains(&sent)
 }
 
 /// Returns the permissions for a file that was made with `made_with` on its host. As when a program overwrites an
@@ -72,7 +72,7 @@ impl DirectoryMode {
     /// `change` is known if the task was given the directory.
     ///
     /// A mode does not show which `chmod` has produced it. So unless the task has started from the `local` mode, the
-    /// directory gets the permissions that both have. The owner keeps all, or the next run could not write.
+    /// directory gets the permissions that both have. The owner loses none, or the next run could not write.
     pub(super) fn new(local: u32, change: Option<ModeChange>, sent: u32) -> Self {
         let is_local = |mode: u32| mode & 0o077 == local & 0o077;
         let (mode, is_certain) = match change {
@@ -81,7 +81,7 @@ impl DirectoryMode {
             Some(change) => (local & (change.after | !MODES), is_local(change.after)),
             None => (local & (sent | !MODES), sent == MODES || is_local(sent & (local | !*UMASK))),
         };
-        Self { mode: mode | 0o700, is_certain }
+        Self { mode: mode | (local & 0o700), is_certain }
     }
 }
 

@@ -11,7 +11,7 @@ use titan_collections::{SortedMap, SortedSet};
 use titan_config::paths::{at, folder_of, named};
 use titan_manager::journal::{Attributes, NoteKind, PlacedContent, PlacedFile, Remark};
 use titan_proto::capture::Channel;
-use titan_proto::files::{BlobId, Content, Entry, EntryKind, EntryReader, time_of};
+use titan_proto::files::{BlobId, Content, DEFAULT_MODES, Entry, EntryKind, EntryReader, time_of};
 use titan_proto::id::TaskId;
 
 use super::modes::{DirectoryMode, MODES, ModeChange, is_executable, mode_for};
@@ -196,26 +196,32 @@ impl<'a> Unpacker<'a> {
         };
         let (anchor, sent_mode) = (anchor_of(&path, entry), entry.mode & MODES);
         let incoming = Incoming { temporary, path, destination, anchor, content, declared, attributes, sent_mode };
-        if self.has_uncertain_mode(&incoming) {
+        if self.has_uncertain_mode(&incoming, entry) {
             self.report_uncertain_mode(&incoming.path);
         }
         self.incoming.push(incoming);
         Ok(())
     }
 
-    /// Returns true if the task has changed the mode of a local path, and a local run could have left another one.
+    /// Returns true if the task has set the mode of a path, and a local run could have left another one.
     fn has_uncertain_mode(
         &self,
         Incoming { path, destination, content, attributes, sent_mode, .. }: &Incoming,
+        entry: &Entry,
     ) -> bool {
         let Destination::Local(local) = destination else { return false };
         let change = self.mode_change(path);
+        let is_chosen = !DEFAULT_MODES.contains(&entry.mode) && change.is_none_or(|it| it.before != *sent_mode);
+        let overrides_choice = |mode: u32| is_chosen && mode & MODES != *sent_mode;
         if *content == PlacedContent::Folder {
-            return !self.created_directories.contains(local)
-                && local.metadata().is_ok_and(|it| !DirectoryMode::new(it.mode(), change, *sent_mode).is_certain);
+            let Ok(metadata) = local.metadata() else { return false };
+            let is_new = self.created_directories.contains(local);
+            let result = DirectoryMode::new(metadata.mode(), change.filter(|_| !is_new), *sent_mode);
+            return overrides_choice(result.mode) || !(is_new || result.is_certain);
         }
         let given_time = self.removed.get(path).and_then(|(_, base)| base.metadata).map(|(_, mtime_ns)| mtime_ns);
-        given_time == Some(attributes.mtime_ns) && change.is_some_and(|it| it.is_masked(*sent_mode))
+        let is_masked = given_time == Some(attributes.mtime_ns) && change.is_some_and(|it| it.is_masked(*sent_mode));
+        !content.is_symlink() && (is_masked || overrides_choice(attributes.mode))
     }
 
     fn report_uncertain_mode(&mut self, path: &Path) {
