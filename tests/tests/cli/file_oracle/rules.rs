@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::run::Run;
-use super::scenario::{CACHED, DATABASE, Scenario, Task};
-use super::tree::{Node, Tree, minus};
+use super::scenario::{CACHE, CACHED, DATABASE, Scenario, Task};
+use super::tree::{Node, Tree, minus, without_directories};
 
 /// How often each case has been checked, to show that the seeds reach it.
 type Counts = BTreeMap<&'static str, u64>;
@@ -44,7 +44,8 @@ impl Rules<'_> {
     }
 
     fn is_edited(&self, path: &str) -> bool {
-        self.scenario.tasks.iter().any(|task| task.local_edit == Some(path))
+        let mut edits = self.scenario.tasks.iter().filter_map(|task| task.local_edit);
+        edits.any(|edited| edited == path || (path == "w/new" && edited.starts_with(path)))
     }
 
     fn tasks_see_their_predecessors(&mut self) -> Result<(), String> {
@@ -60,6 +61,7 @@ impl Rules<'_> {
             } else {
                 let versions =
                     task.predecessors.iter().flat_map(|it| self.written[*it].values()).chain(self.run.sent.values());
+                let seen = without_directories(seen);
                 let foreign = seen.iter().find(|(_, node)| !versions.clone().any(|version| version == *node));
                 self.require("inputs after a conflict", foreign.is_none(), (task.name(), foreign))?;
             }
@@ -76,7 +78,7 @@ impl Rules<'_> {
         let mut expected = minus(&run.initial, &run.sent);
         let ignored = expected.clone();
         expected.extend(run.sequential(self.scenario, &all));
-        expected.retain(|path, _| !CACHED.contains(&path.as_str()));
+        expected.retain(|path, _| !path.starts_with(CACHE));
         let is_deleted =
             |path: &String| expected.get(path) == ignored.get(path) && self.is_mentioned("tasks deleted", path);
         let mut different = [minus(&expected, &run.project), minus(&run.project, &expected)];
@@ -155,8 +157,10 @@ impl Rules<'_> {
 }
 
 fn text(node: &Node) -> &str {
-    let (Node::File { text, .. } | Node::Symlink(text)) = node;
-    text
+    match node {
+        Node::File { text, .. } | Node::Symlink(text) => text,
+        Node::Directory { .. } => "",
+    }
 }
 
 fn mode(node: &Node) -> Option<u32> {

@@ -81,9 +81,10 @@ impl<'a> Run<'a> {
         tree::read(&self.desk.path(&format!("c/{}.before", task.name())))
     }
 
-    /// Returns what a task has created or changed.
+    /// Returns the files and symlinks that a task has created or changed.
     pub(super) fn written(&self, task: &Task) -> Tree {
-        tree::minus(&tree::read(&self.desk.path(&format!("c/{}.after", task.name()))), &self.before(task))
+        let after = tree::read(&self.desk.path(&format!("c/{}.after", task.name())));
+        tree::without_directories(tree::minus(&after, &self.before(task)))
     }
 
     pub(super) fn fetched(&self, task: &Task) -> Tree {
@@ -108,7 +109,7 @@ fn observed_script(task: &Task, fails_at_first: bool) -> String {
     let failure = if fails_at_first { "mkdir $CONTROL/failed && exit 1" } else { "" };
     let edit = task
         .local_edit
-        .map(|file| format!("(cd $CONTROL/../p; mkdir -p w/new; echo edit {name} >> '{file}')"))
+        .map(|file| format!("(cd $CONTROL/../p; mkdir -p \"$(dirname '{file}')\"; echo edit {name} >> '{file}')"))
         .unwrap_or_default();
     format!(
         "exec 2> /dev/null\n{failure}\ncp -a . $CONTROL/{name}.before\n{edit}\n{script}cp -a . $CONTROL/{name}.after\n"

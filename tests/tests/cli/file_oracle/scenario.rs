@@ -11,12 +11,15 @@ pub(super) const PYTHON: &str = "/usr/bin/python3";
 /// The files that may exist at the start, and that tasks work on. Git ignores `*.log` and `out/`.
 const FILES: [&str; 10] =
     ["w/a", "w/b.txt", "w/c d", "w/sub/e", "w/sub/f", "w/g.log", "w/h.log", "w/out/i", "w/x.db", "w/new/j"];
-/// Files in a cache, which successors get but the project does not.
+/// A cache and its files, which successors get but the project does not.
+pub(super) const CACHE: &str = "w/new/node_modules";
 pub(super) const CACHED: [&str; 2] = ["w/new/node_modules/k", "w/new/node_modules/l"];
 /// Paths through the project's symlinks, with the files that they lead to.
 const ALIASES: [(&str, &str); 2] = [("w/link", "w/a"), ("w/alias/e", "w/sub/e")];
 pub(super) const DATABASE: [&str; 2] = ["w/x.db", "w/x.db-wal"];
 const LATEST: &str = "w/latest";
+/// A directory that never has files.
+const EMPTY: &str = "w/empty";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Mode {
@@ -142,6 +145,8 @@ fn setup(random: &mut Random) -> String {
             tracked.extend(random.chance(60).then(|| format!(" '{file}'")));
         }
     }
+    script.extend(random.chance(40).then(|| format!("mkdir {EMPTY}\n")));
+    script.extend(random.chance(40).then(|| format!("chmod {} w/sub\n", random.pick(&["700", "750"]))));
     script + &format!("git init -q --template=; git add -f {tracked}\n")
 }
 
@@ -149,7 +154,7 @@ fn setup(random: &mut Random) -> String {
 fn operation(random: &mut Random, files: &[&'static str], tag: &str, is_synced: bool) -> Task {
     let (file, other) = (random.pick(files), random.pick(files));
     let path = ALIASES.iter().find(|alias| alias.1 == file && random.chance(40)).map_or(file, |alias| alias.0);
-    let (script, reads, writes) = match random.between(0, 15) {
+    let (script, reads, writes) = match random.between(0, 18) {
         0 | 1 => (format!("echo {tag} > '{path}'"), vec![], vec![file]),
         2 | 3 => (format!("echo {tag} >> '{path}'"), vec![], vec![file]),
         4 => (format!("echo row >> '{path}'"), vec![], vec![file]),
@@ -174,6 +179,12 @@ fn operation(random: &mut Random, files: &[&'static str], tag: &str, is_synced: 
         11 if is_synced => (format!("echo {tag} | tee {} >> {}", DATABASE[1], DATABASE[0]), vec![], DATABASE.into()),
         12 | 13 => (format!("chmod {} '{path}'", random.pick(&["+x", "+x", "-x", "u+x"])), vec![], vec![file]),
         14 => (format!("touch -c -d @{} '{path}'", random.between(1, MAX_SET_TIME as u64)), vec![], vec![file]),
+        15 => (format!("mkdir -p {EMPTY}/{}", random.pick(&["", "inner"])), vec![], vec![EMPTY]),
+        16 => (format!("rm -rf {EMPTY}/{}", random.pick(&["", "inner"])), vec![], vec![EMPTY]),
+        17 => {
+            let directory = random.pick(&["w/sub", "w/out", EMPTY]);
+            (format!("chmod {} {directory}", random.pick(&["700", "o-rx", "g+rx"])), vec![], vec![directory])
+        }
         _ => (format!("rm -f '{file}'"), vec![], vec![file]),
     };
     let new = writes.iter().filter(|it| it.contains("new"));

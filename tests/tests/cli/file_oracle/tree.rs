@@ -1,4 +1,4 @@
-//! The files and symlinks below a directory.
+//! The files, symlinks and directories below a directory.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -16,6 +16,9 @@ pub(super) enum Node {
         set_time: Option<i64>,
     },
     Symlink(String),
+    Directory {
+        mode: u32,
+    },
 }
 
 pub(super) type Tree = BTreeMap<String, Node>;
@@ -26,9 +29,11 @@ pub(super) fn read(root: &Path) -> Tree {
     while let Some(directory) = directories.pop() {
         for entry in fs::read_dir(directory).into_iter().flatten().map(Result::unwrap) {
             let (path, metadata) = (entry.path(), entry.metadata().unwrap());
-            let node = if metadata.is_dir() {
-                directories.extend((entry.file_name() != ".git").then_some(path));
+            let node = if entry.file_name() == ".git" {
                 continue;
+            } else if metadata.is_dir() {
+                directories.push(path.clone());
+                Node::Directory { mode: metadata.mode() & 0o777 }
             } else if metadata.is_symlink() {
                 Node::Symlink(fs::read_link(&path).unwrap().display().to_string())
             } else {
@@ -41,6 +46,11 @@ pub(super) fn read(root: &Path) -> Tree {
             tree.insert(path.strip_prefix(root).unwrap().display().to_string(), node);
         }
     }
+    tree
+}
+
+pub(super) fn without_directories(mut tree: Tree) -> Tree {
+    tree.retain(|_, node| !matches!(node, Node::Directory { .. }));
     tree
 }
 
