@@ -616,6 +616,23 @@ fn a_file_that_was_sent_as_an_input_is_not_called_unsent() {
 }
 
 #[test]
+fn a_task_that_lacks_the_directory_for_its_output_gets_a_hint_that_works() {
+    for (options, directory) in [("-o d", "d"), ("-o 'd/*/*'", "d/sub"), ("--sync", "d/sub")] {
+        let desk = desk();
+        desk.write(".gitignore", "d/");
+        fs::create_dir_all(desk.path("d/sub")).unwrap();
+        let write = format!("echo new > {directory}/f");
+        map(&desk, options, &write, "1").expect(1).says(&format!("run 'mkdir -p {directory}' first"));
+        map(&desk, options, "cat d/other/f || cat d/sub/../f || cat e/f", "1").expect(1).never_says("hint");
+        map(&desk, options, &format!("mkdir -p {directory}; {write}"), "1").expect(0);
+        assert_eq!(desk.text(&format!("{directory}/f")), "new\n");
+    }
+    let desk = desk();
+    fs::create_dir(desk.path("d")).unwrap();
+    map(&desk, "-o 'd/*'", "cat d/misspelled", "1").expect(1).never_says("hint");
+}
+
+#[test]
 fn files_in_caches_and_repositories_are_kept_for_fetch() {
     let desk = desk();
     desk.write(".git/config", "mine");

@@ -16,7 +16,7 @@ use titan_proto::files::parents;
 use crate::progress::examples::Example;
 
 /// How programs say that a file or module does not exist, in lowercase.
-const NOT_FOUND: [&str; 8] = [
+const NOT_FOUND: [&str; 11] = [
     "no such file",
     "not found",
     "no module named",
@@ -24,6 +24,9 @@ const NOT_FOUND: [&str; 8] = [
     "can't open",
     "does not exist",
     "cannot find",
+    "directory nonexistent",
+    "nonexistent directory",
+    "non-existent directory",
     "no rule to make",
 ];
 /// How git and its libraries say that there is no `.git`, in lowercase.
@@ -35,31 +38,60 @@ const NO_REPOSITORY: [&str; 5] = [
     "could not find repository",
 ];
 
-/// Returns a hint if a task has failed because it lacks a file that exists locally.
+/// Returns a hint if a task has failed because it lacks a file or directory that exists locally.
 pub(super) fn hint(batch: &Batch, job: &Job, example: &Example) -> Option<String> {
     let lines = example.stderr.lines().rev();
     let missing: Vec<String> = lines.flat_map(|line| missing_paths(&batch.root, &example.command, line)).collect();
     if missing.is_empty() || workdir(batch, job) != Workdir::Scratch {
         return None;
     }
-    let own = command::files(job, &example.values, u64::from(example.index) + 1, true).unwrap_or_default().inputs;
-    let inputs =
-        [list_job(batch, job, None).unwrap_or_default().files, listing::list(&batch.root, &own).unwrap_or_default()];
-    let files = inputs.iter().flatten().filter(|local| local.kind != LocalKind::Folder && !local.is_outer_link());
-    let sent: SortedSet<&[u8]> = files.flat_map(|local| parents(&local.place).chain([&local.place[..]])).collect();
-    let path = missing.into_iter().find(|path| !sent.contains(path.trim_start_matches("./").as_bytes()))?;
-    let (shown, word) =
-        (printable(&path), printable(&String::from_utf8_lossy(&shell::for_paste(&[path.into_bytes()]))));
+    let declared = command::files(job, &example.values, u64::from(example.index) + 1, true).unwrap_or_default();
+    let mut inputs = list_job(batch, job, None).unwrap_or_default().files;
+    inputs.extend(listing::list(&batch.root, &declared.inputs).unwrap_or_default());
+    let missing = || missing.iter().map(|path| path.trim_start_matches("./"));
+
+    let files = inputs.iter().filter(|local| local.kind != LocalKind::Folder && !local.is_outer_link());
+    let sent = with_parents(files.map(|local| &local.place[..]));
+    if let Some(path) = missing().find(|path| batch.root.join(path).exists() && !sent.contains(path.as_bytes())) {
+        return Some(unsent_file_hint(batch, job, path));
+    }
+
+    let created: Vec<Vec<u8>> = declared.outputs.iter().map(|output| output.pattern.known_folder()).collect();
+    let existing = with_parents(inputs.iter().map(|local| &local.place).chain(&created).map(Vec::as_slice));
+    let is_output = |path: &&str| declared.outputs.iter().any(|output| output.pattern.covers(path.as_bytes()));
+    let mut directories = missing().filter(is_output).filter_map(|path| Some(path.rsplit_once('/')?.0));
+    let directory = directories.find(|path| batch.root.join(path).is_dir() && !existing.contains(path.as_bytes()))?;
+    Some(format!(
+        "the directory '{}' exists on this machine, but not in the task directory: if the task writes to it, \
+         run 'mkdir -p {}' first, and start a new batch",
+        printable(directory),
+        quoted(directory)
+    ))
+}
+
+fn with_parents<'p>(paths: impl Iterator<Item = &'p [u8]>) -> SortedSet<&'p [u8]> {
+    paths.flat_map(|path| parents(path).chain([path])).collect()
+}
+
+fn quoted(path: &str) -> String {
+    printable(&String::from_utf8_lossy(&shell::for_paste(&[path.into()])))
+}
+
+fn unsent_file_hint(batch: &Batch, job: &Job, path: &str) -> String {
+    let word = quoted(path);
     let remedy = match (&batch.kind, &job.sync) {
         (Kind::File(_), None) => "add it to 'inputs', or set sync = true to send the whole directory".to_owned(),
         (Kind::File(_), Some(_)) => "add it to 'shared_inputs'".to_owned(),
         (_, None) => format!("add --sync to send the current directory, or --base {word}"),
         (_, Some(_)) => format!("add --base {word}"),
     };
-    Some(format!("'{shown}' exists on this machine, but was not sent to the tasks: {remedy}, and start a new batch"))
+    format!(
+        "'{}' exists on this machine, but was not sent to the tasks: {remedy}, and start a new batch",
+        printable(path)
+    )
 }
 
-/// Finds the local paths that an error message may complain about, the most likely first.
+/// Finds the paths that an error message may complain about, the most likely first. They or their directories exist locally.
 fn missing_paths(root: &Path, command: &str, error: &str) -> Vec<String> {
     let says = |texts: &[&str]| texts.iter().any(|text| error.to_lowercase().contains(text));
     if says(&NO_REPOSITORY) && root.join(".git").exists() {
@@ -69,7 +101,7 @@ fn missing_paths(root: &Path, command: &str, error: &str) -> Vec<String> {
         return Vec::new();
     }
     let is_separator = |c: char| c.is_whitespace() || "'\"‘’`:=,;()[]".contains(c);
-    let quoted = error.split(['\'', '"', '‘', '’']).skip(1).step_by(2);
+    let in_quotes = error.split(['\'', '"', '‘', '’']).skip(1).step_by(2);
     let arguments = command
         .split(is_separator)
         .filter(|word| error.split(is_separator).any(|named| Path::new(named).ends_with(word)));
@@ -82,14 +114,17 @@ fn missing_paths(root: &Path, command: &str, error: &str) -> Vec<String> {
     let is_installed =
         |name: &str| ["node_modules", "node_modules/.bin"].iter().any(|it| root.join(it).join(name).exists());
     let program = error.rsplit(": ").nth(1).filter(|_| error.ends_with("not found"));
-    let packages = quoted.clone().chain(program).map(|name| name.split('/').next().unwrap_or(name));
+    let packages = in_quotes.clone().chain(program).map(|name| name.split('/').next().unwrap_or(name));
     let node = packages.filter(|name| !["", ".", ".."].contains(name) && is_installed(name)).map(|_| "node_modules");
     let candidates =
-        arguments.chain(quoted).chain(paths).chain(node).map(str::to_owned).chain(modules).filter(is_inner);
+        arguments.chain(in_quotes).chain(paths).chain(node).map(str::to_owned).chain(modules).filter(is_inner);
     let whole = |path: String| {
         if path.trim_start_matches("./").starts_with("node_modules/") { "node_modules".to_owned() } else { path }
     };
-    candidates.filter(|path| root.join(path).exists()).map(whole).collect()
+    let is_local = |path: &String| {
+        root.join(path).exists() || path.rsplit_once('/').is_some_and(|(parent, _)| root.join(parent).is_dir())
+    };
+    candidates.filter(is_local).map(whole).collect()
 }
 
 #[cfg(test)]
