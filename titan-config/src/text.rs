@@ -4,6 +4,8 @@ use std::fmt::Write as _;
 
 /// Longest part of a name or a value that a message repeats, in characters.
 const SHOWN_CHARS: usize = 60;
+/// Maximum number of paths that one message names.
+const MAX_LISTED_PATHS: usize = 6;
 
 /// Puts a text on one line and escapes everything that a terminal would act on.
 pub fn printable(text: &str) -> String {
@@ -17,6 +19,18 @@ pub fn printable(text: &str) -> String {
 /// Formats a count with its noun: `1 task`, `2 tasks`.
 pub fn counted(count: u64, thing: &str) -> String {
     format!("{count} {thing}{}", if count == 1 { "" } else { "s" })
+}
+
+/// Names the first few paths, the outermost first.
+pub fn path_list<'p>(paths: impl IntoIterator<Item = &'p Vec<u8>>) -> String {
+    let mut paths: Vec<&Vec<u8>> = paths.into_iter().collect();
+    paths.sort_by_cached_key(|path| path.split(|byte| *byte == b'/').filter(|name| !name.is_empty()).count());
+    let names: Vec<String> =
+        paths.iter().take(MAX_LISTED_PATHS).map(|path| printable(&String::from_utf8_lossy(path))).collect();
+    match paths.len() - names.len() {
+        0 => names.join(", "),
+        more => format!("{} and {more} more", names.join(", ")),
+    }
 }
 
 /// Returns the first characters of a text, with an ellipsis if there are more.

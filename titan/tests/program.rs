@@ -17,11 +17,12 @@ fn main() {
         Command::new("true").map(&Cluster::local(), ["1"]).expect_err("hosts would run this test again and again");
     assert!(unready.to_string().contains("titan::init()"), "{unready}");
     titan::init();
-    let tests: [(&str, Test); 12] = [
+    let tests: [(&str, Test); 13] = [
         ("results", results),
         ("failures", failures),
         ("files", files),
         ("projects", projects),
+        ("differences_from_a_local_run_are_reported", differences_from_a_local_run_are_reported),
         ("several_values", several_values),
         ("values_by_results", values_by_results),
         ("endless_values", endless_values),
@@ -93,16 +94,43 @@ fn projects(folder: &Path) {
     assert_eq!(tasks.by_ref().filter(|task| task.as_ref().unwrap().is_completed).count(), 1);
     assert_eq!(std::fs::read_to_string("a.out").unwrap(), "codecode\n");
     let fetched = tasks.fetch("failed").unwrap();
-    assert_eq!(
-        fetched.iter().map(|task| std::fs::read_to_string(task.join("b.out")).unwrap()).collect::<Vec<_>>(),
-        ["codecode\n", "code"]
-    );
+    let versions =
+        |name| fetched.iter().filter_map(|it| std::fs::read_to_string(it.join(name)).ok()).collect::<Vec<_>>();
+    assert_eq!(versions("b.out"), ["codecode\n", "code"]);
+    assert_eq!(versions("a.out"), ["code"], "the attempt before the checkpointed retry");
 
     let refusal = |command: Command| command.start(&Cluster::local()).unwrap_err().problem;
     assert!(refusal(shell("true", folder).sync().venv()).contains("found no uv.lock"));
     assert!(refusal(shell("true", folder).gpus(1.5)).contains("whole number of GPUs"));
     let task = shell("true", folder).gpus(1_000).map(&Cluster::local(), ["a"]).unwrap().next().unwrap().unwrap();
     assert!(task.reason.unwrap().contains("1000 GPUs"));
+}
+
+fn differences_from_a_local_run_are_reported(folder: &Path) {
+    let warnings = |command: Command, values: &[&'static str]| {
+        let mut tasks = command.start(&Cluster::local()).unwrap();
+        assert_eq!(tasks.warnings().unwrap(), [""; 0]);
+        values.iter().for_each(|value| tasks.add(*value));
+        assert!(tasks.by_ref().all(|task| task.unwrap().is_completed));
+        tasks.warnings().unwrap().join("\n")
+    };
+    std::fs::create_dir("parts").unwrap();
+    std::fs::write("parts/old", "").unwrap();
+    assert_eq!(warnings(shell("echo >{}", folder).output("{}"), &["a", "b"]), "");
+    for (command, expected) in [
+        (
+            shell(": {}", folder).input("a").output("a"),
+            "tasks did not write these outputs, which are as they were before: a",
+        ),
+        (shell("echo >parts/{}", folder).output("parts/*"), "files that this batch did not write: parts/old"),
+        (shell("touch {} undeclared", folder).output("{}"), "undeclared\n  download with: titan fetch --batch-dir "),
+        (shell("touch {} ../outside", folder).output("{}"), "localhost: files in ../ are neither downloaded"),
+    ] {
+        let warnings = warnings(command, &["new"]);
+        assert!(warnings.contains(expected), "{warnings}");
+    }
+    let conflict = warnings(shell("echo {} >log", folder).exclude("batches"), &["one", "two"]);
+    assert!(conflict.starts_with("log was written by task ") && conflict.contains(" is saved as log."), "{conflict}");
 }
 
 fn several_values(folder: &Path) {

@@ -1,7 +1,7 @@
 //! Takes the snapshot of a batch's inputs, and reports what it contains and what has changed since.
 
 use clap::ValueEnum;
-use titan_config::text::{counted, printable};
+use titan_config::text::{counted, path_list, printable};
 use titan_config::units::human_size;
 use titan_engine::batch::{Batch, Job, Kind};
 use titan_engine::files::listing::{self, Local, LocalKind};
@@ -13,9 +13,6 @@ use titan_proto::files::parents;
 
 use crate::exit::{self, Failure};
 use crate::progress::announce;
-
-/// Maximum number of paths that one message names.
-const MAX_NAMED: usize = 6;
 
 /// Which version of the shared inputs a resumed batch uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -53,7 +50,7 @@ fn describe(job: &Job, SharedFiles { files, left_out, git_problem }: &SharedFile
     if job.sync.is_some() {
         let (count, bytes) = listing::total(files);
         let left_out =
-            if left_out.is_empty() { String::new() } else { format!("; leaving out {}", named(left_out.iter())) };
+            if left_out.is_empty() { String::new() } else { format!("; leaving out {}", path_list(left_out)) };
         lines.push(format!("syncing {} ({}){left_out}", counted(count as u64, "file"), human_size(bytes)));
     }
     if let Some(problem) = git_problem {
@@ -68,34 +65,21 @@ fn describe(job: &Job, SharedFiles { files, left_out, git_problem }: &SharedFile
     if let Some(place) = checkpoint.filter(is_sent) {
         lines.push(format!(
             "every task starts from the local checkpoint {}; to start from the beginning, delete or exclude it",
-            named([&place].into_iter())
+            path_list([&place])
         ));
     }
     let links: Vec<&Vec<u8>> = files.iter().filter(|local| local.is_outer_link()).map(|local| &local.place).collect();
     if !links.is_empty() {
-        lines
-            .push(format!("sending symlinks without their targets, which are elsewhere: {}", named(links.into_iter())));
+        lines.push(format!("sending symlinks without their targets, which are elsewhere: {}", path_list(links)));
     }
     lines
-}
-
-/// Names the first few paths, the outermost first.
-pub(crate) fn named<'p>(paths: impl Iterator<Item = &'p Vec<u8>>) -> String {
-    let mut paths: Vec<&Vec<u8>> = paths.collect();
-    paths.sort_by_cached_key(|path| path.split(|byte| *byte == b'/').filter(|name| !name.is_empty()).count());
-    let names: Vec<String> =
-        paths.iter().take(MAX_NAMED).map(|path| printable(&String::from_utf8_lossy(path))).collect();
-    match paths.len() - names.len() {
-        0 => names.join(", "),
-        more => format!("{} and {more} more", names.join(", ")),
-    }
 }
 
 /// Reports the inputs that have changed since a batch started, and makes the batch use one version of them.
 pub(crate) fn choose(batch: &Batch, directory: &BatchDir, past: &Past, version: Version) -> Result<(), Failure> {
     let of_tasks = snapshot::modified_task_inputs(batch, past);
     if !of_tasks.is_empty() {
-        let paths = named(of_tasks.iter());
+        let paths = path_list(&of_tasks);
         announce(
             batch,
             &format!(
@@ -116,7 +100,7 @@ pub(crate) fn choose(batch: &Batch, directory: &BatchDir, past: &Past, version: 
     if modified.is_empty() && added.is_empty() {
         return Ok(());
     }
-    let changed = format!("changed since the batch started: {}", named(modified.iter().chain(added)));
+    let changed = format!("changed since the batch started: {}", path_list(modified.iter().chain(added)));
     if version == Version::New {
         announce(
             batch,
@@ -129,7 +113,7 @@ pub(crate) fn choose(batch: &Batch, directory: &BatchDir, past: &Past, version: 
     }
     announce(batch, &format!("{changed}; the remaining tasks get the old version (for the new one, use --inputs new)"));
     if !unavailable.is_empty() {
-        let paths = named(unavailable.iter());
+        let paths = path_list(unavailable);
         announce(
             batch,
             &format!(

@@ -7,7 +7,6 @@ use std::time::Instant;
 
 use titan_manager::End;
 
-use super::leftovers::Misplaced;
 use super::{Running, unsent};
 use crate::background;
 use crate::exit::{self, Failure};
@@ -23,6 +22,7 @@ use titan_engine::intake::{Intake, Missing};
 use titan_engine::state::dir::Conclusion;
 use titan_engine::state::ended::BatchState;
 use titan_engine::tally::HostTally;
+use titan_engine::tally::files::FileSummary;
 
 /// Exit code, files that are in place, and the failure that `main` reports.
 pub(super) struct Judged {
@@ -76,7 +76,7 @@ impl Judged {
         self,
         running: &Running<'_>,
         ended: &Ended,
-        misplaced: &Misplaced,
+        files: &FileSummary,
         progress: &Progress,
     ) -> Result<u8, Failure> {
         // Of a command people want to see the output, and nothing else if all is well.
@@ -92,8 +92,8 @@ impl Judged {
             has_phases: !is_command && running.detached.is_none(),
             is_resumed: running.is_resumed,
             is_download: running.detached.is_some(),
-            kept_files: misplaced.kept_json(),
-            conflicts: misplaced.conflicts_json(),
+            kept_files: files.kept_json(),
+            conflicts: files.conflicts_json(),
             ended: Instant::now(),
         };
         let is_empty = ended.verdict.is_some_and(|verdict| verdict.completed + verdict.failed + verdict.cancelled == 0);
@@ -129,10 +129,12 @@ impl Judged {
                 to_batch(running, "cancel")
             ));
         }
-        misplaced.conflict_lines(&running.batch.kind, &progress.names).iter().for_each(|line| progress.tell(line));
-        misplaced.warning_lines().iter().for_each(|line| progress.say(line));
-        misplaced.deleted_lines().iter().for_each(|lines| progress.say(lines));
-        misplaced.kept_lines(&to_batch(running, "fetch")).iter().for_each(|lines| progress.say(lines));
+        for conflict in files.conflicts(&running.batch.kind, &|task| progress.names.label(task)) {
+            progress.tell(&format!("titan: {conflict}"));
+        }
+        for warning in files.warnings(&to_batch(running, "fetch")) {
+            progress.say(&format!("titan: {warning}"));
+        }
         progress.clear();
         // The leader of a detached batch has run it, and an interrupted batch has not finished.
         let on_finish =

@@ -6,14 +6,13 @@
 //! - [`begin`]: creates a new batch's directory.
 //! - [`detached`]: detaches a batch, and finishes a download. [`first_requests`]: checks its Slurm requests.
 //! - [`inputs`]: the snapshot of the inputs. [`unsent`]: the hint about a file that tasks lack.
-//! - [`judge`]: the exit code and the final messages. [`leftovers`]: those about kept files and conflicts.
+//! - [`judge`]: the exit code and the final messages.
 
 pub(crate) mod begin;
 pub(crate) mod detached;
 mod first_requests;
 pub(crate) mod inputs;
 mod judge;
-mod leftovers;
 mod unsent;
 
 use std::io;
@@ -29,6 +28,7 @@ use titan_engine::state::Stored;
 use titan_engine::state::detached::Detached;
 use titan_engine::state::dir::BatchDir;
 use titan_engine::tally::HostState;
+use titan_engine::tally::files::FileSummary;
 use titan_engine::tasks::spec::ReadyTasks;
 use titan_manager::journal::Past;
 use titan_manager::journal::past::PastCounts;
@@ -44,7 +44,6 @@ use crate::tell::warnings;
 use crate::{background, bug, report};
 
 use judge::Judged;
-use leftovers::Misplaced;
 
 /// A batch that has its directory, and what the process that runs it knows beside.
 pub(crate) struct Running<'a> {
@@ -154,10 +153,10 @@ impl<'a> Running<'a> {
             return outcome;
         }
         let (has_kept_files, outputs) = (had_kept_files || ended.has_kept_files, std::mem::take(&mut ended.report));
-        let misplaced = Misplaced::read(directory, self.batch, has_kept_files, outputs).await;
+        let files = FileSummary::at_end(directory, self.batch, has_kept_files, outputs).await;
         let judged = Judged::of(&self, (is_new, smaller_tasks), &ended, &progress);
         judged.note(&self, &ended)?;
-        let code = judged.conclude(&self, &ended, &misplaced, &progress).await;
+        let code = judged.conclude(&self, &ended, &files, &progress).await;
         if let Some(detached) = &self.detached {
             detached::release(&directory.stored(), detached).await;
         }
@@ -171,7 +170,7 @@ impl<'a> Running<'a> {
         let report = |line: &str| progress.say(&format!("titan: {line}"));
         let installed = tokio::select! {
             biased;
-            installed = ready.install_venv(&report) => installed.map_err(Failure::from),
+            installed = ready.install_venv(&report, &report) => installed.map_err(Failure::from),
             ending = endings.next() => {
                 progress.say("interrupted while installing the Python environment");
                 Err(Failure::silent(crate::signals::exit_code(ending)))

@@ -1,6 +1,7 @@
 //! `titan retry`: runs failed tasks again while the rest of their batch runs.
 
 use clap::Args;
+use titan_config::text::path_list;
 use titan_engine::request::Action;
 use titan_engine::snapshot::Snapshot;
 use titan_engine::state::{Stored, view};
@@ -8,7 +9,6 @@ use titan_manager::journal::Past;
 
 use super::control::{Target, Wording};
 use super::legacy_format;
-use crate::batch::inputs::named;
 use crate::exit::Failure;
 use crate::tell;
 
@@ -41,7 +41,7 @@ pub(super) fn run(args: &RetryArgs) -> Result<u8, Failure> {
         tell::to_stderr(&format!(
             "titan: changed since the batch started: {}; the retried tasks get the old version\n  \
              hint: if they fail again, wait for the batch to finish and run: {}",
-            named(changed.iter()),
+            path_list(&changed),
             stored.way_on(" --retry-failed"),
         ));
     }

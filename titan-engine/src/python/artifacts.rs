@@ -28,14 +28,14 @@ impl<'a> Artifacts<'a> {
         dependencies: &'a Dependencies,
         target: Target,
         directory: &BatchDir,
-        report: &'a dyn Fn(&str),
+        warn: &'a dyn Fn(&str),
     ) -> Result<Self, Error> {
         let name = format!("python-{}-{}", target.version, target.platform);
         let scratch = std::path::absolute(directory.path().join(&name))?;
         let _ = fs::remove_dir_all(&scratch);
         make_folders(&scratch)?;
         Ok(Self {
-            context: Context { dependencies, target, scratch, report },
+            context: Context { dependencies, target, scratch, warn },
             batch: directory.id().to_string(),
             layer_path: directory.path().join(SNAPSHOT).join(name),
             has_layer: OnceCell::new(),

@@ -45,11 +45,11 @@ pub(super) async fn install(context: &Context<'_>, source: &Path, site: &Path) -
         if !is_sent {
             return Err(Error { problem, ..error });
         }
-        (context.report)(&format!("{problem}; tasks import its modules from that directory or its src/ instead"));
+        (context.warn)(&format!("{problem}; tasks import its modules from that directory or its src/ instead"));
         build.static_metadata(&project).await?;
     }
     for (package, tag) in native_builds(site).filter(|(_, tag)| !target.may_load(tag)) {
-        (context.report)(&format!(
+        (context.warn)(&format!(
             "{target} cannot import the extension modules of {package}, which are compiled for {tag}; \
              if tasks need them, depend on a wheel for the host"
         ));
@@ -73,7 +73,7 @@ impl Build<'_> {
         if !has_current_extensions(self.source)
             && let Err(error) = install.arg("--offline").arg("-e").arg(self.source).run_with_backends().await
         {
-            (self.context.report)(&format!("using the last build of {}: {}", self.source.display(), error.problem));
+            (self.context.warn)(&format!("using the last build of {}: {}", self.source.display(), error.problem));
         }
         Ok(())
     }

@@ -77,7 +77,7 @@ struct Context<'a> {
     target: Target,
     /// A directory for temporary files.
     scratch: PathBuf,
-    report: &'a dyn Fn(&str),
+    warn: &'a dyn Fn(&str),
 }
 
 impl Context<'_> {
@@ -92,7 +92,8 @@ struct Installation<'a> {
     directory: &'a BatchDir,
     artifacts: RefCell<SortedMap<Target, Rc<Artifacts<'a>>>>,
     launching: Launching,
-    report: &'a dyn Fn(&str),
+    progress: &'a dyn Fn(&str),
+    warn: &'a dyn Fn(&str),
 }
 
 /// Installs the environment with this key on each host that may need it and lacks it.
@@ -100,10 +101,11 @@ pub(crate) async fn install(
     batch: &Batch,
     key: BlobId,
     directory: &BatchDir,
-    report: &dyn Fn(&str),
+    progress: &dyn Fn(&str),
+    warn: &dyn Fn(&str),
 ) -> Result<(), Error> {
     let dependencies = Dependencies::read(&batch.root)?;
-    dependencies.warning().iter().for_each(|warning| report(warning));
+    dependencies.warning().iter().for_each(|warning| warn(warning));
     let name = format!("{}-{}-venv", directory.id(), std::process::id());
     let installation = Installation {
         key,
@@ -111,12 +113,13 @@ pub(crate) async fn install(
         directory,
         artifacts: RefCell::default(),
         launching: Launching::new(&batch.cluster, &name, Some(&directory.temporaries()))?,
-        report,
+        progress,
+        warn,
     };
     let install = async |(host, names): (Host, Vec<String>)| match Box::pin(installation.install(&host, names)).await {
         Ok(()) => Ok(()),
         Err(Failure::Unreachable(reason)) => {
-            report(&format!("{}: cannot install the Python environment: {reason}", host.name));
+            warn(&format!("{}: cannot install the Python environment: {reason}", host.name));
             Ok(())
         }
         Err(Failure::Fatal(Error { kind, problem, remedy })) => Err(Error {
@@ -161,7 +164,7 @@ impl<'a> Installation<'a> {
         if let Some(artifacts) = self.artifacts.borrow().get(&target) {
             return Ok(Rc::clone(artifacts));
         }
-        let artifacts = Rc::new(Artifacts::new(self.dependencies, target.clone(), self.directory, self.report)?);
+        let artifacts = Rc::new(Artifacts::new(self.dependencies, target.clone(), self.directory, self.warn)?);
         self.artifacts.borrow_mut().insert(target, Rc::clone(&artifacts));
         Ok(artifacts)
     }
@@ -176,7 +179,7 @@ impl<'a> Installation<'a> {
         };
         let python = self.dependencies.choose(&pythons)?;
         if let Some(warning) = self.dependencies.version_warning(&python) {
-            (self.report)(&format!("{}: {warning}", host.name));
+            (self.warn)(&format!("{}: {warning}", host.name));
         }
         let artifacts = self.artifacts(Target::of(&python).await)?;
         let open = Request::OpenVenv { key: self.key, python: python.clone(), hosts };
@@ -190,7 +193,7 @@ impl<'a> Installation<'a> {
         }
         let lock = artifacts.lock().await?;
         let (file, version) = (self.dependencies.main_file(), version(&python));
-        (self.report)(&format!("{}: installing the packages of {file} for Python {version}", host.name));
+        (self.progress)(&format!("{}: installing the packages of {file} for Python {version}", host.name));
         let tries_itself = has_uv && (!lock.has_local_files || matches!(host.reach, Reach::Local));
         if !tries_itself || !install_locked(&mut helper, &lock.text).await? {
             send(&mut helper, artifacts.wheels().await?).await?;
@@ -209,7 +212,7 @@ impl<'a> Installation<'a> {
         let Some(layer) = artifacts.layer().await? else { return Ok(()) };
         send(helper, layer).await?;
         match helper.ask(&Request::FinishVenv, STEP_TIMEOUT).await {
-            Err(HelperError::Failed(reason)) => (self.report)(&format!(
+            Err(HelperError::Failed(reason)) => (self.warn)(&format!(
                 "{}: using an earlier build of the project's packages, because the agent cannot update them: {reason}",
                 host.name
             )),

@@ -57,7 +57,7 @@ pub(super) async fn resolve(context: &Context<'_>) -> Result<Lock, Error> {
     {
         let (files, hint) =
             (dependencies.files.join(" and "), hint.map(|hint| format!("; {hint}")).unwrap_or_default());
-        (context.report)(&format!("using only the requirements in {files}, because {}{hint}", error.problem));
+        (context.warn)(&format!("using only the requirements in {files}, because {}{hint}", error.problem));
         return parse(context, &resolved);
     }
     Err(Error { remedy: error.remedy.or(hint), ..error })

@@ -206,10 +206,10 @@ impl<'a> Ready<'a> {
         self.past.epoch == Epoch::default()
     }
 
-    /// Installs the batch's Python environment on all hosts that lack it. `report` receives messages for the user.
-    pub async fn install_venv(&self, report: &dyn Fn(&str)) -> Result<(), Error> {
+    /// Installs the batch's Python environment on all hosts that lack it. Both functions receive messages for the user.
+    pub async fn install_venv(&self, progress: &dyn Fn(&str), warn: &dyn Fn(&str)) -> Result<(), Error> {
         match self.snapshot.as_ref().ok().and_then(|snapshot| snapshot.venv) {
-            Some(key) => python::install(self.batch, key, self.directory, report).await,
+            Some(key) => python::install(self.batch, key, self.directory, progress, warn).await,
             None => Ok(()),
         }
     }

@@ -2,7 +2,9 @@
 //!
 //! # Layout
 //! - this file: the counts. `host`: those of one host. [`live`]: the state of the batch, for others who ask about it. [`names`]: names of tasks.
+//! - [`files`]: the messages about conflicts and kept files.
 
+pub mod files;
 mod host;
 pub mod live;
 pub mod names;

@@ -4,11 +4,15 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use titan_collections::SortedMap;
+use titan_config::text::printable;
 use titan_manager::{Health, HostId, Manager, Report};
 
 use titan_engine::driver::Observer;
 use titan_engine::driver::notification::Notification;
 use titan_engine::faults::lock;
+
+/// Later warnings about hosts are dropped.
+const MAX_WARNINGS: usize = 1_000;
 
 /// The state of a host in a running batch.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -29,19 +33,22 @@ pub struct HostState {
     pub trouble: Option<String>,
 }
 
-/// Keeps the states of all hosts. Clones share them.
+/// Keeps the states of all hosts, and the warnings about them. Clones share both.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Hosts(Arc<Mutex<SortedMap<HostId, HostState>>>);
+pub(super) struct Hosts {
+    states: Arc<Mutex<SortedMap<HostId, HostState>>>,
+    warnings: Arc<Mutex<Vec<String>>>,
+}
 
 impl Hosts {
     /// Gives the hosts their names.
     pub(super) fn name(&self, names: &[String]) {
         let state = |name: &String| HostState { name: name.clone(), ..HostState::default() };
-        *lock(&self.0) = (0..).map(HostId).zip(names.iter().map(state)).collect();
+        *lock(&self.states) = (0..).map(HostId).zip(names.iter().map(state)).collect();
     }
 
     pub(super) fn states(&self) -> Vec<HostState> {
-        lock(&self.0).values().cloned().collect()
+        lock(&self.states).values().cloned().collect()
     }
 
     /// Lists what is wrong with hosts.
@@ -51,8 +58,19 @@ impl Hosts {
         troubles.collect::<Vec<_>>().join("; ")
     }
 
+    pub(super) fn warn(&self, warning: &str) {
+        let mut warnings = lock(&self.warnings);
+        if warnings.len() < MAX_WARNINGS {
+            warnings.push(warning.to_owned());
+        }
+    }
+
+    pub(super) fn warnings(&self) -> Vec<String> {
+        lock(&self.warnings).clone()
+    }
+
     fn change(&self, host: HostId, change: impl FnOnce(&mut HostState)) {
-        lock(&self.0).get_mut(&host).map(change);
+        lock(&self.states).get_mut(&host).map(change);
     }
 }
 
@@ -68,6 +86,10 @@ impl Observer for Hosts {
                 host.completed += 1;
                 host.computed += *compute;
             }),
+            Notification::Remark { host, remark } => {
+                let name = lock(&self.states).get(host).map(|host| host.name.clone()).unwrap_or_default();
+                self.warn(&format!("{name}: {}", printable(remark)));
+            }
             _ => {}
         }
     }
@@ -77,7 +99,7 @@ impl Observer for Hosts {
     }
 
     fn tick(&mut self, manager: &Manager) {
-        let mut hosts = lock(&self.0);
+        let mut hosts = lock(&self.states);
         hosts.values_mut().for_each(|host| (host.is_up, host.running) = (false, 0));
         for worker in manager.workers() {
             if let Some(host) = hosts.get_mut(&worker.host) {

@@ -1,6 +1,7 @@
 //! The thread that runs a batch for a program.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::thread;
 
 use titan_manager::End;
@@ -22,6 +23,7 @@ use titan_engine::state::dir::{BatchDir, Conclusion};
 use titan_engine::state::ended::BatchState;
 use titan_engine::state::specification::{Heading, Specification};
 use titan_engine::state::{Store, Stored, now_ms};
+use titan_engine::tally::files::FileSummary;
 
 /// Files that the batch has left as a whole, or why it couldn't go on.
 pub(super) type Files = Result<Vec<PathBuf>, Error>;
@@ -31,8 +33,8 @@ pub(super) type Files = Result<Vec<PathBuf>, Error>;
 pub(super) struct Running {
     endings: UnboundedSender<Ending>,
     hosts: Hosts,
-    /// What it takes to find the files that hosts have kept.
-    origin: (Stored, u64, Cluster),
+    stored: Stored,
+    specification: Arc<Specification>,
 }
 
 /// Makes a batch without jobs, which begins in the current folder.
@@ -58,7 +60,7 @@ impl Running {
             began_ms: now_ms(),
         };
         let secret = std::hash::BuildHasher::hash_one(&std::hash::RandomState::new(), heading.began_ms);
-        let specification = Specification { heading, secret, batch };
+        let specification = Arc::new(Specification { heading, secret, batch });
         let (store, state) = (Store::find(store)?, specification.batch.cluster.state);
         let directory = match options.asking {
             Some(_) => store.create_ephemeral(secret, state)?,
@@ -73,13 +75,14 @@ impl Running {
             directory.discard();
             return Err(Error::asked(problem));
         }
-        let origin = (directory.stored(), secret, batch.cluster.clone());
+        let stored = directory.stored();
         let (endings, asked) = Endings::channel();
         let hosts = Hosts::default();
         let seen = hosts.clone();
-        let run = move || ended(run(&specification.batch, directory, options, (reporter, seen), asked));
+        let shared = Arc::clone(&specification);
+        let run = move || ended(run(&shared.batch, directory, options, (reporter, seen), asked));
         thread::Builder::new().name("batch".to_owned()).spawn(run)?;
-        Ok(Self { endings, hosts, origin })
+        Ok(Self { endings, hosts, stored, specification })
     }
 
     /// Returns the hosts as they are at the moment.
@@ -89,9 +92,9 @@ impl Running {
 
     /// Downloads the files that hosts have kept, and returns their directories.
     pub(super) fn fetch(&self, destination: &Path) -> Result<Vec<PathBuf>, Error> {
-        let (batch, secret, cluster) = &self.origin;
-        let fetch =
-            Fetch { batch, journal: &batch.path, secret: *secret, cluster, jobs: &[], tasks: None, destination };
+        let Specification { secret, batch: Batch { cluster, jobs, .. }, .. } = &*self.specification;
+        let batch = &self.stored;
+        let fetch = Fetch { batch, journal: &batch.path, secret: *secret, cluster, jobs, tasks: None, destination };
         // The caller's thread may belong to an async runtime.
         let outcome = thread::scope(|scope| scope.spawn(|| titan_engine::runtime::block_on(fetch.run())).join());
         let outcome = outcome.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
@@ -99,6 +102,14 @@ impl Running {
             true => Ok(outcome.fetched.into_iter().map(|task| task.directory).collect()),
             false => Err(Error::of_hosts(outcome.problems.join("; "))),
         }
+    }
+
+    /// Returns the messages about hosts and files that the command line would print. See [`FileSummary::read`] for `is_idle`.
+    pub(super) fn warnings(&self, is_idle: bool) -> Result<Vec<String>, Error> {
+        let batch = &self.specification.batch;
+        let files = FileSummary::read(&self.stored.path, batch, is_idle)?;
+        let conflicts = files.conflicts(&batch.kind, &|task| (u64::from(task.index) + 1).to_string());
+        Ok([self.hosts.warnings(), conflicts, files.warnings(&self.stored.command("fetch"))].concat())
     }
 
     /// Ends the batch for good.
@@ -119,9 +130,10 @@ fn run(
     let ready = Ready::new(batch, &directory, Past::default(), options)?;
     hosts.name(ready.hosts());
     let ended = titan_engine::runtime::block_on(async {
+        let warn = |warning: &str| hosts.warn(warning);
         let installed = tokio::select! {
             biased;
-            installed = ready.install_venv(&|_| ()) => installed,
+            installed = ready.install_venv(&|_| (), &warn) => installed,
             _ = endings.next() => Err(Error::asked("the batch was cancelled")),
         };
         installed.inspect_err(|_| directory.discard())?;

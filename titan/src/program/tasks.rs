@@ -118,12 +118,25 @@ impl Tasks {
     }
 
     /// Downloads the files that finished tasks have written and that were not downloaded, like `titan fetch`. Returns
-    /// the new subdirectories of `directory`, one per attempt. The failed attempts of completed tasks are left out.
+    /// the new subdirectories of `directory`, one per attempt. The failed attempts of completed tasks are left out,
+    /// unless the command has a checkpoint.
     ///
     /// # Errors
     /// Fails if a host cannot be reached or a file cannot be written. The other files are still downloaded.
     pub fn fetch(&self, directory: impl AsRef<Path>) -> Result<Vec<PathBuf>, Error> {
         self.running.fetch(directory.as_ref())
+    }
+
+    /// Describes how the results so far differ from those of a local run, as `titan map` does: conflicts, outputs that
+    /// were not written, files that were not downloaded, and problems of hosts or of the Python environment. Tasks are
+    /// numbered from 1 in the order of their submission. The text is meant for people, and may change.
+    ///
+    /// Older files among the outputs are reported only once the iterator has returned all results.
+    ///
+    /// # Errors
+    /// Fails if the batch directory cannot be read.
+    pub fn warnings(&self) -> Result<Vec<String>, Error> {
+        self.running.warnings(self.open == 0 && !self.is_growing)
     }
 }
 

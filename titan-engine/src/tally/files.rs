@@ -1,27 +1,29 @@
-//! Reports how the files of a batch differ from those of a local run, and where the others are.
+//! Describes how the files of a batch differ from those of a local run, and where the others are.
 
-use std::ffi::OsStr;
-use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
 use titan_agent::files::archive;
 use titan_collections::SortedSet;
-use titan_config::text::{counted, printable};
+use titan_config::Error;
+use titan_config::text::{counted, path_list, printable};
 use titan_config::units::human_size;
-use titan_engine::batch::{Batch, Kind};
-use titan_engine::files::{Conflict, OutputReport};
-use titan_engine::state::dir::{BatchDir, REPLACED, UNDELIVERED};
-use titan_engine::state::leftovers::{LeftoverTotals, Leftovers};
-use titan_engine::tally::names::Names;
+use titan_manager::journal::Past;
+use titan_proto::id::TaskId;
 
-use super::inputs::named;
+use crate::batch::job::task_order;
+use crate::batch::{Batch, Kind};
+use crate::files::{Committed, Conflict, OutputReport, path_of};
+use crate::state::dir::{BatchDir, REPLACED, UNDELIVERED};
+use crate::state::leftovers::{LeftoverTotals, Leftovers};
+use crate::state::view;
 
 /// Maximum number of conflicts, and of unplaced files, that are listed.
 const MAX_LISTED: usize = 5;
 
-#[derive(Debug, Default)]
-pub(crate) struct Misplaced {
+/// The source of a batch's messages about its files. The messages have no `titan:` prefix.
+#[derive(Debug)]
+pub struct FileSummary {
     kept: LeftoverTotals,
     /// Files that are deleted with their pods.
     deleted: LeftoverTotals,
@@ -36,22 +38,37 @@ pub(crate) struct Misplaced {
     journals: Vec<Vec<u8>>,
 }
 
-impl Misplaced {
-    pub(super) async fn read(directory: &BatchDir, batch: &Batch, has_kept_files: bool, report: OutputReport) -> Self {
+impl FileSummary {
+    /// Summarizes the batch that this process has run or downloaded.
+    pub async fn at_end(directory: &BatchDir, batch: &Batch, has_kept_files: bool, report: OutputReport) -> Self {
         let mut leftovers = Leftovers::default();
         if has_kept_files || batch.has_checkpoints() {
             // A journal that cannot be written is reported as the batch's failure.
             let _ = directory.journal().commit().await;
-            leftovers = Leftovers::read(directory.path()).unwrap_or_default().with_checkpoints_of(&batch.jobs);
+            leftovers = Leftovers::read(directory.path()).unwrap_or_default();
         }
+        Self::new(directory.path(), batch, leftovers, report)
+    }
+
+    /// Summarizes the tasks that the journal records as finished. Unless the batch `is_idle`, it may yet replace older files.
+    pub fn read(directory: &Path, batch: &Batch, is_idle: bool) -> Result<Self, Error> {
+        let mut past = Past::default();
+        view::read(directory, |entry| past.add(entry, true))?;
+        let order = task_order(batch.jobs.iter().zip(past.names.iter().map(|job| job.group)));
+        let report = OutputReport::new(&Committed::restore(order, &past).lock(), &batch.root, is_idle);
+        Ok(Self::new(directory, batch, Leftovers::read(directory)?, report))
+    }
+
+    fn new(directory: &Path, batch: &Batch, leftovers: Leftovers, report: OutputReport) -> Self {
+        let leftovers = leftovers.with_checkpoints_of(&batch.jobs);
         let pods: SortedSet<&str> =
             batch.cluster.hosts.iter().filter(|host| host.pod().is_some()).map(|host| host.name.as_str()).collect();
         let kept = leftovers.totals(|host| !pods.contains(host));
         let deleted = leftovers.totals(|host| pods.contains(host));
-        let undelivered = std::fs::read_dir(directory.path().join(UNDELIVERED)).map_or(0, Iterator::count) as u64;
-        let (backups, mut paths) = (directory.path().join(REPLACED), SortedSet::new());
+        let undelivered = std::fs::read_dir(directory.join(UNDELIVERED)).map_or(0, Iterator::count) as u64;
+        let (backups, mut paths) = (directory.join(REPLACED), SortedSet::new());
         let _ = archive::list(&backups, b"", &mut paths);
-        let metadata = |root: &Path, path: &[u8]| root.join(OsStr::from_bytes(path)).symlink_metadata();
+        let metadata = |root: &Path, path: &[u8]| root.join(path_of(path)).symlink_metadata();
         let files = paths.into_iter().filter(|path| metadata(&backups, path).is_ok_and(|it| !it.is_dir()));
         // A file outside the project is saved under its absolute path.
         let exists = |path: &Vec<u8>| [&batch.root, Path::new("/")].iter().any(|root| metadata(root, path).is_ok());
@@ -67,31 +84,32 @@ impl Misplaced {
         }
     }
 
-    /// Describes what `fetch`, a command line, would download.
-    pub(super) fn kept_lines(&self, fetch: &str) -> Option<String> {
-        let mut lines = Vec::from_iter(describe(&self.kept).map(|files| format!("titan: kept {files}")));
+    /// Describes the files that may not be what the user expects, and those that `fetch` would download.
+    pub fn warnings(&self, fetch: &str) -> Vec<String> {
+        let hint = "files are deleted with their pod; declare them with -o or --checkpoint, or write them to a volume";
+        let deleted = describe(&self.deleted).map(|files| format!("did not download {files}\n  hint: {hint}"));
+        self.local_warnings().into_iter().chain(deleted).chain(self.kept_messages(fetch)).collect()
+    }
+
+    fn kept_messages(&self, fetch: &str) -> Vec<String> {
+        let mut messages = Vec::from_iter(describe(&self.kept).map(|files| format!("kept {files}")));
         if self.undelivered > 0 {
-            lines.push(format!(
-                "titan: kept the complete outputs of {} in the batch directory",
-                counted(self.undelivered, "task")
-            ));
+            let tasks = counted(self.undelivered, "task");
+            messages.push(format!("kept the complete outputs of {tasks} in the batch directory"));
         }
         if self.continued > 0 {
             let tasks = counted(self.continued, "task");
-            lines.push(format!(
-                "titan: {tasks} continued from a checkpoint; whatever else the earlier attempts wrote was not downloaded"
+            messages.push(format!(
+                "{tasks} continued from a checkpoint; whatever else the earlier attempts wrote was not downloaded"
             ));
         }
-        (!lines.is_empty()).then(|| format!("{}\n  download with: {fetch}", lines.join("\n")))
+        if let Some(last) = messages.last_mut() {
+            *last = format!("{last}\n  download with: {fetch}");
+        }
+        messages
     }
 
-    pub(super) fn deleted_lines(&self) -> Option<String> {
-        let hint = "files are deleted with their pod; declare them with -o or --checkpoint, or write them to a volume";
-        describe(&self.deleted).map(|files| format!("titan: did not download {files}\n  hint: {hint}"))
-    }
-
-    /// Warns about local files that may not be what the user expects.
-    pub(super) fn warning_lines(&self) -> Vec<String> {
+    fn local_warnings(&self) -> Vec<String> {
         let OutputReport { shared, contested_caches, deleted, edited, not_written, not_executable, stale, .. } =
             &self.report;
         let (backups, replaced) = &self.replaced;
@@ -125,16 +143,16 @@ impl Misplaced {
             ("files that tasks deleted still exist locally", deleted, ""),
         ];
         let warnings = warnings.into_iter().filter(|(_, paths, _)| !paths.is_empty());
-        warnings.map(|(what, paths, more)| format!("titan: {what}: {}{more}", named(paths.iter()))).collect()
+        warnings.map(|(what, paths, more)| format!("{what}: {}{more}", path_list(paths))).collect()
     }
 
     /// Lists the outputs that are not at their paths.
-    pub(super) fn conflict_lines(&self, kind: &Kind, names: &Names) -> Vec<String> {
+    pub fn conflicts(&self, kind: &Kind, label: &dyn Fn(TaskId) -> String) -> Vec<String> {
         let shown = |path: &[u8]| printable(&String::from_utf8_lossy(path));
         let conflicts = self.report.conflicts.iter().map(|Conflict { task, path, saved_as, taken, other }| {
             let why = other.map_or_else(
                 || "was edited locally".to_owned(),
-                |other| format!("was written by task {}", names.label(other)),
+                |other| format!("was written by task {}", label(other)),
             );
             let subject = if path == taken {
                 shown(path)
@@ -144,22 +162,22 @@ impl Misplaced {
             let version = if *kind == Kind::Kernel {
                 "new version".to_owned()
             } else {
-                format!("version of task {}", names.label(*task))
+                format!("version of task {}", label(*task))
             };
-            format!("titan: {subject} {why}; the {version} is saved as {}", shown(saved_as))
+            format!("{subject} {why}; the {version} is saved as {}", shown(saved_as))
         });
         let unplaced = self.report.unplaced.iter().map(|(task, path, reason)| {
-            format!("titan: did not write {} of task {}: {}", shown(path), names.label(*task), printable(reason))
+            format!("did not write {} of task {}: {}", shown(path), label(*task), printable(reason))
         });
         [first_few(conflicts, "saved under another name"), first_few(unplaced, "not written")].concat()
     }
 
-    pub(super) fn kept_json(&self) -> Value {
+    pub fn kept_json(&self) -> Value {
         let LeftoverTotals { tasks, files, bytes, hosts, .. } = &self.kept;
         json!({ "tasks": tasks, "files": files, "bytes": bytes, "hosts": hosts })
     }
 
-    pub(super) fn conflicts_json(&self) -> Value {
+    pub fn conflicts_json(&self) -> Value {
         let conflict = |Conflict { task, path, saved_as, .. }: &Conflict| json!({ "job": task.job.0, "task": task.index, "path": String::from_utf8_lossy(path), "saved_as": String::from_utf8_lossy(saved_as) });
         self.report.conflicts.iter().map(conflict).collect()
     }
@@ -168,7 +186,7 @@ impl Misplaced {
 /// Shortens a list with a line per file.
 fn first_few(lines: impl ExactSizeIterator<Item = String>, fate: &str) -> Vec<String> {
     let more = lines.len().saturating_sub(MAX_LISTED) as u64;
-    lines.take(MAX_LISTED).chain((more > 0).then(|| format!("titan: {} {fate}", counted(more, "more file")))).collect()
+    lines.take(MAX_LISTED).chain((more > 0).then(|| format!("{} {fate}", counted(more, "more file")))).collect()
 }
 
 /// Returns `None` if there are no files.
