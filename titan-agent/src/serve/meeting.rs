@@ -4,7 +4,7 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -49,10 +49,7 @@ impl Meeting {
     /// Takes the lock that an agent's watcher and the agent itself hold until both have ended. None: the agent of that name, or
     /// something that it ran, may still be there.
     pub fn take_alive(&self) -> io::Result<Option<File>> {
-        // The folder goes with the last agent, so it may have to be made again.
-        own_folder::make(&self.folder)?;
-        let open = || OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(self.path("alive"));
-        let file = open()?;
+        let file = own_folder::create_file(&self.folder, &self.path("alive"), OpenOptions::new().write(true))?;
         match file.try_lock() {
             Ok(()) => {}
             Err(fs::TryLockError::WouldBlock) => return Ok(None),
@@ -82,8 +79,7 @@ impl Meeting {
 
     /// Opens the log for what the agent says when nobody may be there to hear it.
     pub fn make_log(&self) -> io::Result<File> {
-        own_folder::make(&self.folder)?;
-        OpenOptions::new().append(true).create(true).mode(0o600).open(self.path("log"))
+        own_folder::create_file(&self.folder, &self.path("log"), OpenOptions::new().append(true))
     }
 
     /// Opens the log to read what the agent has said and will say. The log has to be opened before it is removed.
@@ -189,6 +185,26 @@ mod tests {
         drop(alive);
         living.remove();
         assert_eq!(left(), 0);
+    }
+
+    #[test]
+    fn an_agent_starts_while_agents_of_other_batches_exit() {
+        let parent = tempfile::tempdir().unwrap();
+        let meeting = |name: &str| Meeting { folder: parent.path().join("met"), name: name.to_owned() };
+        let (starting, exiting) = (meeting("starting"), meeting("exiting"));
+        std::thread::scope(|scope| {
+            let starts = scope.spawn(|| {
+                for _ in 0..2_000 {
+                    starting.make_log().unwrap();
+                    starting.remove();
+                    assert!(starting.take_alive().unwrap().is_some());
+                    starting.remove();
+                }
+            });
+            while !starts.is_finished() {
+                exiting.remove();
+            }
+        });
     }
 
     #[test]
