@@ -178,7 +178,7 @@ impl Inner {
                 content_at(&path).is_ok_and(|now| now == PlacedContent::Symlink(blob))
             }
             PlacedContent::Link => path.is_symlink(),
-            PlacedContent::Folder => path.is_dir() || folder_of(&path) == path,
+            PlacedContent::Folder | PlacedContent::UnchangedDirectory => path.is_dir() || folder_of(&path) == path,
             PlacedContent::Deleted => true,
         };
         is_in_place.then(|| reused.clone())

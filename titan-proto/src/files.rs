@@ -15,6 +15,8 @@ pub const MAX_PIECE_BYTES: u64 = 1 << 20;
 pub const DEFAULT_MODES: [u32; 2] = [0o666, 0o777];
 /// Is added to one of the [`DEFAULT_MODES`] if the output really has that mode. A receiver may ignore it.
 pub const EXACT_MODE: u32 = 1 << 16;
+/// Is added to the mode of a directory that is one of the task's inputs and has not changed. A receiver may ignore it.
+pub const UNCHANGED_DIRECTORY: u32 = 1 << 17;
 /// Longest path in bytes, as on Linux.
 const MAX_PATH_BYTES: usize = 4_096;
 
@@ -42,7 +44,7 @@ pub enum FileSet {
 pub struct Entry {
     /// Its path in the task's folder.
     pub place: Vec<u8>,
-    /// Its permissions: the lower 12 bits of `st_mode`. An output may also have [`EXACT_MODE`].
+    /// Its permissions: the lower 12 bits of `st_mode`. An output may also have [`EXACT_MODE`] or [`UNCHANGED_DIRECTORY`].
     pub mode: u32,
     /// Time of its last change, in ns since 1970.
     pub mtime_ns: i64,

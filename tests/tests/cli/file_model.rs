@@ -430,6 +430,28 @@ fn the_modes_of_directories_reach_successors_and_no_other_task() {
 }
 
 #[test]
+fn a_directory_that_is_sent_back_unchanged_undoes_no_change_of_another_task() {
+    for place in PLACES {
+        let desk = desk();
+        desk.sh("mkdir -p w/empty; mkdir -m 700 w/private").expect(0);
+        let check = "test ! -e w/empty && ls -ld w/private | grep -q ^drwxr-x---";
+        write_jobs(
+            &desk,
+            "shared_inputs = ['w']",
+            &[
+                ("change", "outputs = ['w/*']", "rmdir w/empty; chmod 750 w/private"),
+                ("wait", "", "until ls -ld $P/w/private | grep -q ^drwxr-x---; do sleep 0.05; done"),
+                ("independent", "after = ['wait']\noutputs = ['w/*']", "true"),
+                ("last", "after = ['change', 'independent']", check),
+            ],
+        );
+        let outcome = desk.run(&format!("batch b.toml {place}"));
+        outcome.expect(0).says("still exist locally: w/empty").never_says("permissions");
+        assert_eq!(desk.sh("ls -ld w/private | cut -c-10").text(), "drwxr-x---\n");
+    }
+}
+
+#[test]
 fn a_directory_has_the_latest_time_that_a_predecessor_gave_it() {
     let desk = desk();
     desk.sh("mkdir added set same; touch -d @1 added set same; chmod 775 set").expect(0);

@@ -10,8 +10,8 @@ use std::sync::LazyLock;
 use titan_collections::SortedSet;
 use titan_proto::capture::{Channel, Splitter, header};
 use titan_proto::files::{
-    Content, DEFAULT_MODES, EXACT_MODE, Entry, EntryKind, EntryReader, encode_entry, parents, relative_target,
-    stays_inside,
+    Content, DEFAULT_MODES, EXACT_MODE, Entry, EntryKind, EntryReader, UNCHANGED_DIRECTORY, encode_entry, parents,
+    relative_target, stays_inside,
 };
 
 use super::place::path;
@@ -112,6 +112,7 @@ pub fn pack(
 ) -> io::Result<()> {
     let (source, cannot) = (root.join(path(place)), |error| named(place, &error));
     let mut metadata = fs::symlink_metadata(&source).map_err(cannot)?;
+    let is_unchanged_directory = metadata.is_dir() && content == Content::FollowsUnchanged;
     let mut file = None;
     let kind = if metadata.is_dir() {
         EntryKind::Folder
@@ -134,6 +135,7 @@ pub fn pack(
     let asked = asked_mode(actual, *UMASK);
     let is_exact = DEFAULT_MODES.contains(&actual) && actual & *UMASK != 0 && !metadata.is_symlink();
     let mode = match given {
+        Some(_) if is_unchanged_directory => actual | UNCHANGED_DIRECTORY,
         _ if is_exact => actual | EXACT_MODE,
         Some(given) if [actual, asked].contains(&(given.mode & bits)) => actual,
         _ => asked,

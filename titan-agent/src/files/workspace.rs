@@ -340,6 +340,11 @@ impl Workspace {
         self.own.get(place).map(|(entry, _)| entry).or_else(|| Some(&self.shared[self.position(place)?]))
     }
 
+    /// Returns true for a directory that the agent has created only to hold an input or an output.
+    pub(crate) fn is_implied(&self, place: &[u8]) -> bool {
+        self.own.get(place).is_some_and(|(_, stamp)| *stamp == IMPLIED)
+    }
+
     /// Returns the permissions that the task has removed from a directory, and those that it has added.
     pub(crate) fn changed_permissions(&self, directory: &[u8]) -> (u32, u32) {
         let input = self.input(directory).filter(|entry| entry.kind == EntryKind::Folder);

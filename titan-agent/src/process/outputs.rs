@@ -78,7 +78,7 @@ pub(super) fn send(
                 for parent in parents(place).filter(|parent| restricted_parents.remove(parent)) {
                     archive::pack(&workspace.path, parent, Content::Follows, workspace.input(parent), &mut records)?;
                 }
-                let given = workspace.input(place).filter(|it| is_new || it.kind != EntryKind::Folder);
+                let given = workspace.input(place).filter(|_| is_new || !workspace.is_implied(place));
                 archive::pack(&workspace.path, place, content, given, &mut records)?;
                 sent.insert(change.map_or(place, |change| &change.place).clone());
             }

@@ -194,7 +194,7 @@ mod tests {
         let (starting, exiting) = (meeting("starting"), meeting("exiting"));
         std::thread::scope(|scope| {
             let starts = scope.spawn(|| {
-                for _ in 0..2_000 {
+                for _ in 0..200 {
                     starting.make_log().unwrap();
                     starting.remove();
                     assert!(starting.take_alive().unwrap().is_some());

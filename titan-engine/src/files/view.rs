@@ -256,8 +256,10 @@ fn locate(
     }
     match version.content {
         PlacedContent::Deleted => Ok(removal(place)),
-        PlacedContent::Folder if source.is_dir() => read(source, source.metadata()).map(as_written),
-        PlacedContent::Folder => Ok(as_written(without_file(directory, LocalKind::Folder))),
+        PlacedContent::Folder | PlacedContent::UnchangedDirectory => match source.is_dir() {
+            true => read(source, source.metadata()).map(as_written),
+            false => Ok(as_written(without_file(directory, LocalKind::Folder))),
+        },
         PlacedContent::Symlink(blob) | PlacedContent::UnchangedSymlink(blob) => {
             let target = fs::read(contents.store.path(blob)).map_err(|error| cannot(source, &error))?;
             Ok(without_file(directory, LocalKind::Link { target }))

@@ -73,7 +73,7 @@ impl OutputHistory {
     fn is_edited(&self, file: &Path, store: &VersionStore) -> bool {
         let contents = || self.versions.iter().map(|(_, content)| *content);
         let is_stored = contents().filter_map(PlacedContent::blob).any(|blob| store.path(blob).exists());
-        let was_directory = contents().any(|it| it == PlacedContent::Folder);
+        let was_directory = contents().any(PlacedContent::is_directory);
         let is_new = |now: Option<BlobId>| contents().all(|content| content.blob() != now);
         match file.metadata() {
             _ if file.is_symlink() && contents().any(PlacedContent::is_symlink) => {
@@ -84,7 +84,7 @@ impl OutputHistory {
                 is_new_mode || hash_of(file).is_ok_and(|now| is_new(Some(now)))
             }
             Ok(now) if now.is_dir() => is_stored && !was_directory,
-            Ok(_) => contents().all(|it| it == PlacedContent::Folder),
+            Ok(_) => contents().all(PlacedContent::is_directory),
             Err(_) => contents().all(|it| it != PlacedContent::Deleted) && (is_stored || was_directory),
         }
     }

@@ -76,9 +76,8 @@ impl<'a> Needed<'a> {
         for job in batch.jobs_feeding_others() {
             let versions = committed.lock();
             let needed = versions.of_job(job).filter(|(_, version)| match (version.content, &version.location) {
-                (PlacedContent::Folder | PlacedContent::Deleted, _) | (_, Location::Unplaced | Location::Cached) => {
-                    false
-                }
+                (PlacedContent::Folder | PlacedContent::UnchangedDirectory | PlacedContent::Deleted, _)
+                | (_, Location::Unplaced | Location::Cached) => false,
                 (PlacedContent::Symlink(_) | PlacedContent::UnchangedSymlink(_), _) => named.contains(&job),
                 (_, location) => are_inherited || named.contains(&job) || *location != Location::AtPath,
             });

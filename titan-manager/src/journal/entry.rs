@@ -287,7 +287,10 @@ impl Entry {
             Self::Placed { files, .. } => files.iter().any(|file| {
                 matches!(
                     file.content,
-                    PlacedContent::Symlink(_) | PlacedContent::UnchangedSymlink(_) | PlacedContent::Deleted
+                    PlacedContent::Symlink(_)
+                        | PlacedContent::UnchangedSymlink(_)
+                        | PlacedContent::UnchangedDirectory
+                        | PlacedContent::Deleted
                 )
             }),
             entry => matches!(entry, Self::Output(_)),
@@ -366,6 +369,8 @@ pub enum PlacedContent {
     UnchangedSymlink(BlobId),
     /// An input that the task has deleted. The local file stays, but the task's successors do not get it.
     Deleted,
+    /// Like [`Self::UnchangedInput`], for a directory.
+    UnchangedDirectory,
 }
 
 impl PlacedContent {
@@ -376,7 +381,7 @@ impl PlacedContent {
                 Some(blob)
             }
             Self::Link => Some(BlobId::default()),
-            Self::Folder | Self::Deleted => None,
+            Self::Folder | Self::UnchangedDirectory | Self::Deleted => None,
         }
     }
 
@@ -385,8 +390,13 @@ impl PlacedContent {
         matches!(self, Self::Link | Self::Symlink(_) | Self::UnchangedSymlink(_))
     }
 
+    /// Returns true for a directory.
+    pub fn is_directory(self) -> bool {
+        matches!(self, Self::Folder | Self::UnchangedDirectory)
+    }
+
     /// Returns true for an input that is among the outputs although the task has not changed it.
     pub fn is_unchanged(self) -> bool {
-        matches!(self, Self::UnchangedInput(_) | Self::UnchangedSymlink(_))
+        matches!(self, Self::UnchangedInput(_) | Self::UnchangedSymlink(_) | Self::UnchangedDirectory)
     }
 }

@@ -11,12 +11,13 @@ use titan_collections::{SortedMap, SortedSet};
 use titan_config::paths::{at, folder_of, named};
 use titan_manager::journal::{Attributes, NoteKind, PlacedContent, PlacedFile, Remark};
 use titan_proto::capture::Channel;
-use titan_proto::files::{BlobId, Content, DEFAULT_MODES, Entry, EntryKind, EntryReader, time_of};
+use titan_proto::files::{BlobId, Content, DEFAULT_MODES, Entry, EntryKind, EntryReader, UNCHANGED_DIRECTORY, time_of};
 use titan_proto::id::TaskId;
 
 use super::modes::{DirectoryMode, MODES, ModeChange, is_executable, mode_for};
 use super::{Base, ChangeSet, Committer, Declared, NewFile, Project, follow_symlink};
 use crate::files::contents::symlink_content;
+use crate::files::listing::mtime_ns;
 use crate::files::{Output, TaskFiles, bytes_of, path_of};
 use crate::state::disk::sync_folders_of;
 use crate::state::spool::each_record;
@@ -36,6 +37,8 @@ pub(super) struct Unpacker<'a> {
     /// The inputs that the task has changed or deleted, with their anchors.
     removed: SortedMap<PathBuf, (u32, Base)>,
     created_directories: SortedSet<PathBuf>,
+    /// The times of existing directories that the task has not changed. Writing their unchanged files would alter those.
+    local_times: SortedMap<PathBuf, i64>,
     /// The undeclared directories above the next entry from which the task has removed permissions.
     restricted_parents: Vec<Entry>,
     /// The removals of such directories, by their paths in the task directory.
@@ -90,6 +93,7 @@ impl<'a> Unpacker<'a> {
             open,
             removed,
             created_directories,
+            local_times: SortedMap::new(),
             restricted_parents,
             parent_bases,
             notes,
@@ -132,6 +136,7 @@ impl<'a> Unpacker<'a> {
         // The hash of an output is filled in when it is complete.
         let blob = entry.blob().unwrap_or_default();
         let content = match &entry.kind {
+            EntryKind::Folder if entry.mode & UNCHANGED_DIRECTORY != 0 => PlacedContent::UnchangedDirectory,
             EntryKind::Folder => PlacedContent::Folder,
             EntryKind::Link { target } => match (symlink_content(target), self.given_symlink(&path)) {
                 (content, Some(given)) if content.blob() == Some(given) => PlacedContent::UnchangedSymlink(given),
@@ -150,7 +155,7 @@ impl<'a> Unpacker<'a> {
             return Ok(());
         }
         let arrived = match content {
-            PlacedContent::Folder => Arrived::Directory,
+            _ if content.is_directory() => Arrived::Directory,
             // A synced task sends only what it has written.
             _ if content.is_unchanged() && !self.declarations.is_synced => Arrived::UnchangedFile,
             _ => Arrived::WrittenFile,
@@ -176,6 +181,11 @@ impl<'a> Unpacker<'a> {
             return Ok(());
         }
         let destination = self.prepare(&path, &output.named(), content).map_err(|error| named(&path, &error))?;
+        if let (PlacedContent::UnchangedDirectory, Destination::Local(local)) = (content, &destination)
+            && !self.created_directories.contains(local)
+        {
+            self.local_times.insert(path.clone(), mtime_ns(&local.metadata().map_err(|error| named(&path, &error))?));
+        }
         self.add_parents(output)?;
         self.receive(entry, path, destination, content, declared)
     }
@@ -210,6 +220,9 @@ impl<'a> Unpacker<'a> {
         entry: &Entry,
     ) -> bool {
         let Destination::Local(local) = destination else { return false };
+        if *content == PlacedContent::UnchangedDirectory {
+            return false;
+        }
         let change = self.mode_change(path);
         let is_chosen = !DEFAULT_MODES.contains(&entry.mode) && change.is_none_or(|it| it.before != *sent_mode);
         let overrides_choice = |mode: u32| is_chosen && mode & MODES != *sent_mode;
@@ -235,6 +248,7 @@ impl<'a> Unpacker<'a> {
         let sent = entry.mode & MODES;
         let mode = match (&entry.kind, self.removed.get_mut(path), destination) {
             (EntryKind::File { content: Content::FollowsUnchanged, .. }, ..) => sent,
+            (EntryKind::Folder, ..) if entry.mode & UNCHANGED_DIRECTORY != 0 => sent,
             (kind, Some((_, base)), _) => {
                 base.mode.take_if(|_| (*kind == EntryKind::Folder) != (base.content == Some(PlacedContent::Folder)));
                 base.mode = base.mode.map(|given| ModeChange::between(given.before, sent));
@@ -288,7 +302,7 @@ impl<'a> Unpacker<'a> {
             if named.starts_with(at) { Err(io::Error::other(reason)) } else { Ok(Destination::Blocked(reason)) }
         };
         let mut directory = PathBuf::new();
-        for name in if content == PlacedContent::Folder { &local } else { folder_of(&local) } {
+        for name in if content.is_directory() { &local } else { folder_of(&local) } {
             directory.push(name);
             let metadata = if named.starts_with(&directory) { Path::metadata } else { Path::symlink_metadata };
             let is_directory = || metadata(&directory).is_ok_and(|it| it.is_dir());
@@ -304,7 +318,7 @@ impl<'a> Unpacker<'a> {
             }
         }
         match local.symlink_metadata() {
-            _ if content == PlacedContent::Folder => Ok(Destination::Local(local)),
+            _ if content.is_directory() => Ok(Destination::Local(local)),
             Ok(metadata) if metadata.is_dir() => obstacle(&local, "a directory"),
             Ok(metadata) if metadata.is_symlink() && local == named && !content.is_symlink() => {
                 // A task that was given the symlink has replaced it on purpose.
@@ -378,9 +392,10 @@ impl<'a> Unpacker<'a> {
         let has_successors = self.committer.project.feeding.contains(&self.task.job);
         let mut changes = ChangeSet { notes: [self.remarks(), self.notes.clone()].concat(), ..ChangeSet::default() };
         let parents: SortedSet<&[u8]> = self.incoming.iter().map(|it| bytes_of(folder_of(&it.path))).collect();
-        let recorded = self.incoming.iter().filter(|it| {
-            it.content != PlacedContent::Folder || self.is_recorded(it, parents.contains(bytes_of(&it.path)))
-        });
+        let recorded = self
+            .incoming
+            .iter()
+            .filter(|it| !it.content.is_directory() || self.is_recorded(it, parents.contains(bytes_of(&it.path))));
         for &Incoming { ref temporary, ref path, ref destination, anchor, content, declared, attributes, .. } in
             recorded.clone()
         {
@@ -467,6 +482,9 @@ impl<'a> Unpacker<'a> {
             let is_new = self.created_directories.contains(directory);
             let finish = || {
                 let directory = File::open(directory)?;
+                if let Some(mtime_ns) = self.local_times.get(&incoming.path) {
+                    return directory.set_modified(time_of(*mtime_ns));
+                }
                 directory.set_modified(time_of(incoming.attributes.mtime_ns))?;
                 let local = directory.metadata()?.mode();
                 let change = self.mode_change(&incoming.path).filter(|_| !is_new);
