@@ -12,7 +12,9 @@ use std::sync::{Arc, Mutex};
 
 use titan_agent::files::archive::UMASK;
 use titan_collections::{SortedMap, SortedSet};
-use titan_manager::journal::{Attributes, Entry, Identity, JobName, NoteKind, OutputNote, PlacedContent, PlacedFile};
+use titan_manager::journal::{
+    Attributes, Entry, Identity, JobName, NoteKind, OutputNote, PlacedContent, PlacedFile, Remark,
+};
 use titan_manager::{Lifecycle, Record};
 use titan_proto::files::{BlobId, parents};
 use titan_proto::id::{JobId, TaskId};
@@ -39,7 +41,13 @@ pub(crate) struct ReusedFile {
     pub(crate) stored: Option<PathBuf>,
 }
 
-pub(crate) type ReusedFiles = Vec<ReusedFile>;
+/// What a task that is not run has left in an earlier batch.
+#[derive(Debug, Clone)]
+pub(crate) struct ReusedResult {
+    pub(crate) files: Vec<ReusedFile>,
+    /// The paths at which old files may still pass for its results.
+    pub(crate) remarks: Vec<(Vec<u8>, Remark)>,
+}
 
 /// Files that earlier batches have made. Clones share them.
 #[derive(Debug, Clone, Default)]
@@ -49,9 +57,9 @@ pub struct Reuse(Option<Arc<Mutex<Inner>>>);
 struct Inner {
     root: PathBuf,
     /// Files that earlier tasks have left, by the identity of the task.
-    known: SortedMap<Identity, Vec<Arc<ReusedFiles>>>,
+    known: SortedMap<Identity, Vec<Arc<ReusedResult>>>,
     /// Tasks that weren't run, until their sink has been told.
-    taken: SortedMap<TaskId, ReusedFiles>,
+    taken: SortedMap<TaskId, ReusedResult>,
     /// The directory and the outputs of each earlier batch, and then the directory of this one.
     batches: Vec<(PathBuf, OutputVersions)>,
     /// The attributes that their tasks have given to each path. Any others are the user's.
@@ -66,7 +74,7 @@ struct Inner {
 impl Reuse {
     /// Collects what these batches, the newest first, have left in that folder.
     pub fn of<'b>(batches: impl Iterator<Item = &'b Stored>, root: &Path) -> Self {
-        let mut known: SortedMap<Identity, Vec<Arc<ReusedFiles>>> = SortedMap::new();
+        let mut known: SortedMap<Identity, Vec<Arc<ReusedResult>>> = SortedMap::new();
         // Tasks of later batches, by the names of their jobs.
         let mut newer: SortedMap<String, SortedSet<u32>> = SortedMap::new();
         let mut earlier = Vec::new();
@@ -83,11 +91,11 @@ impl Reuse {
                 outputs.insert((file.path.clone(), file.content.blob()));
             }
             earlier.push((batch.path.clone(), outputs));
-            let mut of_batch: SortedMap<Identity, Vec<Arc<ReusedFiles>>> = SortedMap::new();
-            for (task, identity, files) in made.complete() {
+            let mut of_batch: SortedMap<Identity, Vec<Arc<ReusedResult>>> = SortedMap::new();
+            for (task, identity, result) in made.complete() {
                 let later = newer.get(made.name(task.job));
-                if !files.is_empty() || later.is_none_or(|tasks| !tasks.contains(&task.index)) {
-                    of_batch.entry(identity).or_default().push(files);
+                if !result.files.is_empty() || later.is_none_or(|tasks| !tasks.contains(&task.index)) {
+                    of_batch.entry(identity).or_default().push(result);
                 }
             }
             for (number, job) in (0..).zip(&made.jobs) {
@@ -148,7 +156,7 @@ impl Reuse {
     }
 
     /// Returns the files that stand for the result of a task that wasn't run. They are returned once.
-    pub(crate) fn files_of(&self, task: TaskId) -> Option<ReusedFiles> {
+    pub(crate) fn files_of(&self, task: TaskId) -> Option<ReusedResult> {
         lock(self.0.as_ref()?).taken.remove(&task)
     }
 
@@ -159,12 +167,13 @@ impl Reuse {
 }
 
 impl Inner {
-    fn find(&mut self, identity: Identity, follows: &[JobId]) -> Option<ReusedFiles> {
+    fn find(&mut self, identity: Identity, follows: &[JobId]) -> Option<ReusedResult> {
         if follows.iter().any(|job| self.is_resumed || self.run.contains(job)) {
             return None;
         }
-        let files = self.known.get_mut(&identity)?.pop()?;
-        files.iter().map(|file| self.locate(file)).collect()
+        let result = self.known.get_mut(&identity)?.pop()?;
+        let files = result.files.iter().map(|file| self.locate(file)).collect::<Option<_>>()?;
+        Some(ReusedResult { files, remarks: result.remarks.clone() })
     }
 
     /// Returns `None` if a file is neither in place nor can be restored.
@@ -222,6 +231,7 @@ struct Made {
     completed: SortedMap<TaskId, bool>,
     placed: SortedMap<TaskId, Vec<PlacedFile>>,
     attributes: SortedMap<(TaskId, Vec<u8>), Attributes>,
+    remarks: SortedMap<TaskId, Vec<(Vec<u8>, Remark)>>,
     /// Tasks whose files are not all at their paths.
     misplaced: SortedSet<TaskId>,
 }
@@ -242,6 +252,13 @@ impl Made {
             }
             Entry::Output(OutputNote { task, path, kind: NoteKind::Attributes(attributes) }) => {
                 self.attributes.insert((task, path), attributes);
+            }
+            Entry::Output(OutputNote {
+                task,
+                path,
+                kind: NoteKind::Remark(remark @ (Remark::Deleted | Remark::NotWritten | Remark::Collection)),
+            }) => {
+                self.remarks.entry(task).or_default().push((path, remark));
             }
             Entry::Output(note) if !matches!(note.kind, NoteKind::Remark(_)) => drop(self.misplaced.insert(note.task)),
             Entry::Downloaded { .. }
@@ -271,7 +288,7 @@ impl Made {
     }
 
     /// Returns the tasks that are COMPLETED with all others of their group, each with its identity and the files that the group has left.
-    fn complete(&self) -> Vec<(TaskId, Identity, Arc<ReusedFiles>)> {
+    fn complete(&self) -> Vec<(TaskId, Identity, Arc<ReusedResult>)> {
         let group = |job: JobId| self.jobs.get(job.0 as usize).map_or(1, |job| job.group.max(1));
         let mut complete = Vec::new();
         let mut groups: SortedMap<(JobId, u32), Vec<TaskId>> = SortedMap::new();
@@ -282,9 +299,10 @@ impl Made {
             let is_completed =
                 |task: &TaskId| self.completed.get(task) == Some(&true) && !self.misplaced.contains(task);
             if tasks.len() as u32 == group(job) && tasks.iter().all(is_completed) {
-                let files = tasks.iter().flat_map(|task| self.files(*task));
-                let files = Arc::new(files.collect::<Vec<_>>());
-                complete.extend(tasks.iter().map(|task| (*task, self.identities[task], Arc::clone(&files))));
+                let files = tasks.iter().flat_map(|task| self.files(*task)).collect();
+                let remarks = tasks.iter().filter_map(|task| self.remarks.get(task)).flatten().cloned().collect();
+                let result = Arc::new(ReusedResult { files, remarks });
+                complete.extend(tasks.iter().map(|task| (*task, self.identities[task], Arc::clone(&result))));
             }
         }
         complete

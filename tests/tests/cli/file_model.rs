@@ -764,6 +764,73 @@ fn files_of_an_earlier_run_among_the_outputs_are_reported() {
 }
 
 #[test]
+fn reuse_repeats_the_warnings_about_old_files() {
+    let (desk, old) = (desk(), "files that this batch did not write: parts/old");
+    write_jobs(&desk, "", &[("split", "outputs = ['parts']", "mkdir parts; touch parts/new")]);
+    desk.run("batch b.toml --local").expect(0).never_says("did not write");
+    desk.run("batch b.toml --local --reuse").expect(0).says("1 reused").never_says("did not write");
+    desk.write("parts/old", "");
+    desk.run("batch b.toml --local --reuse").expect(0).says("1 reused").says(old);
+
+    for (keys, script, warning) in [
+        ("sync = true", "mv parts/old moved", "still exist locally: parts/old"),
+        ("inputs = ['parts']\noutputs = ['parts']", "true", "which are as they were before: parts"),
+    ] {
+        write_jobs(&desk, "", &[("job", keys, script)]);
+        desk.run("batch b.toml --local").expect(0).says(warning);
+        for _ in 0..2 {
+            desk.run("batch b.toml --local --reuse").expect(0).says("1 reused").says(warning);
+        }
+    }
+}
+
+#[test]
+fn jobs_that_ran_before_a_retry_of_their_predecessor_are_reported() {
+    for is_detached in [false, true] {
+        let desk = Desk::new();
+        write_cluster(&desk, &["alpha"], 2);
+        let wait = if is_detached { "until test -e $P/retried; do sleep 0.05; done" } else { "true" };
+        let parts = "array = { n = [1, 2] }";
+        write_jobs(
+            &desk,
+            "sync = true",
+            &[
+                ("make", parts, "test {n} = 1 -o -e $P/fixed && echo {n} > part{n}"),
+                ("check", &format!("{parts}\nafter = [{{ job = 'make', each = true }}]"), "true"),
+                ("merge", "after = [{ job = 'make', when = 'finished' }]", "cat part* > all"),
+                ("report", "after = ['merge']", "true"),
+                ("wait", "", wait),
+            ],
+        );
+        let outcome = if is_detached {
+            desk.run("batch b.toml --cluster c.toml --detach").expect(0);
+            wait_for_status(&desk, "only 'wait' is left", |status| status["tasks"]["completed"] == 4);
+            desk.sh("touch fixed; $titan retry b").expect(0);
+            desk.sh("touch retried; $titan attach")
+        } else {
+            desk.run("batch b.toml --cluster c.toml").expect(1).never_says("outdated");
+            desk.sh("touch fixed; $titan resume --retry-failed")
+        };
+        outcome.expect(0).says("may be outdated: merge, report\n").says("'titan batch --only merge b.toml'");
+        desk.run("batch --only merge b.toml").expect(0).never_says("outdated");
+        assert_eq!(desk.text("all"), "1\n2\n");
+    }
+}
+
+#[test]
+fn a_pattern_that_matches_only_local_files_gets_a_hint() {
+    let desk = desk();
+    let make = ("make", "outputs = ['parts']", "mkdir parts; echo 1 > parts/a");
+    write_jobs(&desk, "", &[make, ("merge", "after = ['make']", "cat parts/*")]);
+    desk.run("batch b.toml --cluster c.toml")
+        .expect(1)
+        .says("'parts/*' exists on this machine")
+        .says("add it to 'inputs'");
+    write_jobs(&desk, "", &[make, ("merge", "after = ['make']\ninputs = ['parts/*']", "cat parts/*")]);
+    assert_eq!(desk.run("batch b.toml --cluster c.toml").expect(0).text(), "1\n");
+}
+
+#[test]
 fn reuse_is_not_defeated_by_the_outputs_of_the_batch() {
     let desk = desk();
     write_jobs(&desk, "sync = true", &PIPELINE);

@@ -53,6 +53,7 @@ fn the_files_and_the_output_of_a_task_survive_every_kind_of_failure() {
 
 #[test]
 fn an_interrupted_task_leaves_its_files_and_its_output() {
+    let kept = "kept 1 file (2 B) of 1 task on alpha: model";
     for options in ["", "--sync", "--sync --detach"] {
         let desk = desk();
         let line =
@@ -61,10 +62,11 @@ fn an_interrupted_task_leaves_its_files_and_its_output() {
         wait_until(PATIENCE, "the task has printed", || desk.run("logs map 1").text() == "printed\n");
         if options.contains("--detach") {
             running.wait().expect(0);
-            desk.run("cancel map").expect(0);
+            desk.run("cancel map").expect(0).says(kept);
+            desk.run("attach map").expect(1).says(kept);
         } else {
             running.signal(Signal::INT);
-            running.wait().says("kept 1 file (2 B) of 1 task on alpha: model");
+            running.wait().says(kept);
         }
         desk.run("fetch map").expect(0);
         assert_eq!(desk.text(&format!("{}-1/model", id(&desk))), "a\n", "{options}");

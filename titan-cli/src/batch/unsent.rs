@@ -6,6 +6,7 @@ use titan_collections::SortedSet;
 use titan_config::pattern::shell;
 use titan_config::text::printable;
 use titan_engine::batch::{Batch, Job, Kind};
+use titan_engine::files::Input;
 use titan_engine::files::listing::{self, LocalKind};
 use titan_engine::snapshot::list_job;
 use titan_engine::tasks::command;
@@ -52,7 +53,11 @@ pub(super) fn hint(batch: &Batch, job: &Job, example: &Example) -> Option<String
 
     let files = inputs.iter().filter(|local| local.kind != LocalKind::Folder && !local.is_outer_link());
     let sent = with_parents(files.map(|local| &local.place[..]));
-    if let Some(path) = missing().find(|path| batch.root.join(path).exists() && !sent.contains(path.as_bytes())) {
+    let is_unsent = |path: &&str| {
+        let matches = local_matches(&batch.root, path);
+        !matches.is_empty() && !matches.iter().any(|path| sent.contains(&path[..]))
+    };
+    if let Some(path) = missing().find(is_unsent) {
         return Some(unsent_file_hint(batch, job, path));
     }
 
@@ -67,6 +72,16 @@ pub(super) fn hint(batch: &Batch, job: &Job, example: &Example) -> Option<String
         printable(directory),
         quoted(directory)
     ))
+}
+
+/// Returns the path if it exists. A shell passes on a pattern that matches nothing, so that stands for its local matches.
+fn local_matches(root: &Path, path: &str) -> Vec<Vec<u8>> {
+    if root.join(path).exists() {
+        return vec![path.into()];
+    }
+    let pattern = Input::new(path.as_bytes(), true).ok().filter(|_| path.contains('*'));
+    let matches = pattern.and_then(|pattern| listing::list(root, &[pattern]).ok()).unwrap_or_default();
+    matches.into_iter().map(|local| local.place).collect()
 }
 
 fn with_parents<'p>(paths: impl Iterator<Item = &'p [u8]>) -> SortedSet<&'p [u8]> {
@@ -122,7 +137,8 @@ fn missing_paths(root: &Path, command: &str, error: &str) -> Vec<String> {
         if path.trim_start_matches("./").starts_with("node_modules/") { "node_modules".to_owned() } else { path }
     };
     let is_local = |path: &String| {
-        root.join(path).exists() || path.rsplit_once('/').is_some_and(|(parent, _)| root.join(parent).is_dir())
+        !local_matches(root, path).is_empty()
+            || path.rsplit_once('/').is_some_and(|(parent, _)| root.join(parent).is_dir())
     };
     candidates.filter(is_local).map(whole).collect()
 }

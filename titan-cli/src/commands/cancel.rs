@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use clap::Args;
 use serde_json::json;
+use titan_engine::tally::files::FileSummary;
 use titan_engine::tasks::inputs::Inputs;
 use titan_manager::journal::{Aside, Entry};
 use titan_manager::{End, Verdict};
@@ -87,6 +88,8 @@ pub(super) fn run(CancelArgs { target: args, tasks }: &CancelArgs) -> Result<u8,
             if is_left {
                 let attach = batch.command("attach");
                 crate::tell::to_stderr(&format!("  its results are still on the hosts; download them with: {attach}"));
+            } else {
+                kept_file_lines(&batch).iter().for_each(|line| crate::tell::to_stderr(line));
             }
         }
         true => {
@@ -137,11 +140,21 @@ fn release_if_empty(store: &Store, batch: &Stored, end: &EndMark) -> Result<bool
     let &EndMark { verdict, exit_code, state, at_ms } = end;
     let concluded =
         opened.directory.conclude(Conclusion { verdict, exit_code, is_final: true, state, ended_at_ms: Some(at_ms) });
-    concluded.and_then(|()| background::leave_word(&batch.path, &over_line(batch, end))).map_err(Error::from)?;
+    concluded.map_err(Error::from)?;
+    let lines = [vec![over_line(batch, end)], kept_file_lines(batch)].concat();
+    background::leave_word(&batch.path, &lines.join("\n")).map_err(Error::from)?;
     titan_engine::runtime::block_on(async {
         detached::release(batch, &detached).await;
         Ok(false)
     })
+}
+
+/// Describes what `titan fetch` would download.
+fn kept_file_lines(batch: &Stored) -> Vec<String> {
+    let specification = batch.specification(&legacy_format::convert_hosts).ok();
+    let files = specification.and_then(|it| FileSummary::read(&batch.path, &it.batch, false).ok());
+    let messages = files.map(|files| files.kept_messages(&batch.command("fetch"))).unwrap_or_default();
+    messages.iter().map(|message| format!("titan: {message}")).collect()
 }
 
 /// Takes from the snapshot of a detached batch what `titan logs` and `titan fetch` need to know about interrupted tasks.

@@ -35,6 +35,11 @@ impl Batch {
         self.jobs.iter().any(|job| job.checkpoint.is_some())
     }
 
+    /// Returns true if a job runs even though a task that it waits for has failed.
+    pub(crate) fn continues_after_failures(&self) -> bool {
+        self.jobs.iter().flat_map(|job| &job.after).any(|dependency| dependency.any_end)
+    }
+
     /// Adds the hosts that the user added while the batch ran, unless it has hosts of their names.
     pub fn add_hosts(&mut self, added: &[AddedHost]) {
         for host in added.iter().rev().filter_map(|added| serde_json::from_slice::<Host>(&added.settings).ok()) {

@@ -76,7 +76,7 @@ impl TaskOrder {
     }
 
     /// Returns the tasks of `job` that precede or follow `task`. A job depends only on jobs with lower IDs.
-    pub(super) fn related(&self, task: TaskId, job: JobId) -> Option<RangeInclusive<TaskId>> {
+    pub(crate) fn related(&self, task: TaskId, job: JobId) -> Option<RangeInclusive<TaskId>> {
         let (earlier, later) = (job.min(task.job), job.max(task.job));
         let is_direct = |after: &Dependency| after.job == earlier && !after.each && !self.node(earlier).is_service;
         let extent = match &self.jobs.get(later.0 as usize)?.0.after[..] {

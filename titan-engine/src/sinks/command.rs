@@ -225,7 +225,10 @@ impl CommandSink {
 impl JobSink for CommandSink {
     fn commit(&mut self, task: TaskId) -> io::Result<Option<String>> {
         let (commit, collision) = match self.reuse.files_of(task) {
-            Some(files) => (self.committer.commit_reused(task, &files)?, None),
+            Some(reused) => {
+                let declarations = self.tasks.files(task.index).unwrap_or_default();
+                (self.committer.commit_reused(task, &reused, &declarations)?, None)
+            }
             None => self.commit_result(task)?,
         };
         self.committer.record(task, &commit);

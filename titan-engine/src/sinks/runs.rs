@@ -15,7 +15,8 @@ use super::command::Outlet;
 use super::outputs::Outputs;
 use super::{JobSink, Reporter};
 use crate::batch::job::Target;
-use crate::reuse::{Reuse, ReusedFiles};
+use crate::files::TaskFiles;
+use crate::reuse::{Reuse, ReusedResult};
 use crate::sinks::commit::Committer;
 use crate::state::journal::Journal;
 use crate::state::spool::{Reader, Spool};
@@ -157,9 +158,9 @@ impl RunsSink {
     }
 
     /// Takes over the output of a task's run from an earlier batch, which has made it already.
-    fn take_over(&mut self, task: TaskId, files: &ReusedFiles) -> io::Result<()> {
+    fn take_over(&mut self, task: TaskId, reused: &ReusedResult) -> io::Result<()> {
         if self.in_place.insert(task.index / self.runs.group()) {
-            self.committer.record(task, &self.committer.commit_reused(task, files)?);
+            self.committer.record(task, &self.committer.commit_reused(task, reused, &TaskFiles::default())?);
         }
         Ok(())
     }

@@ -6,14 +6,16 @@ use serde_json::{Value, json};
 use titan_agent::files::archive;
 use titan_collections::SortedSet;
 use titan_config::Error;
+use titan_config::pattern::shell;
 use titan_config::text::{counted, path_list, printable};
 use titan_config::units::human_size;
 use titan_manager::journal::Past;
 use titan_proto::id::TaskId;
 
+use super::outdated::outdated_jobs;
 use crate::batch::job::task_order;
 use crate::batch::{Batch, Kind};
-use crate::files::{Committed, Conflict, OutputReport, path_of};
+use crate::files::{Committed, Conflict, OutputReport, bytes_of, path_of};
 use crate::state::dir::{BatchDir, REPLACED, UNDELIVERED};
 use crate::state::leftovers::{LeftoverTotals, Leftovers};
 use crate::state::view;
@@ -36,17 +38,19 @@ pub struct FileSummary {
     replaced: (PathBuf, Vec<Vec<u8>>),
     /// The journals of replaced databases, which were moved to the same directory.
     journals: Vec<Vec<u8>>,
+    /// The warning about jobs that ran before a retry.
+    outdated: Option<String>,
 }
 
 impl FileSummary {
     /// Summarizes the batch that this process has run or downloaded.
     pub async fn at_end(directory: &BatchDir, batch: &Batch, has_kept_files: bool, report: OutputReport) -> Self {
-        let mut leftovers = Leftovers::default();
-        if has_kept_files || batch.has_checkpoints() {
+        let has_leftovers = has_kept_files || batch.has_checkpoints();
+        if has_leftovers || batch.continues_after_failures() {
             // A journal that cannot be written is reported as the batch's failure.
             let _ = directory.journal().commit().await;
-            leftovers = Leftovers::read(directory.path()).unwrap_or_default();
         }
+        let leftovers = has_leftovers.then(|| Leftovers::read(directory.path()).ok()).flatten().unwrap_or_default();
         Self::new(directory.path(), batch, leftovers, report)
     }
 
@@ -81,6 +85,7 @@ impl FileSummary {
             report,
             replaced: (backups, paths),
             journals,
+            outdated: outdated_warning(directory, batch),
         }
     }
 
@@ -88,10 +93,17 @@ impl FileSummary {
     pub fn warnings(&self, fetch: &str) -> Vec<String> {
         let hint = "files are deleted with their pod; declare them with -o or --checkpoint, or write them to a volume";
         let deleted = describe(&self.deleted).map(|files| format!("did not download {files}\n  hint: {hint}"));
-        self.local_warnings().into_iter().chain(deleted).chain(self.kept_messages(fetch)).collect()
+        self.outdated
+            .iter()
+            .cloned()
+            .chain(self.local_warnings())
+            .chain(deleted)
+            .chain(self.kept_messages(fetch))
+            .collect()
     }
 
-    fn kept_messages(&self, fetch: &str) -> Vec<String> {
+    /// Describes only the files that `fetch` would download.
+    pub fn kept_messages(&self, fetch: &str) -> Vec<String> {
         let mut messages = Vec::from_iter(describe(&self.kept).map(|files| format!("kept {files}")));
         if self.undelivered > 0 {
             let tasks = counted(self.undelivered, "task");
@@ -181,6 +193,20 @@ impl FileSummary {
         let conflict = |Conflict { task, path, saved_as, .. }: &Conflict| json!({ "job": task.job.0, "task": task.index, "path": String::from_utf8_lossy(path), "saved_as": String::from_utf8_lossy(saved_as) });
         self.report.conflicts.iter().map(conflict).collect()
     }
+}
+
+fn outdated_warning(directory: &Path, batch: &Batch) -> Option<String> {
+    let Kind::File(file) = &batch.kind else { return None };
+    let jobs = outdated_jobs(directory, batch).ok()?;
+    let names: Vec<Vec<u8>> = jobs.iter().map(|job| batch.jobs[job.0 as usize].name.clone().into_bytes()).collect();
+    let arguments = shell::for_paste(&[names.first()?.clone(), bytes_of(&file.shown).to_vec()]);
+    let others = if names.len() > 1 { ", and then likewise for the other jobs" } else { "" };
+    Some(format!(
+        "these jobs ran before a task that they wait for was retried, so their results may be outdated: {}\n  \
+         hint: run 'titan batch --only {}'{others}",
+        path_list(&names),
+        printable(&String::from_utf8_lossy(&arguments))
+    ))
 }
 
 /// Shortens a list with a line per file.

@@ -2,12 +2,13 @@
 //!
 //! # Layout
 //! - this file: the counts. `host`: those of one host. [`live`]: the state of the batch, for others who ask about it. [`names`]: names of tasks.
-//! - [`files`]: the messages about conflicts and kept files.
+//! - [`files`]: the messages about conflicts and kept files; `outdated`: the jobs that ran before a retry.
 
 pub mod files;
 mod host;
 pub mod live;
 pub mod names;
+mod outdated;
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};

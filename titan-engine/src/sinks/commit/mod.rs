@@ -29,7 +29,7 @@ use titan_proto::id::{JobId, TaskId};
 
 use crate::files::contents::content_at;
 use crate::files::{Committed, TaskFiles, bytes_of, listing, path_of, store};
-use crate::reuse::ReusedFile;
+use crate::reuse::{ReusedFile, ReusedResult};
 use crate::state::dir::BatchDir;
 use crate::state::disk::{sync_files, sync_folders_of};
 use crate::state::journal::Journal;
@@ -152,9 +152,20 @@ impl Committer {
     }
 
     /// Commits the files of an earlier batch. Those that its later tasks have replaced are restored first.
-    pub(super) fn commit_reused(&self, task: TaskId, reused: &[ReusedFile]) -> io::Result<Commit> {
-        let mut changes = ChangeSet::default();
-        for &ReusedFile { ref file, attributes, ref stored } in reused {
+    pub(super) fn commit_reused(
+        &self,
+        task: TaskId,
+        reused: &ReusedResult,
+        declarations: &TaskFiles,
+    ) -> io::Result<Commit> {
+        // The earlier task has no remark about a directory that it has created.
+        let outputs = declarations.outputs.iter().filter(|_| declarations.has_declared_outputs());
+        let directories = outputs.filter(|output| at(&self.project.root, output.named()).is_dir());
+        let collections = directories.map(|output| (output.local_pattern(), Remark::Collection));
+        let remarks = reused.remarks.iter().cloned().chain(collections);
+        let notes = remarks.map(|(path, remark)| (path, NoteKind::Remark(remark))).collect();
+        let mut changes = ChangeSet { notes, ..ChangeSet::default() };
+        for &ReusedFile { ref file, attributes, ref stored } in &reused.files {
             let (path, anchor, content) = (path_of(&file.path).to_owned(), file.anchor, file.content);
             let destination = at(&self.project.root, &path);
             let logged = attributes.filter(|_| self.project.has_dependencies());
