@@ -534,6 +534,13 @@ fn after_a_conflict_all_files_of_the_task_are_available_together() {
 }
 
 #[test]
+fn tasks_that_all_build_the_project_get_a_hint_that_works() {
+    let (build, hint) = ("for n in 1 2 3 4 5 6; do echo {} > $n.o; done; touch out{}", "declare only the outputs");
+    map(&desk(), "--sync", build, "1 2").expect(0).says("1 more file saved under another name").says(hint);
+    map(&desk(), "--sync -o out{}", build, "1 2").expect(0).never_says("saved");
+}
+
+#[test]
 fn a_journal_never_lands_beside_another_version_of_its_database() {
     for (values, expected) in [
         ("a.db \"a.db a.db-wal\"", "a.ID-2.db:2 a.ID-2.db-wal:2 a.db:1"),

@@ -181,7 +181,13 @@ impl FileSummary {
         let unplaced = self.report.unplaced.iter().map(|(task, path, reason)| {
             format!("did not write {} of task {}: {}", shown(path), label(*task), printable(reason))
         });
-        [first_few(conflicts, "saved under another name"), first_few(unplaced, "not written")].concat()
+        let fate = match self.report.conflicts.iter().any(|conflict| conflict.other.is_some()) {
+            true => {
+                "saved under another name\n  hint: give each task its own directory, or declare only the outputs that you need"
+            }
+            false => "saved under another name",
+        };
+        [first_few(conflicts, fate), first_few(unplaced, "not written")].concat()
     }
 
     pub fn kept_json(&self) -> Value {
