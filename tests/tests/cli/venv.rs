@@ -230,6 +230,119 @@ fn a_resumed_batch_keeps_its_build_although_a_later_batch_has_another() {
 }
 
 #[test]
+fn a_retry_gets_the_edits_of_a_package_outside_the_project() {
+    let Some(desk) = project() else { return };
+    desk.write("../util/pyproject.toml", format!("{UV_BUILD}[project]\nname = 'util'\nversion = '1'"));
+    desk.write("../util/src/util/__init__.py", "assert False");
+    desk.write("requirements.txt", "-e ../util\n");
+    let retry = || desk.sh(&format!("{SYSTEM_PATH} $titan resume --retry-failed"));
+    run_task(&desk, "python -c 'import util'").expect(1);
+    retry().expect(1).never_says("changed since");
+    desk.write("../util/src/util/__init__.py", "print('fixed')");
+    assert_eq!(retry().expect(0).says("/util; the remaining tasks get the new version").text(), "fixed\n");
+}
+
+#[test]
+fn reuse_reruns_the_tasks_whose_environment_has_changed() {
+    let Some(desk) = project() else { return };
+    desk.write("../util/pyproject.toml", format!("{UV_BUILD}[project]\nname = 'util'\nversion = '1'"));
+    let job = |name, keys| format!("[[job]]\nname = '{name}'\noutputs = ['{name}']\n{keys}\n");
+    let python = job("out", "venv = true\nshell = '(greet; python -m util.main) > out'");
+    desk.write("b.toml", python + &job("plain", "shell = 'touch plain'"));
+    desk.write("../util/src/util/__init__.py", "");
+    for (version, word, reused) in [(1, "a", ""), (1, "a", "2 reused"), (2, "a", "1 reused"), (2, "b", "1 reused")] {
+        desk.write("requirements.txt", format!("greet=={version}\n-e ../util\n"));
+        desk.write("../util/src/util/main.py", format!("print('{word}')"));
+        desk.sh(&format!("{SYSTEM_PATH} $titan batch b.toml --cluster c.toml --reuse")).expect(0).says(reused);
+        assert_eq!(desk.text("out"), format!("greet {version}\n{word}\n"));
+    }
+}
+
+#[test]
+fn without_a_lock_file_tasks_get_the_versions_in_the_local_environment() {
+    let Some(desk) = project() else { return };
+    let local = |command: &str| desk.sh(&format!("{SYSTEM_PATH}; {command}")).expect(0);
+    desk.write("requirements.txt", "greet\n");
+    assert_eq!(run_task(&desk, "greet").expect(0).text(), "greet 2\n");
+    local("uv venv && uv pip install greet==1");
+    assert_eq!(compare_with_uv_run(&desk, ".", "import greet; greet.main()"), "greet 1\n");
+
+    desk.write("../util/pyproject.toml", format!("{UV_BUILD}[project]\nname = 'util'\nversion = '1'"));
+    desk.write("../util/src/util/__init__.py", "");
+    local("python3 ../build.py vendored 1 py3-none-any && mv ../wheels/vendored-* .");
+    desk.write("requirements.txt", "greet\n../util\n./vendored-1-py3-none-any.whl");
+    assert_eq!(run_task(&desk, "python -c 'import greet, util, vendored; greet.main()'").expect(0).text(), "greet 1\n");
+
+    desk.write("requirements.txt", "greet>1\n");
+    run_task(&desk, "greet").expect(0).says("other versions than those in .venv: greet 2 instead of 1");
+    local("sed -i.old 's/^version_info.*/version_info = 3.1.4/' .venv/pyvenv.cfg");
+    run_task(&desk, "greet").expect(0).says("although .venv has 3.1");
+}
+
+#[test]
+fn a_module_that_only_the_local_environment_has_gets_a_hint() {
+    let Some(desk) = project() else { return };
+    desk.write("requirements.txt", "");
+    desk.sh(&format!("{SYSTEM_PATH}; uv venv && uv pip install greet")).expect(0);
+    let import = "python3 -c 'import greet'";
+    desk.sh(&format!("$titan map --cluster c.toml --sync -n0 {import} ::: 1")).expect(1).says("add --venv");
+    run_task(&desk, import).expect(1).says("'greet' is installed in .venv").says("project's dependencies");
+    run_task(&desk, "python3 -c 'import misspelled'").expect(1).never_says("hint");
+    desk.write("requirements.txt", "greet");
+    run_task(&desk, import).expect(0);
+}
+
+#[test]
+fn a_subprocess_without_the_variables_of_its_task_imports_the_project() {
+    let Some(desk) = project() else { return };
+    desk.write("pyproject.toml", format!("{UV_BUILD}[project]\nname = 'app'\nversion = '1'"));
+    desk.write("src/app/__init__.py", "print('imported')");
+    let code = "import subprocess, sys; sys.stdout.flush()
+subprocess.run([sys.executable, '-c', 'import app'], env={}, cwd='checks', check=True)";
+    assert_eq!(compare_with_uv_run(&desk, ".", code), "imported\n");
+}
+
+#[test]
+fn requirements_that_contradict_the_project_are_an_error_whose_hint_works() {
+    let Some(desk) = project() else { return };
+    desk.write("pyproject.toml", "[project]\nname = 'a'\nversion = '1'\ndependencies = ['greet==2']");
+    desk.write("requirements.txt", "greet==1");
+    run_task(&desk, "greet").expect(2).says("combines pyproject.toml and requirements.txt").says("run 'uv lock'");
+    desk.sh(&format!("{SYSTEM_PATH}; uv lock")).expect(0);
+    assert_eq!(run_task(&desk, "greet").expect(0).text(), "greet 2\n");
+}
+
+#[test]
+fn an_outdated_pipfile_lock_is_reported() {
+    let Some(desk) = project() else { return };
+    desk.write("Pipfile.lock", r#"{"default": {"greet": {"version": "==1"}}}"#);
+    desk.write("Pipfile", "[packages]\nGreet = '*'\nwindows = { version = '*', sys_platform = \"== 'win32'\" }");
+    run_task(&desk, "greet").expect(0).never_says("pipenv lock");
+    desk.write("Pipfile", "[packages]\nadded = '*'\ngreet = { version = '>1' }");
+    run_task(&desk, "greet").expect(0).says("does not match the Pipfile for added, greet; run 'pipenv lock'");
+}
+
+#[test]
+fn a_git_dependency_has_the_commit_in_poetry_lock() {
+    let Some(desk) = project() else { return };
+    desk.write("../cloned/pyproject.toml", format!("{UV_BUILD}[project]\nname = 'cloned'\nversion = '1'"));
+    let commit = |word| {
+        desk.write("../cloned/src/cloned/__init__.py", format!("print('{word}')"));
+        let git = "git init -q && git add . && git -c user.name=a -c user.email=a commit -qm a && git rev-parse HEAD";
+        desk.sh(&format!("cd ../cloned && {git}")).expect(0).text()
+    };
+    let (locked, url) = (commit("locked"), format!("file://{}", desk.path("../cloned").display()));
+    commit("newer");
+    desk.write(
+        "pyproject.toml",
+        format!("[project]\nname = 'a'\nversion = '1'\ndependencies = ['cloned @ git+{url}']"),
+    );
+    let source = format!("type = 'git'\nurl = '{url}'\nresolved_reference = '{}'", locked.trim());
+    desk.write("poetry.lock", format!("[[package]]\nname = 'cloned'\nversion = '1'\n[package.source]\n{source}"));
+    assert_eq!(run_task(&desk, "python -c 'import cloned'").expect(0).never_says("export").text(), "locked\n");
+}
+
+#[test]
 fn the_lock_files_of_poetry_and_pipenv_are_used_or_reported() {
     let Some(desk) = project() else { return };
     let windows = r#""absent": {"version": "==1", "markers": "os_name == 'nt'"}"#;

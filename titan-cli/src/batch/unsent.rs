@@ -8,6 +8,7 @@ use titan_config::text::printable;
 use titan_engine::batch::{Batch, Job, Kind};
 use titan_engine::files::Input;
 use titan_engine::files::listing::{self, LocalKind};
+use titan_engine::python::LocalVenv;
 use titan_engine::snapshot::list_job;
 use titan_engine::tasks::command;
 use titan_engine::tasks::spec::workdir;
@@ -39,8 +40,30 @@ const NO_REPOSITORY: [&str; 5] = [
     "could not find repository",
 ];
 
-/// Returns a hint if a task has failed because it lacks a file or directory that exists locally.
+/// Returns a hint if a task has failed because it lacks a file, a directory or a Python module that exists locally.
 pub(super) fn hint(batch: &Batch, job: &Job, example: &Example) -> Option<String> {
+    path_hint(batch, job, example).or_else(|| module_hint(batch, job, example))
+}
+
+fn module_hint(batch: &Batch, job: &Job, example: &Example) -> Option<String> {
+    let module = example.stderr.lines().rev().find_map(missing_module)?;
+    let venv = LocalVenv::find(&batch.root).filter(|venv| venv.has_module(module))?;
+    let remedy = match (job.has_venv, &batch.kind) {
+        (true, _) => "add its package to the project's dependencies or to a default dependency group",
+        (false, Kind::File(_)) => "set venv = true",
+        (false, _) => "add --venv",
+    };
+    let module = printable(module);
+    Some(format!("'{module}' is installed in {}, but tasks do not have it: {remedy}, and start a new batch", venv.name))
+}
+
+/// Returns the top-level module that a Python error says is missing.
+fn missing_module(error: &str) -> Option<&str> {
+    let name = error.split_once("No module named '")?.1.split('\'').next()?;
+    (!name.contains(['.', '/']) && !name.is_empty()).then_some(name)
+}
+
+fn path_hint(batch: &Batch, job: &Job, example: &Example) -> Option<String> {
     let lines = example.stderr.lines().rev();
     let missing: Vec<String> = lines.flat_map(|line| missing_paths(&batch.root, &example.command, line)).collect();
     if missing.is_empty() || workdir(batch, job) != Workdir::Scratch {

@@ -146,6 +146,8 @@ impl Staging {
             has_shared_inputs,
             identity,
         } = start;
+        let identity = identity
+            .map(|it| self.shared.snapshot.as_ref().map_or(it, |snapshot| snapshot.with_environment(task.job, it)));
         let staged = move |identities, start| StagedStart { worker, attempt, task, identities, start };
         let files = match files.and_then(|files| self.check_collisions(files)) {
             Ok(files) => files,

@@ -11,8 +11,16 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
     from types import ModuleType
 
-# A setup script without inputs has no copy of the project.
-ROOT = os.environ.get("TITAN_PROJECT_DIR", os.devnull)
+
+def find_task_directory() -> str:
+    """Serves subprocesses that are started without the task's variables."""
+    try:
+        names = os.getcwd().split("/")
+    except OSError:
+        names = []
+    ends = [index + 2 for index, name in enumerate(names) if name.startswith("titan-task-")]
+    # A setup script without inputs has no copy of the project.
+    return "/".join(names[: ends[-1]]) if ends else os.devnull
 
 
 def read_lines(path: str) -> "list[str]":
@@ -40,6 +48,7 @@ class FallbackFinder:
         return PathFinder.find_spec(name, [ROOT + entry for entry in inner] + generated, target)
 
 
+ROOT = os.environ.get("TITAN_PROJECT_DIR") or find_task_directory()
 LAYER = find_layer()
 SOURCES = [os.path.join(ROOT, source, inner) for source in read_lines(LAYER + "/sources") for inner in ("src", "")]
 for package in sorted(os.listdir(LAYER + "/sites")):

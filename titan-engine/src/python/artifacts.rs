@@ -3,19 +3,21 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use sha2::{Digest, Sha256};
 use titan_config::Error;
+use titan_proto::files::BlobId;
 use tokio::sync::OnceCell;
 
 use super::resolve::{self, Lock};
 use super::target::Target;
-use super::{Context, Dependencies, layer, wheels};
+use super::{Context, Dependencies, external, layer, wheels};
 use crate::state::dir::{BatchDir, SNAPSHOT};
 use crate::state::make_folders;
 
 /// Its temporary files are removed on drop.
 pub(super) struct Artifacts<'a> {
     context: Context<'a>,
-    batch: String,
+    batch: &'a BatchDir,
     /// The layer is stored with the snapshot, so that a resumed batch keeps it until it takes a new snapshot.
     layer_path: PathBuf,
     has_layer: OnceCell<bool>,
@@ -27,7 +29,7 @@ impl<'a> Artifacts<'a> {
     pub(super) fn new(
         dependencies: &'a Dependencies,
         target: Target,
-        directory: &BatchDir,
+        directory: &'a BatchDir,
         warn: &'a dyn Fn(&str),
     ) -> Result<Self, Error> {
         let name = format!("python-{}-{}", target.version, target.platform);
@@ -36,7 +38,7 @@ impl<'a> Artifacts<'a> {
         make_folders(&scratch)?;
         Ok(Self {
             context: Context { dependencies, target, scratch, warn },
-            batch: directory.id().to_string(),
+            batch: directory,
             layer_path: directory.path().join(SNAPSHOT).join(name),
             has_layer: OnceCell::new(),
             lock: OnceCell::new(),
@@ -66,10 +68,17 @@ impl<'a> Artifacts<'a> {
             None => &self.lock().await?.local_packages,
         };
         if !packages.is_empty() {
-            fs::rename(layer::build(&self.context, packages, &self.batch).await?, &self.layer_path)?;
+            external::record(self.batch.path(), &self.context.dependencies.root, packages)?;
+            fs::rename(layer::build(&self.context, packages, self.batch.id().as_str()).await?, &self.layer_path)?;
         }
         Ok(!packages.is_empty())
     }
+}
+
+/// Returns a hash of the dependencies with this key, and of the local packages that the batch in `directory` has built.
+pub(crate) fn environment_identity(key: BlobId, directory: &Path) -> BlobId {
+    let layers = wheels::children(&directory.join(SNAPSHOT)).into_iter().filter_map(|path| layer::hash_of(&path));
+    BlobId(layers.fold(Sha256::new().chain_update(key.0), Sha256::chain_update).finalize().into())
 }
 
 impl Drop for Artifacts<'_> {

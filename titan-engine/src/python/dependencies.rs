@@ -15,6 +15,7 @@ use titan_proto::helper::Python;
 use toml::Value;
 
 use super::foreign_lock::{ForeignLock, PIPENV, POETRY};
+use super::local_venv::LocalVenv;
 use super::pyproject::{self, PROJECT, get, items, read_toml, text};
 
 pub(super) const LOCK: &str = "uv.lock";
@@ -45,8 +46,11 @@ pub struct Dependencies {
     /// If false, a cached environment is complete, and uv need not run.
     pub(super) may_have_local_packages: bool,
     requires_python: Option<VersionSpecifiers>,
-    /// The leading numbers of the preferred Python version.
+    /// The leading numbers of the preferred Python version, and the file or environment that has them.
     pinned: Vec<u32>,
+    pinned_by: &'static str,
+    /// The name of the project's own environment and its package versions, if no lock file overrules them.
+    pub(super) installed: Option<(&'static str, SortedMap<String, String>)>,
 }
 
 impl Dependencies {
@@ -60,7 +64,7 @@ impl Dependencies {
             }
         }
         let hint = match ForeignLock::read(&root) {
-            Some(lock) => format!("to use {}, {}", lock.file, lock.export_hint()),
+            Some(lock) => lock.hint(),
             None => format!("list the dependencies in {REQUIREMENTS}, for example with 'pip freeze'"),
         };
         Err(Error::asked(format!(
@@ -103,12 +107,20 @@ impl Dependencies {
         let invalid = |error| {
             Error::asked(format!("{PROJECT}: invalid requires-python: {error}").lines().next().unwrap_or_default())
         };
-        let pinned = fs::read_to_string(directory.join(PINNED_VERSION))
-            .or_else(|_| fs::read_to_string(lock_path.with_file_name(PINNED_VERSION)))
+        let directories = [directory, &directory.join(&workspace.root)];
+        let venv = directories.into_iter().find_map(LocalVenv::find);
+        let (pinned, pinned_by) = (directories.iter())
+            .find_map(|directory| Some((fs::read_to_string(directory.join(PINNED_VERSION)).ok()?, PINNED_VERSION)))
+            .or_else(|| venv.as_ref().map(|venv| (venv.python_version.clone(), venv.name)))
             .unwrap_or_default();
+        let installed = venv.filter(|_| !is_locked && foreign_lock.is_none()).map(|venv| (venv.name, venv.versions()));
+        let mut key = Sha256::new().chain_update(own.hash.0).chain_update(other.hash.0);
+        for (name, version) in installed.iter().flat_map(|(_, versions)| versions) {
+            key.update(format!("{name}=={version}\n"));
+        }
         let numbers = pinned.split(|c: char| !c.is_ascii_digit()).filter_map(|number| number.parse().ok());
         Ok(Self {
-            key: BlobId(Sha256::digest([own.hash.0, other.hash.0].concat()).into()),
+            key: BlobId(key.finalize().into()),
             legacy_key: own.hash,
             root: root.to_owned(),
             directory: directory.to_owned(),
@@ -121,6 +133,8 @@ impl Dependencies {
             is_package,
             requires_python: text(&project, "project.requires-python").map(str::parse).transpose().map_err(invalid)?,
             pinned: numbers.take(2).collect(),
+            pinned_by,
+            installed,
             project,
         })
     }
@@ -138,6 +152,11 @@ impl Dependencies {
             (None, None) if self.directory.join(SETUP).is_file() => SETUP,
             (None, None) => PROJECT,
         }
+    }
+
+    /// Like [`Self::main_file`], but names both files if uv reads two.
+    pub(super) fn file_names(&self) -> String {
+        if self.files.len() > 1 { self.files.join(" and ") } else { self.main_file().to_owned() }
     }
 
     /// Describes what a file of another tool states and the environment lacks, unless the file has been exported.
@@ -183,7 +202,7 @@ impl Dependencies {
     pub(super) fn version_warning(&self, python: &Python) -> Option<String> {
         let pinned = self.pinned.iter().map(u32::to_string).collect::<Vec<_>>().join(".");
         (!python.version.starts_with(&self.pinned))
-            .then(|| format!("using Python {}, although {PINNED_VERSION} asks for {pinned}", super::version(python)))
+            .then(|| format!("using Python {}, although {} has {pinned}", super::version(python), self.pinned_by))
     }
 }
 
@@ -318,7 +337,7 @@ mod tests {
         assert_eq!(choose(&[9, 13, 12, 10]), Ok(12));
         assert_eq!(dependencies.version_warning(&python(11)), None);
         let warning = dependencies.version_warning(&python(12)).unwrap();
-        assert_eq!(warning, "using Python 3.12.1, although .python-version asks for 3.11");
+        assert_eq!(warning, "using Python 3.12.1, although .python-version has 3.11");
         assert!(choose(&[9]).unwrap_err().problem.ends_with("but the host has 3.9.1"));
         assert_eq!(choose(&[]).unwrap_err().problem, "the host has no python3");
     }

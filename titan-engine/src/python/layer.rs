@@ -20,6 +20,8 @@ use super::wheels::children;
 use super::{Context, backend, generated};
 use crate::state::{make_folders, write_file};
 
+const LAYERS: &str = "titan-layers";
+const LATEST: &str = "latest";
 /// A Python expression for the task's copy of the project.
 const TASK_ROOT: &str = "__import__('_titan_project').ROOT";
 /// Installer records, which differ between equal builds.
@@ -28,7 +30,7 @@ const UNHASHED: [&str; 3] = ["RECORD", "direct_url.json", "uv_cache.json"];
 /// Builds the layer of a batch, and returns its directory.
 pub(super) async fn build(context: &Context<'_>, packages: &[PathBuf], batch: &str) -> Result<PathBuf, Error> {
     let (root, top) = (&context.dependencies.root, context.scratch.join("layer"));
-    let (layers, mut sources) = (top.join("titan-layers"), Vec::new());
+    let (layers, mut sources) = (top.join(LAYERS), Vec::new());
     let layer = layers.join("new");
     make_folders(&top.join("bin"))?;
     for (index, package) in packages.iter().enumerate() {
@@ -52,10 +54,15 @@ pub(super) async fn build(context: &Context<'_>, packages: &[PathBuf], batch: &s
     let hash = hash_tree(&layer)?.to_string();
     fs::rename(layer, layers.join(&hash))?;
     write_file(&layers.join(format!("batch-{batch}")), hash.as_bytes())?;
-    write_file(&layers.join("latest"), hash.as_bytes())?;
+    write_file(&layers.join(LATEST), hash.as_bytes())?;
     write_file(&top.join("_titan_project.py"), include_bytes!("activate_layer.py"))?;
     write_file(&top.join("titan-project.pth"), b"import _titan_project\n")?;
     Ok(top)
+}
+
+/// Returns the hash of the layer in a directory, if that is one.
+pub(super) fn hash_of(directory: &Path) -> Option<Vec<u8>> {
+    fs::read(directory.join(LAYERS).join(LATEST)).ok()
 }
 
 /// Points an editable install at the task directory. Backends write paths into `.pth` files, or into the import hooks beside them.

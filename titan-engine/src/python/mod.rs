@@ -4,16 +4,19 @@
 //! host is sent the unpacked wheels for its platform.
 //!
 //! - This file: the requests to the hosts.
-//! - `dependencies`, `pyproject`, `foreign_lock`: the project's dependency files.
+//! - `dependencies`, `pyproject`, `foreign_lock`: the project's dependency files. `local_venv`: its own environment.
 //! - `artifacts`: runs the steps `resolve`, `wheels` and `layer` once per `target`.
 //! - `backend`: builds a local package. `generated`: what that writes into the project. `uv`: runs uv.
+//! - `external`: notices edits of local packages outside the project.
 
 mod artifacts;
 mod backend;
 mod dependencies;
+mod external;
 mod foreign_lock;
 mod generated;
 mod layer;
+mod local_venv;
 mod pyproject;
 mod resolve;
 mod target;
@@ -40,7 +43,10 @@ use crate::launch::Launching;
 use crate::launch::helper::{Helper, HelperError, without_allocation};
 use crate::state::dir::BatchDir;
 use artifacts::Artifacts;
+pub(crate) use artifacts::environment_identity;
 pub use dependencies::Dependencies;
+pub(crate) use external::changed_packages;
+pub use local_venv::LocalVenv;
 use target::Target;
 use uv::Uv;
 
@@ -192,7 +198,7 @@ impl<'a> Installation<'a> {
             return Err(Error::asked(problem).with_remedy("resume with --inputs new").into());
         }
         let lock = artifacts.lock().await?;
-        let (file, version) = (self.dependencies.main_file(), version(&python));
+        let (file, version) = (self.dependencies.file_names(), version(&python));
         (self.progress)(&format!("{}: installing the packages of {file} for Python {version}", host.name));
         let tries_itself = has_uv && (!lock.has_local_files || matches!(host.reach, Reach::Local));
         if !tries_itself || !install_locked(&mut helper, &lock.text).await? {

@@ -34,6 +34,11 @@ pub(super) fn items<'v>(value: &'v Value, dotted_key: &str) -> &'v [Value] {
     get(value, dotted_key).and_then(Value::as_array).map_or(&[], Vec::as_slice)
 }
 
+/// Returns the spelling of a package's name that lock files use.
+pub(super) fn normalized_name(name: &str) -> String {
+    name.to_lowercase().replace(['_', '.'], "-")
+}
+
 /// Returns true if the project itself is installed, and not only its dependencies.
 pub(super) fn is_package(directory: &Path, project: &Value) -> bool {
     let declared = ["tool.uv.package", "tool.poetry.package-mode"].iter().find_map(|key| get(project, key)?.as_bool());

@@ -1,14 +1,15 @@
 //! Resolves a project's dependencies to the versions that uv chooses, whether or not they have wheels.
 
-use std::fs;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use titan_config::Error;
 use toml::{Table, Value};
 
 use super::Context;
 use super::dependencies::LOCK;
-use super::pyproject::{default_groups, get, text};
+use super::foreign_lock::ForeignLock;
+use super::pyproject::{default_groups, get, normalized_name, text};
 use super::uv::Uv;
 use crate::state::write_file;
 
@@ -24,9 +25,29 @@ pub(super) struct Lock {
     pub(super) has_local_files: bool,
     /// The canonical paths of the packages that are directories on this machine.
     pub(super) local_packages: Vec<PathBuf>,
+    /// The name and version of each other package.
+    versions: Vec<(String, String)>,
 }
 
+/// Also warns of versions that differ from those in the project's own environment.
 pub(super) async fn resolve(context: &Context<'_>) -> Result<Lock, Error> {
+    let lock = resolve_with_fallbacks(context).await?;
+    if let Some((venv, installed)) = &context.dependencies.installed {
+        let different = lock.versions.iter().filter_map(|(name, version)| {
+            installed
+                .get(name)
+                .filter(|local| *local != version)
+                .map(|local| format!("{name} {version} instead of {local}"))
+        });
+        let different: Vec<String> = different.collect();
+        if !different.is_empty() {
+            (context.warn)(&format!("tasks get other versions than those in {venv}: {}", different.join(", ")));
+        }
+    }
+    Ok(lock)
+}
+
+async fn resolve_with_fallbacks(context: &Context<'_>) -> Result<Lock, Error> {
     let (dependencies, command) = (context.dependencies, complete_command(context, EDITABLE)?);
     if dependencies.files == [LOCK] {
         return parse(context, &command.run().await?);
@@ -50,17 +71,20 @@ pub(super) async fn resolve(context: &Context<'_>) -> Result<Lock, Error> {
     }
     // A stale lock file or a broken setup.py does not stop a project that also lists its requirements. A network error does,
     // because hosts would cache the incomplete environment.
-    let hint = dependencies.foreign_lock.as_ref().map(|lock| format!("to use {}, {}", lock.file, lock.export_hint()));
+    let hint = dependencies.foreign_lock.as_ref().map(ForeignLock::update_hint);
     if !dependencies.files.is_empty()
         && !error.problem.contains("Failed to fetch")
-        && let Ok(resolved) = compile_command(context).run_with_backends().await
+        && let Ok(resolved) = compile_command(context)?.run_with_backends().await
     {
         let (files, hint) =
             (dependencies.files.join(" and "), hint.map(|hint| format!("; {hint}")).unwrap_or_default());
         (context.warn)(&format!("using only the requirements in {files}, because {}{hint}", error.problem));
         return parse(context, &resolved);
     }
-    Err(Error { remedy: error.remedy.or(hint), ..error })
+    let combined = (dependencies.files.len() > 1 && error.problem.contains("No solution")).then(|| {
+        format!("--venv combines {}; to use only the first, as 'uv run' does, run 'uv lock'", dependencies.file_names())
+    });
+    Err(Error { remedy: error.remedy.or(hint).or(combined), ..error })
 }
 
 /// Finds the local packages without the network, if uv's cache allows that.
@@ -69,9 +93,18 @@ pub(super) async fn cached_local_packages(context: &Context<'_>) -> Option<Vec<P
     Some(parse(context, &resolved).ok()?.local_packages)
 }
 
-fn compile_command<'a>(context: &'a Context<'_>) -> Uv<'a> {
-    let compile = context.uv(&["pip", "compile", "--format", "pylock.toml", "--no-header"]).target(&context.target);
-    context.dependencies.files.iter().fold(compile, Uv::arg)
+fn compile_command<'a>(context: &'a Context<'_>) -> Result<Uv<'a>, Error> {
+    let mut compile = context.uv(&["pip", "compile", "--format", "pylock.toml", "--no-header"]).target(&context.target);
+    if let Some((_, versions)) = &context.dependencies.installed {
+        // uv keeps the versions in an existing output file wherever the requirements allow that.
+        let packages =
+            versions.iter().map(|(name, version)| format!("{{ name = '{name}', version = '{version}' }},\n"));
+        let lock = format!("lock-version = '1.0'\ncreated-by = 'titan'\npackages = [{}]", packages.collect::<String>());
+        let output = lock_directory(context)?.join("pylock.installed.toml");
+        write_file(&output, lock.as_bytes())?;
+        compile = compile.arg("--output-file").arg(output);
+    }
+    Ok(context.dependencies.files.iter().fold(compile, Uv::arg))
 }
 
 /// Returns the command that also covers the project's own package, its default groups and its lock file.
@@ -88,15 +121,27 @@ fn complete_command<'a>(context: &'a Context<'_>, own_package: &str) -> Result<U
     let [requirements, constraints] = ["requirements.in", "constraints.in"].map(|name| context.scratch.join(name));
     write_file(&requirements, lines.join("\n").as_bytes())?;
     write_file(&constraints, lock.map(|lock| lock.constraints.join("\n")).unwrap_or_default().as_bytes())?;
-    let compile = compile_command(context).arg(requirements);
+    let mut compile = compile_command(context)?.arg(requirements);
+    if let Some(lock) = lock.filter(|lock| !lock.overrides.is_empty()) {
+        let overrides = context.scratch.join("overrides.in");
+        write_file(&overrides, lock.overrides.join("\n").as_bytes())?;
+        compile = compile.arg("--overrides").arg(overrides);
+    }
     Ok(default_groups(&dependencies.project).iter().fold(compile, |uv, group| uv.arg(format!("--group={group}"))))
 }
 
+/// Returns the directory that the paths in uv's output are relative to: that of its output file, if it has one.
+fn lock_directory(context: &Context<'_>) -> io::Result<PathBuf> {
+    let dependencies = context.dependencies;
+    fs::canonicalize(if dependencies.installed.is_some() { &context.scratch } else { &dependencies.directory })
+}
+
 fn parse(context: &Context<'_>, resolved: &str) -> Result<Lock, Error> {
-    let (dependencies, directory) = (context.dependencies, &context.dependencies.directory);
+    let (dependencies, directory) = (context.dependencies, &lock_directory(context)?);
     let mut lock: Table =
         resolved.parse().map_err(|error| Error::here(format!("cannot parse the output of uv: {error}")))?;
-    let mut local_packages: Vec<_> = dependencies.is_package.then(|| directory.clone()).into_iter().collect();
+    let mut local_packages: Vec<_> =
+        dependencies.is_package.then(|| dependencies.directory.clone()).into_iter().collect();
     let mut has_local_files = false;
     if let Some(packages) = lock.entry("packages").or_insert(Value::Array(Vec::new())).as_array_mut() {
         for path in packages.iter().filter_map(|package| text(package, "directory.path")) {
@@ -104,13 +149,15 @@ fn parse(context: &Context<'_>, resolved: &str) -> Result<Lock, Error> {
         }
         // A dependency may require a published release of the project.
         let own_name = text(&dependencies.project, "project.name").filter(|_| dependencies.is_package);
-        let own_name = own_name.map(|name| name.to_lowercase().replace(['_', '.'], "-"));
+        let own_name = own_name.map(normalized_name);
         packages.retain(|package| package.get("directory").is_none() && text(package, "name") != own_name.as_deref());
         packages.iter_mut().for_each(|package| has_local_files |= make_paths_absolute(package, directory));
     }
     local_packages.sort();
     local_packages.dedup();
-    Ok(Lock { text: lock.to_string(), has_local_files, local_packages })
+    let versions = lock["packages"].as_array().into_iter().flatten();
+    let versions = versions.filter_map(|it| Some((text(it, "name")?.to_owned(), text(it, "version")?.to_owned())));
+    Ok(Lock { text: lock.to_string(), has_local_files, local_packages, versions: versions.collect() })
 }
 
 /// Rewrites each `path` below a value. Returns true if the value refers to a local file.

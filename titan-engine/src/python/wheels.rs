@@ -10,7 +10,8 @@ use super::resolve::Lock;
 use crate::state::{make_folders, write_file};
 
 const BUILD_HINT: &str = "require a version that has a wheel for the host, or run 'pip wheel' on a machine like the host and \
-                          add the wheel's directory to uv's find-links setting";
+                          add the wheel's directory to uv's find-links setting (with a uv.lock, then run \
+                          'uv lock --upgrade-package NAME')";
 
 /// Returns a directory with the contents of `site-packages`.
 pub(super) async fn unpack(context: &Context<'_>, lock: &Lock) -> Result<PathBuf, Error> {

@@ -365,6 +365,7 @@ impl<'a> Ready<'a> {
         let services = Services::restore(self.batch, self.directory, &self.past, &sources);
         let identifies = specs.iter().zip(&sources).any(|(spec, tasks)| spec.tasks > 0 && tasks.identity(0).is_some());
         let checkpoints = Checkpoints::new(self.directory.path());
+        self.snapshot.iter_mut().for_each(|snapshot| snapshot.identify_environment(self.batch, self.directory.path()));
         self.options.reuse.start(self.batch, self.directory.path(), self.snapshot.as_mut().ok());
         let inputs = (std::mem::replace(&mut self.snapshot, Ok(Snapshot::default())), checkpoints.clone());
         let staging = Staging::new(self.batch.root.clone(), self.directory, inputs, committed, identifies);

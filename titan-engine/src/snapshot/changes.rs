@@ -15,7 +15,7 @@ use crate::files::contents::{content_at, hash_of};
 use crate::files::listing::{self, Local, LocalKind};
 use crate::files::store::VersionStore;
 use crate::files::{Input, path_of};
-use crate::python::Dependencies;
+use crate::python::{Dependencies, changed_packages};
 
 /// The paths that differ from the snapshot. Outputs of the batch count only if they were edited afterwards.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -121,6 +121,7 @@ impl Snapshot {
         {
             changes.modified.insert(current.main_file().into());
         }
+        changes.modified.extend(changed_packages(directory));
         Ok(changes)
     }
 }

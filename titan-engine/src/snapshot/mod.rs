@@ -21,6 +21,8 @@ use std::sync::Arc;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+use titan_collections::SortedMap;
 use titan_config::paths::at;
 use titan_proto::codec;
 use titan_proto::files::{BlobId, Content, Entry, EntryKind};
@@ -30,6 +32,7 @@ use crate::batch::Batch;
 use crate::files::contents::{HashedFile, Listing, ListingBuilder};
 use crate::files::listing::Stamp;
 use crate::files::store::VersionStore;
+use crate::python::environment_identity;
 use crate::state::dir::SNAPSHOT;
 pub(crate) use aliases::OutputVersions;
 pub use changes::{InputChanges, modified_task_inputs};
@@ -46,6 +49,9 @@ pub struct Snapshot {
     sets: Vec<Set>,
     /// The hash of the dependency files, if a job has a Python environment.
     pub venv: Option<BlobId>,
+    /// The identity of the Python environment of each job that has one.
+    #[serde(skip)]
+    environments: SortedMap<JobId, BlobId>,
 }
 
 /// The files of the jobs that declare the same shared inputs.
@@ -118,6 +124,18 @@ impl Snapshot {
             Some(Some(snapshot)) => Ok(snapshot),
             Some(None) => take(batch, directory, &mut |_, _| ()),
         }
+    }
+
+    /// Makes the Python environment part of the tasks' identities. It must have been installed.
+    pub(crate) fn identify_environment(&mut self, batch: &Batch, directory: &Path) {
+        let Some(identity) = self.venv.map(|key| environment_identity(key, directory)) else { return };
+        let jobs = (0..).map(JobId).zip(&batch.jobs).filter(|(_, job)| job.has_venv);
+        self.environments = jobs.map(|(id, _)| (id, identity)).collect();
+    }
+
+    /// Combines the identity of a task with that of its job's Python environment, if it has one.
+    pub(crate) fn with_environment(&self, job: JobId, task: BlobId) -> BlobId {
+        self.environments.get(&job).map_or(task, |it| BlobId(Sha256::digest([task.0, it.0].concat()).into()))
     }
 
     /// Returns the first job with the same shared inputs as this one, if it has any.

@@ -61,7 +61,7 @@ pub fn take(batch: &Batch, directory: &Path, listed: &mut dyn FnMut(&Job, &Share
     let take = || {
         make_folders(&new).map_err(cannot_store)?;
         let stored = store(sets.iter().flat_map(|(_, files)| files), &new.join(DATA), &cannot_store)?;
-        let snapshot = Snapshot { sets: describe(sets, &stored, &batch.root)?, venv };
+        let snapshot = Snapshot { sets: describe(sets, &stored, &batch.root)?, venv, ..Snapshot::default() };
         write_checked(&new.join(MANIFEST), &snapshot).map_err(cannot_store)?;
         let _ = fs::remove_dir_all(&current);
         fs::rename(&new, &current).map(|()| snapshot).map_err(cannot_store)
