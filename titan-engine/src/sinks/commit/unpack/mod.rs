@@ -1,5 +1,7 @@
 //! Writes the files in a command's result under temporary names, and describes them as a [`ChangeSet`].
 
+mod directories;
+
 use std::fs::{self, File, Metadata, OpenOptions, Permissions};
 use std::io::{self, BufWriter, Read, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, symlink};
@@ -15,11 +17,10 @@ use titan_proto::files::{BlobId, Content, DEFAULT_MODES, Entry, EntryKind, Entry
 use titan_proto::id::TaskId;
 
 use super::modes::{DirectoryMode, MODES, ModeChange, is_executable, mode_for};
-use super::{Base, ChangeSet, Committer, Declared, NewFile, Project, follow_symlink};
+use super::{Base, ChangeSet, Committer, Declared, NewFile, Project};
 use crate::files::contents::symlink_content;
 use crate::files::listing::mtime_ns;
 use crate::files::{Output, TaskFiles, bytes_of, path_of};
-use crate::state::disk::sync_folders_of;
 use crate::state::spool::each_record;
 
 /// Bytes read at once.
@@ -81,22 +82,19 @@ enum Destination {
 impl<'a> Unpacker<'a> {
     pub(super) fn new(committer: &'a Committer, task: TaskId, declarations: &'a TaskFiles) -> Self {
         let declared = declarations.outputs.iter().filter(|_| declarations.has_declared_outputs());
-        let outputs = declared.map(|output| (output, Arrived::Nothing)).collect();
-        let (incoming, open, removed, created_directories, restricted_parents, parent_bases, notes) =
-            Default::default();
         Self {
             committer,
             task,
             declarations,
-            outputs,
-            incoming,
-            open,
-            removed,
-            created_directories,
+            outputs: declared.map(|output| (output, Arrived::Nothing)).collect(),
+            incoming: Vec::new(),
+            open: None,
+            removed: SortedMap::new(),
+            created_directories: SortedSet::new(),
             local_times: SortedMap::new(),
-            restricted_parents,
-            parent_bases,
-            notes,
+            restricted_parents: Vec::new(),
+            parent_bases: SortedMap::new(),
+            notes: Vec::new(),
         }
     }
 
@@ -270,13 +268,6 @@ impl<'a> Unpacker<'a> {
         Attributes { mode, mtime_ns: entry.mtime_ns }
     }
 
-    /// Returns true if the project has a directory at a path, and no symlink leads there.
-    fn is_local_directory(&self, path: &Path) -> bool {
-        let mut paths =
-            path.ancestors().filter(|above| *above != "").map(|above| at(&self.committer.project.root, above));
-        paths.all(|above| above.symlink_metadata().is_ok_and(|it| it.is_dir()))
-    }
-
     fn mode_change(&self, path: &Path) -> Option<ModeChange> {
         self.removed.get(path)?.1.mode
     }
@@ -284,66 +275,6 @@ impl<'a> Unpacker<'a> {
     /// Returns the hash of the symlink that the task was given at a path.
     fn given_symlink(&self, path: &Path) -> Option<BlobId> {
         if let PlacedContent::Symlink(blob) = self.removed.get(path)?.1.content? { Some(blob) } else { None }
-    }
-
-    /// Creates the directories for a path, and returns its destination or what is in the way.
-    ///
-    /// In the `named` part of the path, which the user has written, symlinks are followed and an obstacle is an error.
-    /// Below it, a symlink may be a host's, and could lead anywhere.
-    fn prepare(&mut self, path: &Path, named: &Path, content: PlacedContent) -> io::Result<Destination> {
-        let root = &self.committer.project.root;
-        let (local, named) = (at(root, path), at(root, named));
-        let obstacle = |at: &Path, problem: &str| {
-            let reason = match at.strip_prefix(root).unwrap_or(at) {
-                _ if at == local => format!("{problem} with that name already exists"),
-                above if at.is_symlink() => format!("{} is a symlink", above.display()),
-                above => format!("{} is not a directory", above.display()),
-            };
-            if named.starts_with(at) { Err(io::Error::other(reason)) } else { Ok(Destination::Blocked(reason)) }
-        };
-        let mut directory = PathBuf::new();
-        for name in if content.is_directory() { &local } else { folder_of(&local) } {
-            directory.push(name);
-            let metadata = if named.starts_with(&directory) { Path::metadata } else { Path::symlink_metadata };
-            let is_directory = || metadata(&directory).is_ok_and(|it| it.is_dir());
-            if is_directory() {
-                continue;
-            }
-            match fs::create_dir(&directory) {
-                Ok(()) => _ = self.created_directories.insert(directory.clone()),
-                Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
-                // Another process has just created it.
-                Err(_) if is_directory() => {}
-                Err(_) => return obstacle(&directory, "a file or symlink"),
-            }
-        }
-        match local.symlink_metadata() {
-            _ if content.is_directory() => Ok(Destination::Local(local)),
-            Ok(metadata) if metadata.is_dir() => obstacle(&local, "a directory"),
-            Ok(metadata) if metadata.is_symlink() && local == named && !content.is_symlink() => {
-                // A task that was given the symlink has replaced it on purpose.
-                let is_replaced = self.given_symlink(path).is_some();
-                Ok(Destination::Local(if is_replaced { local } else { follow_symlink(&local) }))
-            }
-            _ => Ok(Destination::Local(local)),
-        }
-    }
-
-    /// Treats the restricted directories above an output as outputs too, except existing ones outside the project.
-    fn add_parents(&mut self, output: &Output) -> io::Result<()> {
-        for parent in std::mem::take(&mut self.restricted_parents) {
-            let path = output.target(&parent.place);
-            let (directory, anchor) = (at(&self.committer.project.root, &path), anchor_of(&path, &parent));
-            // As in `prepare`, symlinks are followed only in the part of the path that the user has written.
-            let is_in_project = anchor == 0 && (output.named().starts_with(&path) || self.is_local_directory(&path));
-            if is_in_project || self.created_directories.contains(&directory) {
-                self.removed.extend(self.parent_bases.remove(&parent.place).map(|base| (path.clone(), (anchor, base))));
-                self.receive(&parent, path, Destination::Local(directory), PlacedContent::Folder, Declared::No)?;
-            } else if directory.metadata().is_ok_and(|local| local.mode() & MODES != parent.mode) {
-                self.report_uncertain_mode(&path);
-            }
-        }
-        Ok(())
     }
 
     /// Creates the temporary of a file or symlink. Without a local destination, that is in the batch directory.
@@ -437,16 +368,6 @@ impl<'a> Unpacker<'a> {
         Ok(changes)
     }
 
-    /// Returns false for a directory that the journal can do without.
-    fn is_recorded(&self, directory: &Incoming, has_contents: bool) -> bool {
-        let change = self.mode_change(&directory.path);
-        // Without `--sync`, a directory is sent even if the task has not touched it.
-        let is_changed = self.declarations.is_synced || change.is_some() || directory.sent_mode != MODES;
-        let has_attributes =
-            change.is_some_and(|it| !it.is_none()) || (is_changed && self.committer.project.has_dependencies());
-        !has_contents || (has_attributes && !matches!(directory.destination, Destination::Blocked(_)))
-    }
-
     fn add_removals(&self, written: &SortedSet<&[u8]>, changes: &mut ChangeSet) {
         let has_successors = self.committer.project.feeding.contains(&self.task.job);
         let parents: SortedSet<&Path> = self.removed.keys().map(|path| folder_of(path)).collect();
@@ -473,33 +394,6 @@ impl<'a> Unpacker<'a> {
             Some((output.local_pattern(), NoteKind::Remark(remark)))
         };
         self.outputs.iter().filter_map(remark).collect()
-    }
-
-    /// Gives the directories their times and permissions, once their files are in place.
-    pub(super) fn finish_directories(&self) -> io::Result<()> {
-        for incoming in self.incoming.iter().rev() {
-            let (None, Destination::Local(directory)) = (&incoming.temporary, &incoming.destination) else { continue };
-            let is_new = self.created_directories.contains(directory);
-            let finish = || {
-                let directory = File::open(directory)?;
-                if let Some(mtime_ns) = self.local_times.get(&incoming.path) {
-                    return directory.set_modified(time_of(*mtime_ns));
-                }
-                directory.set_modified(time_of(incoming.attributes.mtime_ns))?;
-                let local = directory.metadata()?.mode();
-                let change = self.mode_change(&incoming.path).filter(|_| !is_new);
-                let DirectoryMode { mode, .. } = DirectoryMode::new(local, change, incoming.sent_mode);
-                // A host may not add permissions to a directory that is only above the outputs.
-                let is_parent = incoming.declared == Declared::No && !self.outputs.is_empty();
-                directory.set_permissions(Permissions::from_mode(if is_parent { mode & local } else { mode }))
-            };
-            match finish() {
-                // It may belong to another user.
-                Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {}
-                finished => finished.map_err(|error| named(&incoming.path, &error))?,
-            }
-        }
-        sync_folders_of(&self.created_directories)
     }
 
     /// Removes the temporaries, and the new directories that are empty.
