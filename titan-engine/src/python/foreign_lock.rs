@@ -98,7 +98,8 @@ impl ForeignLock {
             let markers = field("markers").map(|markers| format!(" ; {markers}")).unwrap_or_default();
             self.requirements.push(requirement + &markers);
         }
-        self.outdated = outdated_packages(&read_toml(&path.with_extension(""))?, &lock);
+        let pipfile = read_toml(&path.with_extension(""));
+        self.outdated = pipfile.map(|pipfile| outdated_packages(&pipfile, &lock)).unwrap_or_default();
         Ok(())
     }
 }
