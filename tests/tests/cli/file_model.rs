@@ -190,6 +190,16 @@ fn a_version_has_its_own_mode_and_time() {
 }
 
 #[test]
+fn a_touch_does_not_hide_the_chmod_of_an_independent_task_from_their_successor() {
+    for [one, other] in [["touch x", "chmod +x x"], ["chmod +x x", "touch x"]] {
+        let desk = desk();
+        desk.write("x", "true");
+        write_jobs(&desk, "sync = true", &[("a", "", one), ("b", "", other), ("c", "after = ['a', 'b']", "./x")]);
+        desk.run("batch b.toml --cluster c.toml").expect(0);
+    }
+}
+
+#[test]
 fn a_file_keeps_its_local_mode_unless_the_task_changes_it() {
     for options in ["--sync", "-i d -o d"] {
         let desk = desk();

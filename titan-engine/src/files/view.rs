@@ -15,7 +15,7 @@ use titan_proto::id::{JobId, TaskId};
 use super::committed::{Key, Location, Version, Versions};
 use super::contents::{Contents, Listing, cannot, changed};
 use super::implied::{ImpliedDirectories, is_provided};
-use super::listing::{Local, LocalKind, named_paths, place_of};
+use super::listing::{self, Local, LocalKind, named_paths, place_of};
 use super::{Input, TaskFiles, bytes_of, companions, path_of};
 
 #[derive(Debug, Default)]
@@ -28,6 +28,8 @@ pub(crate) struct View {
     contested: Vec<Vec<u8>>,
     /// The versions of predecessors by their paths in the task directory, with the local paths that they were written to.
     inherited: SortedMap<Vec<u8>, (Vec<u8>, Version)>,
+    /// The attributes of each version, for the paths that independent predecessors have left with the same content.
+    equivalents: SortedMap<Vec<u8>, Vec<Attributes>>,
     output_directories: ImpliedDirectories,
     /// True if the task is to send its changes in caches, for its own successors.
     pub(crate) passes_on_caches: bool,
@@ -131,6 +133,12 @@ impl View {
     fn select(&mut self, versions: &Versions, task: TaskId, path: &Key) -> Vec<Version> {
         let mut newest: Vec<Version> = newest(versions, task, path).into_iter().cloned().collect();
         merge_directories(&mut newest);
+        if let [first @ Version { content: PlacedContent::File(_), location: Location::AtPath, .. }, _, ..] =
+            &newest[..]
+        {
+            let equivalents = newest.iter().filter(|it| (it.content, &it.location) == (first.content, &first.location));
+            self.equivalents.insert(path.to_vec(), equivalents.filter_map(|it| it.attributes).collect());
+        }
         let is_marker = CACHE_MARKERS.iter().any(|marker| path_of(path).ends_with(marker));
         if newest.len() > 1
             && !is_marker
@@ -140,6 +148,13 @@ impl View {
             self.contested.push(path.to_vec());
         }
         newest
+    }
+
+    /// Of several versions with the same content, chooses the one whose mode the project has.
+    fn attributes_in_project(&self, root: &Path, path: &[u8]) -> Option<Attributes> {
+        let equivalents = self.equivalents.get(path)?;
+        let mode = listing::attributes(&at(root, path_of(path)).metadata().ok()?).mode;
+        equivalents.iter().copied().find(|it| it.mode == mode)
     }
 
     /// Describes the files for an agent. `locals` is the listing of [`Self::local_inputs`]. `remark` is told where they
@@ -158,7 +173,8 @@ impl View {
         }
         let (mut inherited, mut implied) = (SortedMap::new(), self.output_directories.clone());
         for (place, (source, version @ Version { content, .. })) in &self.inherited {
-            let local = locate(place, root, source, version, contents)?;
+            let attributes = self.attributes_in_project(root, source).or(version.attributes);
+            let local = locate(place, root, source, &Version { attributes, ..version.clone() }, contents)?;
             if let (&LocalKind::File { stamp }, PlacedContent::File(blob)) = (&local.kind, content)
                 && contents.blob(&local.path, stamp)? != *blob
             {
