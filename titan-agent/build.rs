@@ -11,7 +11,7 @@ const FNV_OFFSET: u64 = 0xcbf2_9ce4_8422_2325;
 
 fn main() -> io::Result<()> {
     let kernels = hash_directory(FNV_OFFSET, "../kernels/src")?;
-    let directories = ["../titan-collections/src", "../titan-platform/src", "../titan-proto/src", "src"];
+    let directories = ["../crates/collections/src", "../crates/platform/src", "../titan-proto/src", "src"];
     let agent = directories.into_iter().try_fold(fnv(kernels, env!("CARGO_PKG_VERSION").as_bytes()), hash_directory)?;
     println!("cargo::rustc-env=KERNELS_SOURCE_HASH={kernels:016x}");
     println!("cargo::rustc-env=AGENT_SOURCE_HASH={agent:016x}");

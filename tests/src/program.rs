@@ -31,7 +31,7 @@ pub fn titan() -> &'static Path {
 
 /// Path of the executable that titan uploads to a host of its own architecture.
 pub fn agent() -> PathBuf {
-    let names = [AGENT.to_owned(), format!("{AGENT}-{}", titan_agent::machine::target())];
+    let names = [AGENT.to_owned(), format!("{AGENT}-{}", titan_platform::machine::target())];
     names.map(|name| titan().with_file_name(name)).into_iter().find(|path| path.is_file()).unwrap_or(titan().to_owned())
 }
 

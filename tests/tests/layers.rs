@@ -13,17 +13,17 @@ type Graph = BTreeMap<String, BTreeMap<String, BTreeSet<String>>>;
 
 #[test]
 fn the_modules_of_titan_config_form_no_cycle() {
-    assert_layered("titan-config");
+    assert_layered("crates/config");
 }
 
 #[test]
 fn the_modules_of_titan_engine_form_no_cycle() {
-    assert_layered("titan-engine");
+    assert_layered("crates/engine");
 }
 
 #[test]
 fn the_modules_of_titan_control_form_no_cycle() {
-    assert_layered("titan-control");
+    assert_layered("crates/control");
 }
 
 #[test]

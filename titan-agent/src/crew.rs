@@ -9,11 +9,11 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use titan_collections::SortedSet;
+use titan_platform::machine;
+use titan_platform::sync::lock;
 use titan_proto::id::AttemptId;
 use titan_proto::message::Outcome;
 
-use crate::machine;
-use crate::panics::lock;
 use crate::room;
 
 /// Time after which a thread that may not begin anything looks again.

@@ -16,7 +16,6 @@
 //! - `suspension`: the time for which the agent was stopped.
 //! - `panics`: handles panics of the agent's threads.
 //! - `room`: number of tasks for which a machine has room at once; [`descriptors`]: limit of open files.
-//! - [`machine`]: cores, memory and load of this machine.
 //! - [`faults`]: makes chosen tasks misbehave, for tests.
 
 #![forbid(unsafe_code)]
@@ -31,7 +30,6 @@ pub mod descriptors;
 pub mod faults;
 pub mod files;
 pub mod gpu;
-pub mod machine;
 pub mod own_file;
 pub mod own_folder;
 mod panics;

@@ -5,7 +5,6 @@ use std::any::Any;
 use std::cell::Cell;
 use std::panic::{self, AssertUnwindSafe};
 use std::process;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// Exit code that stands for a bug.
 const BUG: i32 = 70;
@@ -36,11 +35,6 @@ pub(crate) fn end_process() {
             process::exit(BUG);
         }
     }));
-}
-
-/// Locks a mutex, even if a thread has panicked while it held it: its work has failed then, and that of others goes on.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn text(payload: &(dyn Any + Send)) -> &str {

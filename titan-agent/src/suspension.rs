@@ -5,7 +5,7 @@
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use crate::panics::lock;
+use titan_platform::sync::lock;
 
 /// A longer gap between two ticks is a suspension.
 const MAX_GAP: Duration = Duration::from_secs(1);

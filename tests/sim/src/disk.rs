@@ -10,11 +10,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use std::{fs, io};
 
+use titan_platform::sync::lock;
 use titan_wal::Storage;
 use tokio::time::Instant;
 
 use crate::random::Random;
-use crate::sync::lock;
 
 const HIDDEN: &str = "hidden";
 

@@ -25,7 +25,6 @@ mod project;
 mod random;
 mod scenario;
 mod simulation;
-mod sync;
 mod terminal;
 mod trace;
 mod user;

@@ -8,12 +8,12 @@ use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
+use titan_platform::sync::lock;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep, sleep_until};
 
 use crate::random::Random;
 use crate::scenario::MachineId;
-use crate::sync::lock;
 
 /// Capacity of the socket buffers in one direction.
 const BUFFER_BYTES: usize = 128 << 10;

@@ -14,6 +14,7 @@ use titan_engine::launch::{
 };
 use titan_engine::state::now_ms;
 use titan_engine::system::BoxFuture;
+use titan_platform::sync::lock;
 use titan_raft::Stream;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -21,7 +22,6 @@ use tokio::time::timeout;
 use crate::network::{CloseWatch, Socket};
 use crate::outcome::Rule;
 use crate::scenario::MachineId;
-use crate::sync::lock;
 use crate::world::{BACKLOG, Role, World};
 
 const DAEMON_PREFIX: &str = "daemon";

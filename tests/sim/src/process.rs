@@ -9,6 +9,7 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use titan_engine::system::{BoxFuture, Network, System};
+use titan_platform::sync::lock;
 use titan_wal::Storage;
 use tokio::task::{AbortHandle, spawn_local};
 use tokio::time::{Instant, sleep};
@@ -19,7 +20,6 @@ use crate::idle::idle;
 use crate::oracle::Oracle;
 use crate::random::Random;
 use crate::scenario::{Delays, MachineId};
-use crate::sync::lock;
 use crate::trace::in_process;
 
 /// The machine that a process runs on, from its last boot.

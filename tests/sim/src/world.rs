@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::{fs, io};
 
+use titan_platform::sync::lock;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
@@ -16,7 +17,6 @@ use crate::process::{Boot, Process};
 use crate::project::Project;
 use crate::random::Random;
 use crate::scenario::{Command, MachineId, Scenario};
-use crate::sync::lock;
 
 /// Number of connections that may wait for a process to accept them.
 pub(crate) const BACKLOG: usize = 64;

@@ -1,8 +1,7 @@
 //! Signals that end titan, and their effect on the programs around it.
 
-use std::path::Path;
-
 use std::fs;
+use std::path::Path;
 
 use rustix::process::Signal;
 use titan_tests::cli::batches::{begun, line, newest, start};

@@ -11,11 +11,12 @@ use std::time::{Duration, SystemTime};
 
 use sha2::{Digest, Sha256};
 use titan_collections::SortedSet;
+use titan_platform::machine;
 use titan_platform::{Medium, executable};
 use titan_proto::files::BlobId;
 
 use crate::cache::{age, wall_clock};
-use crate::{machine, own_folder};
+use crate::own_folder;
 
 /// Number of bytes read at once.
 const READ_BYTES: usize = 256 << 10;

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::Duration;
 
+use titan_platform::sync::lock;
 use titan_proto::files::parents;
 use titan_proto::id::{AttemptId, TaskId};
 use titan_proto::message::KeptFiles;
@@ -18,7 +19,6 @@ use super::archive::inner_target;
 use super::changes::{Change, Role, walk};
 use super::place::{self, path};
 use crate::cache;
-use crate::panics::lock;
 
 const DIRECTORY: &str = "kept";
 /// Maximum size of all kept files on a host.

@@ -10,13 +10,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use titan_platform::machine;
 use titan_proto::codec;
 use titan_proto::command::ProjectId;
 use titan_proto::files::Entry;
 
 use super::pool::total_bytes;
 use super::workspace::{Stamp, Workspace};
-use crate::{cache, machine};
+use crate::cache;
 
 /// Subdirectory of the cache. Each copy is a directory `PROJECT-BYTES-RANDOM`, with [`FILES`] and [`MANIFEST`] in it.
 const DIRECTORY: &str = "projects";

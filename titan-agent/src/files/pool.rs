@@ -4,12 +4,12 @@ use std::path::Path;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use titan_platform::sync::lock;
 use titan_proto::command::ProjectId;
 use titan_proto::files::{Entry, EntryKind};
 
 use super::workspace::Workspace;
 use crate::cache;
-use crate::panics::lock;
 
 /// Maximum time between two checks whether a waiting task was stopped.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);

@@ -17,6 +17,7 @@ use std::thread;
 use std::time::Duration;
 
 use titan_collections::SortedSet;
+use titan_platform::machine;
 use titan_platform::timestamps;
 use titan_proto::command::CHECKPOINT_ARCHIVE;
 use titan_proto::files::{BlobId, Content, Entry, EntryKind, parents};
@@ -25,7 +26,7 @@ use super::archive::{UMASK, join};
 use super::changes::{Caches, Change, ChangeList, is_disposable, walk};
 use super::place::{self, PlaceError, path};
 use super::{blobs, start_marker};
-use crate::{cache, machine};
+use crate::cache;
 
 /// Number of files from which a copy is split between threads, and the maximum number of those.
 const MIN_PARALLEL_FILES: usize = 256;

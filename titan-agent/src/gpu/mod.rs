@@ -16,10 +16,10 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use titan_collections::{SortedMap, SortedSet};
+use titan_platform::sync::lock;
 use titan_proto::command::WHOLE_GPU;
 use titan_proto::message::{Fault, GpuStatus, Outcome};
 
-use crate::panics::lock;
 use detect::{Device, Inventory};
 use visibility::{Allowed, Variables, canonical};
 
@@ -193,7 +193,7 @@ impl Survey {
         let occupant = |device: &Device| {
             let is_held = held.contains(&device.id());
             // In a container, the agent's own processes are listed under IDs that do not exist there.
-            let may_be_own = |pid: &i32| own.contains(pid) || (is_held && !crate::machine::has_process(*pid));
+            let may_be_own = |pid: &i32| own.contains(pid) || (is_held && !titan_platform::machine::has_process(*pid));
             match device.jobs().find(|(pid, _)| !may_be_own(pid)) {
                 Some((pid, name)) => Some(format!("is used by {name} (pid {pid})")),
                 None if device.has_memory_in_use() && !is_held => {

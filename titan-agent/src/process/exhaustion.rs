@@ -5,8 +5,7 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use titan_platform::machine::oom_kills;
-
-use crate::panics::lock;
+use titan_platform::sync::lock;
 
 /// Time for which a kill counts as recent, so that all tasks that are killed together are seen.
 const JUST_NOW: Duration = Duration::from_secs(2);

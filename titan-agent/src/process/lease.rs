@@ -6,9 +6,9 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::time::Duration;
 
 use rustix::io::{FdFlags, fcntl_setfd, ioctl_fionbio};
+use titan_platform::machine::since_boot;
 
 use super::run::wait;
-use crate::machine::since_boot;
 
 /// Variable with the number of the agent's end of the pipe, a descriptor that the agent inherits.
 pub(crate) const VARIABLE: &str = "TITAN_AGENT_LEASE";

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use titan_collections::{SortedMap, SortedSet};
 use titan_platform::cgroup::{Cgroups, TaskCgroup};
 use titan_platform::cores::Cores;
+use titan_platform::sync::lock;
 use titan_proto::command::{CommandJob, GPU_RESOURCE, WHOLE_GPU};
 use titan_proto::message::{Fault, Outcome};
 
@@ -12,7 +13,6 @@ use super::Attempt;
 use super::environment::Environment;
 use super::exhaustion::Exhaustion;
 use crate::gpu::{Assignment, Gpus, Wish};
-use crate::panics::lock;
 
 /// Pieces of each resource that are given out.
 #[derive(Debug, Default)]

@@ -49,6 +49,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Rlimit;
 use titan_collections::{SortedMap, SortedSet};
+use titan_platform::sync::lock;
 use titan_proto::command::{CommandJob, CommandTask};
 use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::message::{Configure, MAX_REASON_CHARS, MAX_SLOTS, Outcome, ToManager};
@@ -61,7 +62,7 @@ use crate::files::kept::KeptStore;
 use crate::files::pool::Pool;
 use crate::files::{Staged, parked};
 use crate::gpu::Gpus;
-use crate::panics::{self, lock};
+use crate::panics;
 use crate::room;
 use environment::Inherited;
 use limits::Shares;

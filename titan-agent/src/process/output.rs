@@ -6,11 +6,11 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use titan_platform::sync::lock;
 use titan_proto::capture::{Channel, HEADER_BYTES, MAX_RECORD_BYTES, header};
 
 use super::ScratchRoot;
 use super::overflow::Overflow;
-use crate::panics::lock;
 
 /// Most output of all tasks that waits in memory to be sent or acknowledged, in bytes: enough for any link's round trip.
 const MAX_WAITING_BYTES: u64 = 4 << 20;

@@ -18,13 +18,14 @@ use std::sync::{Mutex, OnceLock};
 use titan_collections::SortedMap;
 use titan_platform::Medium;
 use titan_platform::fs::medium;
+use titan_platform::machine;
+use titan_platform::sync::lock;
 use titan_proto::id::{AttemptId, TaskId};
 
 use crate::cache::{self, remove};
 use crate::files::kept::{self, KeptStore};
 use crate::files::start_marker::changes_since;
-use crate::panics::lock;
-use crate::{machine, own_folder};
+use crate::own_folder;
 
 const TASK_PREFIX: &str = "task-";
 const SENT_PREFIX: &str = "sent-";

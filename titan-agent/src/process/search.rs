@@ -9,8 +9,7 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use rustix::fs::{Access, access};
-
-use crate::panics::lock;
+use titan_platform::sync::lock;
 
 /// Time after which a program is looked for again: another one may come before it by then.
 const FOUND_SPAN: Duration = Duration::from_secs(1);

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use titan_platform::spawn::{Goes, Process, Program};
+use titan_platform::sync::lock;
 use titan_proto::command::{PROJECT_DIRECTORY, SETUP_CHECK, SETUP_DIRECTORY, VENV_DIRECTORY};
 use titan_proto::message::{Fault, Outcome};
 
@@ -21,7 +22,6 @@ use super::start::Unspawned;
 use super::tree::Tree;
 use crate::files::place::PlaceError;
 use crate::files::workspace::Workspace;
-use crate::panics::lock;
 use crate::{cache, room, venv};
 
 /// Longest time that a setup may take.

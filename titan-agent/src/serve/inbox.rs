@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use crate::panics::lock;
+use titan_platform::sync::lock;
 
 /// The end that takes items. Once it is dropped, nothing can be put in any more.
 pub(super) struct Inbox<T>(Arc<Shared<T>>);

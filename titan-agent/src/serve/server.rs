@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Pid;
 use titan_collections::SortedMap;
+use titan_platform::machine;
 use titan_platform::machine::{available_memory_bytes, load_average};
 use titan_platform::tree;
 use titan_proto::codec;
@@ -35,7 +36,6 @@ use super::meeting;
 use crate::admission::Conversation;
 use crate::core::{Agent, Computed, Event, Exit, MAX_TICK};
 use crate::files::{Order, Staged, Told};
-use crate::machine;
 use crate::process::lease::Teller;
 use crate::process::output::Budget;
 use crate::process::{AttemptNews, Listener, ScratchRoot};

@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use titan_manager::{Capacity, Request};
-
-use super::Entry;
 use titan_config::cluster::labels::labels;
 use titan_config::cluster::slots::Slots;
 use titan_config::cluster::{Cluster, Host, Reach};
 use titan_config::toml_file::Problems;
 use titan_config::units::human_size;
+use titan_manager::{Capacity, Request};
+
+use super::Entry;
 
 /// Known properties of a host. Unknown ones have no bound.
 #[derive(Debug, Clone)]
@@ -29,9 +29,9 @@ impl KnownHost {
 
     fn of(host: &Host, share: u64) -> Self {
         let is_here = host.reach == Reach::Local;
-        let cores = if is_here { titan_agent::machine::cores() } else { u32::MAX };
+        let cores = if is_here { titan_platform::machine::cores() } else { u32::MAX };
         let memory_bytes = host.memory.into_iter().chain(host.pod_memory_bytes()).min().unwrap_or(u64::MAX);
-        let target = if is_here { titan_agent::machine::target() } else { String::new() };
+        let target = if is_here { titan_platform::machine::target() } else { String::new() };
         let slots = match host.slots {
             Slots::Exactly(slots) => slots,
             Slots::Cores | Slots::Jobs(_) => 0,

@@ -7,16 +7,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use serde_json::{Value, json};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::task::JoinSet;
-
-use crate::exit::{self, Failure};
-use crate::host_selection::{DEFAULT, HostOptions, HostSelection};
-use crate::json;
-use crate::signals::{Signals, exit_code};
-use crate::tell::print;
 use titan_agent::gpu::detect::{Device, Inventory, Vendor};
-use titan_agent::machine;
 use titan_config::cluster::{Cluster, Host, Reach};
 use titan_config::text::{columns, printable};
 use titan_config::units::{human_duration, human_size};
@@ -26,6 +17,15 @@ use titan_engine::launch::bootstrap::{self, Requirements};
 use titan_engine::launch::gate::jittered;
 use titan_engine::launch::prompt::Deadline;
 use titan_engine::launch::{LaunchError, LaunchErrorKind, Launcher, Launching, Shell, launcher_for, script};
+use titan_platform::machine;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::task::JoinSet;
+
+use crate::exit::{self, Failure};
+use crate::host_selection::{DEFAULT, HostOptions, HostSelection};
+use crate::json;
+use crate::signals::{Signals, exit_code};
+use crate::tell::print;
 
 /// Check each host's connectivity, latency and resources, without uploading anything
 #[derive(Debug, Args)]

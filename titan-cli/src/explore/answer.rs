@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use kernels::mandelbrot::views::VIEWS;
 use serde_json::json;
 use sha2::{Digest, Sha256};
-use titan_engine::faults;
+use titan_platform::sync::lock;
 
 use super::hosts::Hosts;
 use super::http::{self, Answer, Request};
@@ -61,7 +61,7 @@ impl Site {
 
     /// Returns a path that leads to the page once.
     pub(super) fn path_for_once(&self) -> String {
-        let ticket = faults::lock(&self.ticket);
+        let ticket = lock(&self.ticket);
         format!("/once/{}", ticket.as_deref().unwrap_or_default())
     }
 
@@ -123,7 +123,7 @@ impl Site {
     }
 
     fn take_ticket(&self, word: &str) -> bool {
-        let mut ticket = faults::lock(&self.ticket);
+        let mut ticket = lock(&self.ticket);
         ticket.take_if(|ticket| Sha256::digest(ticket) == Sha256::digest(word)).is_some()
     }
 

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 
-use titan_engine::faults;
+use titan_platform::sync::lock;
 
 use super::answer::Site;
 use super::http::{self, Answer};
@@ -38,7 +38,7 @@ struct Silent(Mutex<VecDeque<Arc<TcpStream>>>);
 impl Silent {
     /// Adds a connection. If there are too many, the first one is closed.
     fn add(&self, stream: &Arc<TcpStream>) {
-        let mut all = faults::lock(&self.0);
+        let mut all = lock(&self.0);
         all.push_back(Arc::clone(stream));
         if all.len() > MOST_SILENT
             && let Some(first) = all.pop_front()
@@ -48,7 +48,7 @@ impl Silent {
     }
 
     fn remove(&self, stream: &Arc<TcpStream>) {
-        faults::lock(&self.0).retain(|other| !Arc::ptr_eq(other, stream));
+        lock(&self.0).retain(|other| !Arc::ptr_eq(other, stream));
     }
 }
 

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 use titan::HostState;
-use titan_engine::faults;
+use titan_platform::sync::lock;
 
 use super::http::{self, Answer};
 use super::studio::Studio;
@@ -61,7 +61,7 @@ impl Hosts {
     }
 
     fn lock(&self) -> MutexGuard<'_, Pages> {
-        faults::lock(&self.0)
+        lock(&self.0)
     }
 }
 

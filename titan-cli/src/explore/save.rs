@@ -13,9 +13,9 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 use serde::Deserialize;
 use titan_config::pattern::shell::for_paste;
-use titan_engine::faults;
 use titan_engine::launch::child::is_program;
 use titan_engine::sinks::video::ENCODER;
+use titan_platform::sync::lock;
 
 use super::http::{self, Answer};
 use super::view::View;
@@ -145,7 +145,7 @@ impl Saver {
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<Pid>> {
-        faults::lock(&self.0)
+        lock(&self.0)
     }
 }
 

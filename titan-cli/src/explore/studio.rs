@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use titan::{Cluster, Error, HostState, Kernel, Parts};
 use titan_collections::SortedMap;
-use titan_engine::faults;
+use titan_platform::sync::lock;
 
 use super::atlas::{Atlas, Want};
 
@@ -115,7 +115,7 @@ impl Studio {
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        faults::lock(&self.inner)
+        lock(&self.inner)
     }
 }
 

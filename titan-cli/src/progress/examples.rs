@@ -4,12 +4,11 @@ use std::io;
 use std::sync::{Arc, Mutex};
 
 use titan_collections::SortedMap;
-use titan_manager::Lifecycle;
-use titan_proto::capture::Channel;
-
-use titan_engine::faults;
 use titan_engine::sinks::record::TaskRecord;
 use titan_engine::state::spool::Spool;
+use titan_manager::Lifecycle;
+use titan_platform::sync::lock;
+use titan_proto::capture::Channel;
 
 /// Most kinds of failure that have an example.
 const MAX_KINDS: usize = 100;
@@ -37,7 +36,7 @@ impl Examples {
         let Some(reason) = record.end.reason.as_ref().filter(|_| record.end.state == Lifecycle::Failed) else {
             return Ok(());
         };
-        let mut examples = faults::lock(&self.0);
+        let mut examples = lock(&self.0);
         if examples.len() >= MAX_KINDS || examples.contains_key(reason) {
             return Ok(());
         }
@@ -58,6 +57,6 @@ impl Examples {
     }
 
     pub(crate) fn of(&self, reason: &str) -> Option<Example> {
-        faults::lock(&self.0).get(reason).cloned()
+        lock(&self.0).get(reason).cloned()
     }
 }

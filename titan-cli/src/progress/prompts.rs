@@ -3,7 +3,7 @@
 use std::sync::Mutex;
 
 use titan_config::text::printable;
-use titan_engine::faults::lock;
+use titan_platform::sync::lock;
 
 use super::screen::Stage;
 use crate::tell::to_stderr;

@@ -5,11 +5,10 @@ use std::time::Duration;
 
 use titan_collections::SortedMap;
 use titan_config::text::printable;
-use titan_manager::{Health, HostId, Manager, Report};
-
 use titan_engine::driver::Observer;
 use titan_engine::driver::notification::Notification;
-use titan_engine::faults::lock;
+use titan_manager::{Health, HostId, Manager, Report};
+use titan_platform::sync::lock;
 
 /// Later warnings about hosts are dropped.
 const MAX_WARNINGS: usize = 1_000;

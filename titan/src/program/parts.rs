@@ -5,18 +5,18 @@ use std::path::Path;
 use std::sync::mpsc::{self, Receiver, SyncSender};
 use std::sync::{Arc, Mutex};
 
-use titan_manager::Lifecycle;
-
-use super::hosts::HostState;
-use super::running::{Files, Running, batch};
 use titan_config::Error;
 use titan_config::cluster::Cluster;
-use titan_engine::faults::lock;
 use titan_engine::run::Options;
 use titan_engine::sinks::Reporter;
 use titan_engine::sinks::record::TaskRecord;
 use titan_engine::state::spool::Spool;
 use titan_engine::tasks::parts::{Asker, asking};
+use titan_manager::Lifecycle;
+use titan_platform::sync::lock;
+
+use super::hosts::HostState;
+use super::running::{Files, Running, batch};
 
 /// Results that may wait for the program. Beyond them hosts wait.
 const MAX_WAITING: usize = 64;

@@ -174,7 +174,7 @@ impl Agent {
             version: PROTOCOL_VERSION,
             role: Role::Agent,
             build: titan_agent::build(),
-            target: titan_agent::machine::target(),
+            target: titan_platform::machine::target(),
             cores: 4,
             memory_bytes: 8 << 30,
             kernels: Vec::new(),

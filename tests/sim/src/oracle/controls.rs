@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use titan_platform::sync::lock;
 use titan_proto::id::TaskId;
 use tokio::time::Instant;
 
 use super::{History, Oracle, Start};
 use crate::scenario::{Hold, MachineId};
-use crate::sync::lock;
 
 /// Time in which an acknowledged hold must reach the agents if nothing fails.
 const GRACE: Duration = Duration::from_millis(1_500);

@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 
 use titan_manager::Verdict;
+use titan_platform::sync::lock;
 
 use super::Oracle;
 use crate::outcome::Rule;
-use crate::sync::lock;
 
 /// Everything about a finished batch that must not depend on its managers.
 pub(crate) struct Observation {

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use titan_manager::Lifecycle;
+use titan_platform::sync::lock;
 use titan_proto::id::{AttemptId, Epoch, JobId, TaskId};
 use tokio::time::Instant;
 use tracing::info;
@@ -12,7 +13,6 @@ use crate::outcome::Rule;
 use crate::project::{output_path, value_of};
 use crate::random::Random;
 use crate::scenario::{Barrier, JobKind, MachineId};
-use crate::sync::lock;
 
 /// Time in which an acknowledged cancel must stop all tasks if nothing fails.
 const CANCEL_GRACE: Duration = Duration::from_millis(1_500);

@@ -1,6 +1,7 @@
 //! Rules about files: tasks get their inputs, and the project gets their outputs and nothing else.
 
 use titan_manager::Lifecycle;
+use titan_platform::sync::lock;
 use titan_proto::id::TaskId;
 
 use super::results::Delivered;
@@ -8,7 +9,6 @@ use super::{Exit, History, Oracle};
 use crate::outcome::Rule;
 use crate::project::{SOURCE_FILE, Tree, chunk_of, input_path, output_path};
 use crate::scenario::JobKind;
-use crate::sync::lock;
 
 impl Oracle {
     /// Checks the directory and the stdin with which a task starts.

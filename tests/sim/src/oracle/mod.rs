@@ -13,6 +13,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use titan_manager::Verdict;
+use titan_platform::sync::lock;
 use titan_proto::id::{AttemptId, Epoch, TaskId};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
@@ -21,7 +22,6 @@ use tracing::error;
 use crate::outcome::{Outcome, Rule, Violation};
 use crate::project::Project;
 use crate::scenario::{MachineId, Scenario};
-use crate::sync::lock;
 pub(crate) use differential::Observation;
 pub(crate) use executions::{AgentEnd, AgentId, Behavior, Exit, Start};
 use executions::{AgentRecord, Execution};

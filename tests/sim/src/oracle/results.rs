@@ -1,6 +1,7 @@
 //! Rules about what the user receives: every task ends, truthfully, with the whole output of one attempt.
 
 use titan_manager::{HaltWhy, Lifecycle, TaskEnd};
+use titan_platform::sync::lock;
 use titan_proto::id::{AttemptId, TaskId};
 use tokio::time::Instant;
 use tracing::info;
@@ -8,7 +9,6 @@ use tracing::info;
 use super::{Exit, History, Oracle};
 use crate::outcome::Rule;
 use crate::scenario::JobKind;
-use crate::sync::lock;
 
 /// The last report of a task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

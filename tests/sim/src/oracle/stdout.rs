@@ -1,11 +1,11 @@
 //! Rules about what is printed: all processes together print each result exactly once, and never mix two.
 
 use titan_manager::TaskEnd;
+use titan_platform::sync::lock;
 use tracing::info;
 
 use super::Oracle;
 use crate::outcome::Rule;
-use crate::sync::lock;
 
 impl Oracle {
     pub(crate) fn printed(&self, bytes: &[u8]) {

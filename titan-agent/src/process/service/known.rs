@@ -7,12 +7,12 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 
 use titan_collections::SortedMap;
+use titan_platform::sync::lock;
 use titan_proto::message::Outcome;
 use titan_proto::service::Endpoint;
 
 use super::super::ScratchRoot;
 use super::super::environment::Environment;
-use crate::panics::lock;
 
 /// The services that the manager has told of.
 #[derive(Debug)]

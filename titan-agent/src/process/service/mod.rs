@@ -13,6 +13,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 use std::sync::Mutex;
 
 use titan_collections::{SortedMap, SortedSet};
+use titan_platform::sync::lock;
 use titan_proto::command::Blank;
 use titan_proto::id::TaskId;
 use titan_proto::message::Outcome;
@@ -21,7 +22,6 @@ use titan_proto::service::{Endpoint, Port, Service};
 use super::environment::Environment;
 use super::{Attempt, AttemptNews};
 use crate::addresses;
-use crate::panics::lock;
 
 /// Number of bytes of what a replica wrote last that are kept for people.
 const LAST_BYTES: usize = 2 << 10;

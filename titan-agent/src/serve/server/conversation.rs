@@ -1,6 +1,7 @@
 //! Exchanges hellos, and decides what becomes of a conversation when another one begins.
 
 use bytes::Bytes;
+use titan_platform::machine;
 use titan_proto::PROTOCOL_VERSION;
 use titan_proto::frame::Decoder;
 use titan_proto::handshake::{GOODBYE, Hello, Opening, Role};
@@ -13,7 +14,6 @@ use super::super::surroundings;
 use super::{FIRST_HEARTBEAT, Server, encode};
 use crate::admission::{Admission, Conversation, admit};
 use crate::core::{Event, Exit};
-use crate::machine;
 
 impl Server {
     pub(super) fn hello(&self) -> Hello {

@@ -123,7 +123,7 @@ pub(super) fn local_memory(plan: &dyn Plan, cluster: &Cluster) -> Result<(), Fai
     let (needed, share) = (plan.task_memory_bytes(), cluster.local_share_bytes());
     let fits = |host: &Host| match host.reach {
         Reach::Local => {
-            let slots = u64::from(host.slots.resolve(titan_agent::machine::cores()));
+            let slots = u64::from(host.slots.resolve(titan_platform::machine::cores()));
             host.memory.unwrap_or(u64::MAX).min(share) / slots >= needed
         }
         _ => true,

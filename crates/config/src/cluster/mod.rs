@@ -1,0 +1,276 @@
+//! Cluster configuration: the hosts, how to connect to them, and the scheduler settings.
+//!
+//! Create a [`Cluster`] with [`Cluster::local`] or [`Cluster::from_hosts`], or load a cluster file with
+//! [`Cluster::read`]. `cluster.toml.example` documents every key and its default.
+
+mod advertise;
+pub mod destination;
+#[cfg(test)]
+mod example;
+mod file;
+#[cfg(test)]
+mod fuzz;
+mod gpus;
+mod host;
+#[doc(hidden)]
+pub mod kubernetes;
+pub mod labels;
+mod paths;
+mod pool;
+#[cfg(test)]
+mod refusals;
+pub(crate) mod scheduler;
+pub mod slots;
+pub mod slurm;
+mod ssh;
+mod state;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, HashMap};
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+
+#[doc(hidden)]
+pub use advertise::Advertise;
+#[doc(hidden)]
+pub use pool::Pool;
+pub use scheduler::{Ports, Scheduler, parse_policy, parse_speculate};
+pub use ssh::{Control, SshOptions};
+pub use state::StateOptions;
+
+use crate::paths::folder_of;
+use crate::toml_file::anchor::Anchor;
+use crate::toml_file::{Problems, Section, read_text};
+use crate::{Error, as_text};
+use destination::Destination;
+use slots::Slots;
+
+/// Default host name of the local machine.
+pub const LOCAL_NAME: &str = "localhost";
+
+/// Number of cores that another host is assumed to have, as long as its agent hasn't told it.
+const GUESSED_CORES: u32 = 8;
+
+/// A validated cluster configuration with all defaults applied.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Cluster {
+    /// The hosts, in the order they were defined. Names are unique. May be empty.
+    pub hosts: Vec<Host>,
+    /// Scheduler settings.
+    pub scheduler: Scheduler,
+    /// Settings for all ssh hosts.
+    pub ssh: SshOptions,
+    /// Retention settings for finished batches.
+    pub state: StateOptions,
+}
+
+impl Cluster {
+    /// Creates a cluster that consists of the local machine and uses all its cores.
+    pub fn local() -> Self {
+        Self { hosts: vec![Host::new(LOCAL_NAME, Reach::Local)], ..Self::default() }
+    }
+
+    /// Creates a cluster from ssh destinations of the form `[USER@]HOST[:PORT]`.
+    ///
+    /// # Errors
+    /// Returns an error if a destination is invalid.
+    pub fn from_hosts<H: AsRef<str>>(hosts: impl IntoIterator<Item = H>) -> Result<Self, Error> {
+        let host = |name: H| {
+            let destination = Destination::parse(name.as_ref()).map_err(Error::asked)?;
+            Ok(Host::new(destination.to_string(), Reach::from(destination)))
+        };
+        Ok(Self { hosts: hosts.into_iter().map(host).collect::<Result<_, Error>>()?, ..Self::default() })
+    }
+
+    /// Loads a cluster file, such as one created by `titan init`.
+    ///
+    /// # Errors
+    /// Returns an error if the file cannot be read or is invalid.
+    pub fn read(path: impl AsRef<Path>) -> Result<Self, Error> {
+        let path = path.as_ref();
+        let text = read_text(path, &path.display().to_string(), "run 'titan init' to create a cluster file")
+            .map_err(Error::asked)?;
+        let mut cluster = Self::parse(&text, path, Trust::Named).map_err(Error::asked)?;
+        let home = dirs::home_dir();
+        cluster.anchor_paths(Anchor { folder: folder_of(&std::path::absolute(path)?), home: home.as_deref() });
+        Ok(cluster)
+    }
+
+    /// Returns `true` if every host is the local machine.
+    pub fn is_local(&self) -> bool {
+        self.hosts.iter().all(|host| host.reach == Reach::Local)
+    }
+
+    /// Alias of [`Cluster::local`].
+    #[doc(hidden)]
+    pub fn here() -> Self {
+        Self::local()
+    }
+
+    /// Alias of [`Cluster::from_hosts`].
+    #[doc(hidden)]
+    pub fn of_hosts<H: AsRef<str>>(hosts: impl IntoIterator<Item = H>) -> Result<Self, Error> {
+        Self::from_hosts(hosts)
+    }
+
+    /// Alias of [`Cluster::is_local`].
+    #[doc(hidden)]
+    pub fn is_here(&self) -> bool {
+        self.is_local()
+    }
+
+    /// Returns the host with the given name.
+    pub fn find_host(&self, name: &str) -> Option<&Host> {
+        self.hosts.iter().find(|host| host.name == name)
+    }
+
+    /// Returns the hosts of the Slurm or Kubernetes pool with the given name.
+    pub fn pool(&self, name: &str) -> impl Iterator<Item = &Host> {
+        self.hosts.iter().filter(move |host| host.pool().is_some_and(|pool| pool.name == name))
+    }
+
+    /// Returns two differently spelled ssh destinations that probably refer to the same host. The comparison ignores
+    /// case and a trailing dot.
+    pub fn find_twice(&self) -> Option<[&str; 2]> {
+        let mut seen: HashMap<(String, Option<u16>), &str> = HashMap::new();
+        let destinations = self.hosts.iter().filter_map(|host| match &host.reach {
+            Reach::Ssh { destination, port, .. } => Some((destination.as_str(), *port)),
+            Reach::Local | Reach::Command(_) | Reach::Slurm(_) | Reach::Deputy(_) => None,
+        });
+        for (destination, port) in destinations {
+            let folded = destination.trim_end_matches('.').to_lowercase();
+            // A destination may have two names.
+            match seen.insert((folded, port), destination) {
+                Some(first) if first != destination => return Some([first, destination]),
+                _ => {}
+            }
+        }
+        None
+    }
+
+    /// Returns the host names in order.
+    pub fn names(&self) -> impl Iterator<Item = &str> {
+        self.hosts.iter().map(|host| host.name.as_str())
+    }
+
+    /// Returns the local machine's memory divided by the number of local agents, in bytes.
+    pub fn local_share_bytes(&self) -> u64 {
+        let agents = self.hosts.iter().filter(|host| host.reach == Reach::Local).count() as u64;
+        titan_platform::machine::memory_bytes() / agents.max(1)
+    }
+}
+
+/// A machine that runs tasks, or one agent on the local machine.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Host {
+    /// Name used in messages and in `--hosts`. Unique within a cluster.
+    pub name: String,
+    /// How to connect to the host.
+    pub reach: Reach,
+    /// Number of concurrent tasks.
+    pub slots: Slots,
+    /// Total memory that tasks can request, in bytes. Defaults to the amount the agent detects.
+    pub memory: Option<u64>,
+    /// Countable resources that tasks can request, such as GPUs or licenses, by name.
+    pub resources: BTreeMap<String, u32>,
+    /// Labels for `--where` to match, such as `audio` or `site=lab`.
+    pub labels: Vec<String>,
+    /// Environment variables for tasks, including those from `[defaults]`.
+    pub env: BTreeMap<String, String>,
+    /// Script that runs once in `sh` before the first task. Tasks inherit the resulting environment.
+    pub setup: Option<String>,
+    /// Local path of the agent executable to use if the built-in agent cannot run on this host.
+    #[serde(with = "as_text")]
+    pub agent: Option<PathBuf>,
+    /// Working directory for tasks, as a path on the host.
+    #[serde(with = "as_text")]
+    pub workdir: Option<PathBuf>,
+}
+
+impl Host {
+    /// Creates a host with the given name and connection method, and default settings.
+    pub fn new(name: impl Into<String>, reach: Reach) -> Self {
+        Self {
+            name: name.into(),
+            reach,
+            slots: Slots::Cores,
+            memory: None,
+            resources: BTreeMap::new(),
+            labels: Vec::new(),
+            env: BTreeMap::new(),
+            setup: None,
+            agent: None,
+            workdir: None,
+        }
+    }
+
+    /// Estimates the number of slots before the agent has reported its core count.
+    pub fn guessed_slots(&self) -> u32 {
+        let cores = match &self.reach {
+            Reach::Local => titan_platform::machine::cores(),
+            _ => self.allocated_cores().unwrap_or(if self.pod().is_some() { 1 } else { GUESSED_CORES }),
+        };
+        self.slots.resolve(cores)
+    }
+}
+
+/// How Titan connects to a host and starts its agent.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Reach {
+    /// Run the agent on the local machine.
+    Local,
+    /// Connect over ssh. Unset fields fall back to the user's ssh config.
+    Ssh {
+        /// Host name, ssh alias or IP address (IPv6 without brackets). Never starts with `-`.
+        destination: String,
+        /// Login user name.
+        user: Option<String>,
+        /// Port of the ssh server.
+        port: Option<u16>,
+    },
+    /// Run a command that starts a shell reading from stdin. Contains at least the program name.
+    Command(Vec<String>),
+    /// Allocate a node through Slurm.
+    Slurm(slurm::SlurmNode),
+    /// Connect through the host daemon with this index. Used only by the manager of a detached batch.
+    Deputy(u16),
+}
+
+impl From<Destination> for Reach {
+    fn from(destination: Destination) -> Self {
+        Self::Ssh { destination: destination.host, user: destination.user, port: destination.port }
+    }
+}
+
+/// Trust level of a cluster file. It depends on how the file was selected and determines which keys are allowed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Trust {
+    /// The file was selected explicitly or is in the user's config directory. All keys are allowed.
+    Named,
+    /// The file was auto-discovered in the current directory. Keys that would run a local program or upload a local
+    /// file are not allowed.
+    Found,
+}
+
+impl Trust {
+    /// Refuses those of these keys that the table has, since only a named file may hold them.
+    fn refuse_keys<'k>(section: &mut Section<'_, '_>, keys: impl Iterator<Item = &'k str>) {
+        for key in keys {
+            if section.has(key) {
+                let span = section.key_span(key);
+                Self::refuse(section.problems(), span, &format!("'{key}'"));
+            }
+        }
+    }
+
+    fn refuse(problems: &mut Problems, span: Range<usize>, what: &str) {
+        let message =
+            format!("{what} is not allowed in a cluster file that was auto-discovered in the current directory");
+        problems.add(span, message, "to trust this file, pass it explicitly: --cluster ./cluster.toml");
+    }
+}

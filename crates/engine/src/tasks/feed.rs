@@ -1,0 +1,175 @@
+//! The thread that reads values from their sources when there is room for more tasks, and sends these tasks to the
+//! driver.
+
+use std::sync::Arc;
+
+use titan_agent::faults;
+use titan_config::text::cut;
+use titan_config::values::combine::Rows;
+use titan_manager::journal::past::ValuesMark;
+use titan_manager::journal::{Entry, Past};
+use titan_proto::id::{JobId, TaskId};
+use tokio::sync::mpsc;
+
+use super::command::{CommandTasks, TaskValues};
+use super::table::Table;
+use crate::state::dir::BatchDir;
+use crate::state::journal::Journal;
+
+/// Most tasks of a job: a task is numbered in 32 bits.
+pub(crate) const MAX_TASKS: u32 = u32::MAX - 1;
+/// Most bytes of all values of one task: four times the longest single argument that Linux accepts.
+const MAX_TASK_BYTES: usize = 512 << 10;
+/// Most characters of a value that an error shows.
+const MAX_SHOWN_CHARS: usize = 80;
+
+/// News from where tasks are made, while the batch runs.
+#[derive(Debug)]
+pub(crate) enum Fed {
+    /// A job has more tasks.
+    More { job: JobId, tasks: u32 },
+    /// Nobody wants a task any more.
+    Unwanted { task: TaskId },
+    /// A job has all its tasks.
+    Closed { job: JobId },
+    /// No more tasks can be made.
+    Failed { job: JobId, reason: String },
+}
+
+/// Values that are still to be taken.
+pub(crate) enum Remaining {
+    /// A list, which begins with the values that an earlier titan process has taken.
+    Whole(Rows),
+    /// Values that a program gives, which come after those.
+    Rest(Rows),
+    /// There are no more.
+    Closed,
+}
+
+/// Restores the tasks of a job from the log, and returns their number.
+///
+/// This is synchronous because the manager must know these tasks before any agent connects: it stops attempts of unknown tasks.
+pub(crate) fn restore(job: JobId, tasks: &CommandTasks, past: &mut Past) -> u32 {
+    let restored = past.taken(job);
+    for task in (0..restored).map(|index| TaskId { job, index }) {
+        table_of(tasks).add(if past.is_told(task) { None } else { past.values(task) });
+    }
+    restored
+}
+
+/// Starts the thread that reads the remaining values of a job. `marks` stand for the values that the log has.
+pub(crate) fn start(
+    job: JobId,
+    tasks: Arc<CommandTasks>,
+    source: Remaining,
+    marks: Vec<ValuesMark>,
+    directory: &BatchDir,
+    fed: mpsc::Sender<Fed>,
+) -> std::io::Result<()> {
+    let journal = directory.journal().clone();
+    let feed = async move {
+        faults::checkpoint();
+        let last = match feed(job, table_of(&tasks), source, &marks, &journal, &fed).await {
+            Ok(true) => Fed::Closed { job },
+            Ok(false) => return,
+            Err(reason) => Fed::Failed { job, reason },
+        };
+        // Sending fails only when the batch is over.
+        let _ = fed.send(last).await;
+    };
+    directory.system().spawn_thread("values", Box::pin(feed))
+}
+
+impl Remaining {
+    /// Returns the values that come after those in the log, for which `marks` stand.
+    pub(crate) fn after(self, marks: &[ValuesMark]) -> Result<Rows, String> {
+        match self {
+            Self::Closed => Ok(Box::new(std::iter::empty())),
+            Self::Rest(values) => Ok(values),
+            Self::Whole(mut values) => skip_taken(&mut values, marks).map(|()| values),
+        }
+    }
+}
+
+/// Checks that a task can be made of these values.
+pub(crate) fn check(index: u32, values: &[Vec<u8>]) -> Result<(), String> {
+    if index >= MAX_TASKS {
+        return Err(format!("a batch cannot have more than {MAX_TASKS} tasks"));
+    }
+    if values.iter().map(Vec::len).sum::<usize>() > MAX_TASK_BYTES {
+        return Err(format!("the values of task {} are too long for a command line", index + 1));
+    }
+    Ok(())
+}
+
+fn table_of(tasks: &CommandTasks) -> &Table {
+    let TaskValues::Table(table) = &tasks.values else { unreachable!("only such jobs grow") };
+    table
+}
+
+/// Passes on all values. Returns false if the batch was over before.
+async fn feed(
+    job: JobId,
+    table: &Table,
+    source: Remaining,
+    marks: &[ValuesMark],
+    journal: &Journal,
+    fed: &mpsc::Sender<Fed>,
+) -> Result<bool, String> {
+    for values in source.after(marks)? {
+        faults::checkpoint();
+        let (values, task) = (values?, TaskId { job, index: table.added() });
+        check(task.index, &values)?;
+        journal.write([Entry::Taken { task, values: values.clone() }], None);
+        tokio::select! {
+            biased;
+            () = table.room() => table.add_waiting(values),
+            () = fed.closed() => return Ok(false),
+        }
+        if fed.send(Fed::More { job, tasks: 1 }).await.is_err() {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// Skips the values that an earlier titan process has taken. If the sources have other values in their place, this is an error: nobody can
+/// say then which values weren't taken.
+fn skip_taken(values: &mut Rows, marks: &[ValuesMark]) -> Result<(), String> {
+    for (index, mark) in marks.iter().enumerate() {
+        let Some(now) = values.next().transpose()? else {
+            return Err(format!(
+                "the input has changed: the number of values is now {index}, but Titan had already read {}",
+                marks.len()
+            ));
+        };
+        if ValuesMark::of(&now) != *mark {
+            let shown = cut(&String::from_utf8_lossy(&now.join(&b' ')), MAX_SHOWN_CHARS);
+            return Err(format!("the input has changed: value {} is now '{shown}'", index + 1));
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn skip(taken: &[&str], now: &'static [&str]) -> Result<Vec<String>, String> {
+        let marks: Vec<ValuesMark> = taken.iter().map(|value| ValuesMark::of(&[value.as_bytes().to_vec()])).collect();
+        let mut now: Rows = Box::new(now.iter().map(|value| Ok(vec![value.as_bytes().to_vec()])));
+        skip_taken(&mut now, &marks)?;
+        Ok(now.map(|values| String::from_utf8(values.unwrap().concat()).unwrap()).collect())
+    }
+
+    #[test]
+    fn a_list_goes_on_after_what_was_taken_of_it_unless_that_has_changed() {
+        assert_eq!(skip(&["a", "b"], &["a", "b", "c"]).unwrap(), ["c"]);
+        assert_eq!(skip(&["a", "b"], &["a", "b"]).unwrap(), [""; 0]);
+        assert_eq!(skip(&["a", "b"], &["a", "x", "b"]).unwrap_err(), "the input has changed: value 2 is now 'x'");
+        assert_eq!(
+            skip(&["a", "b"], &["a"]).unwrap_err(),
+            "the input has changed: the number of values is now 1, but Titan had already read 2"
+        );
+    }
+}

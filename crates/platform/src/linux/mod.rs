@@ -1,0 +1,22 @@
+//! The Linux implementation.
+
+mod bounds;
+pub mod cgroup;
+pub mod cores;
+pub mod executable;
+pub mod fs;
+pub(crate) mod machine;
+pub(crate) mod network;
+pub(crate) mod spawn;
+mod tag;
+pub mod tree;
+
+pub(crate) mod descriptors {
+    /// Marks all descriptors but the standard streams as close-on-exec.
+    pub fn close_others_on_exec() {
+        let names = std::fs::read_dir("/proc/self/fd").into_iter().flatten().flatten().map(|entry| entry.file_name());
+        for number in names.filter_map(|name| name.to_str()?.parse().ok()).filter(|number| *number > 2) {
+            crate::descriptors::close_on_exec(number);
+        }
+    }
+}
