@@ -12,28 +12,11 @@ use std::path::{Path, PathBuf};
 type Graph = BTreeMap<String, BTreeMap<String, BTreeSet<String>>>;
 
 #[test]
-fn the_modules_of_titan_config_form_no_cycle() {
-    assert_layered("crates/config");
-}
-
-#[test]
-fn the_modules_of_titan_engine_form_no_cycle() {
-    assert_layered("crates/engine");
-}
-
-#[test]
-fn the_modules_of_titan_control_form_no_cycle() {
-    assert_layered("crates/control");
-}
-
-#[test]
-fn the_modules_of_titan_form_no_cycle() {
-    assert_layered("titan");
-}
-
-#[test]
-fn the_modules_of_titan_cli_form_no_cycle() {
-    assert_layered("titan-cli");
+fn the_modules_of_each_crate_form_no_cycle() {
+    let internal = fs::read_dir(workspace().join("crates")).unwrap().map(|entry| entry.unwrap().path());
+    let top_level = ["titan-cli", "titan-agent", "titan-proto", "kernels", "titan"].map(|name| workspace().join(name));
+    let cycles: Vec<String> = internal.chain(top_level).flat_map(|package| cycles(&package)).collect();
+    assert!(cycles.is_empty(), "{}", cycles.join("\n"));
 }
 
 #[test]
@@ -86,8 +69,9 @@ fn a_cycle_is_reported_with_its_modules_in_order() {
     assert_eq!(shortest_cycle(&graph, "b"), Some(vec!["b", "c", "b"]));
 }
 
-fn assert_layered(package: &str) {
-    let graph = module_graph(&workspace().join(package).join("src"));
+/// Returns lines that describe the cycles in a crate.
+fn cycles(package: &Path) -> Vec<String> {
+    let graph = module_graph(&package.join("src"));
     let mut reported = BTreeSet::new();
     let mut lines = Vec::new();
     for module in graph.keys() {
@@ -97,12 +81,12 @@ fn assert_layered(package: &str) {
         if !reported.insert(cycle.iter().copied().collect::<BTreeSet<_>>()) {
             continue;
         }
-        lines.push(cycle.join(" -> "));
+        lines.push(format!("{}: {}", package.display(), cycle.join(" -> ")));
         for (from, to) in cycle.iter().zip(&cycle[1..]) {
             lines.push(format!("  {from} uses {to} in {:?}", graph[*from][*to]));
         }
     }
-    assert!(lines.is_empty(), "the modules of {package} form a cycle:\n{}", lines.join("\n"));
+    lines
 }
 
 /// Returns the shortest path from `start` back to itself, including both ends.

@@ -17,20 +17,20 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, getpid, kill_process};
 use titan_control::client::Placement;
-use titan_engine::ending::Ending;
-use titan_engine::intake::Intake;
-use titan_engine::state::detached::Detached;
-use titan_engine::state::live::{Live, LiveWorker};
-use titan_engine::state::{Store, Stored};
+use titan_engine::tally::HostState;
 use titan_proto::capture::Channel;
+use titan_spec::hosts::Environment;
+use titan_store::detached::Detached;
+use titan_store::ending::Ending;
+use titan_store::intake::Intake;
+use titan_store::live::{Live, LiveWorker};
+use titan_store::{Store, Stored};
 
 use crate::exit::{self, Failure};
-use crate::host_selection::{HostSelection, Surroundings};
 use crate::options::{CommonOptions, Managers};
 use crate::output_files::{ELSEWHERE, PRINTED, SAID};
 use crate::signals::{self, Signals};
 use crate::tell;
-use titan_engine::tally::HostState;
 
 /// First word of the command line of a titan that runs in the background.
 const WORD: &str = "in-background";
@@ -56,8 +56,7 @@ pub(crate) fn hands_over(options: &CommonOptions) -> bool {
         Some(Managers::Hosts(placement)) => placement.clone(),
         None => Placement::Default,
     };
-    let place = Surroundings::of_this_process()
-        .and_then(|surroundings| HostSelection::resolve(&options.place, &surroundings, true));
+    let place = Environment::of_process().and_then(|surroundings| options.place.request().resolve(&surroundings));
     // What is wrong with the place is told where the batch is made.
     // A pool without a login node needs this machine, which requests its hosts.
     let is_elsewhere = place.is_ok_and(|place| {
@@ -107,7 +106,7 @@ pub(crate) fn saved_exit_code(batch: &Path) -> Option<u8> {
 pub(crate) fn fetch(batch: &Stored, batch_dir: Option<&Path>) -> io::Result<Child> {
     let mut command = titan_platform::executable::command(std::env::args_os().next().as_deref())?;
     command.args([WORD, "attach", batch.id.as_str()]);
-    titan_engine::launch::share_logins(&mut command);
+    titan_launch::share_logins(&mut command);
     command.args(batch_dir.into_iter().flat_map(|folder| [OsStr::new("--batch-dir"), folder.as_os_str()]));
     command.stdin(Stdio::piped()).stdout(Stdio::null()).spawn()
 }
@@ -176,7 +175,7 @@ pub(crate) fn start(is_quiet: bool) -> Result<u8, Failure> {
 /// Lists what can be done about a batch in the background.
 fn ways_to(batch: &Stored) -> String {
     let (attach, status, cancel) = (batch.command("attach"), batch.command("status"), batch.command("cancel"));
-    match titan_engine::state::lock::holder(&batch.path) {
+    match titan_store::lock::holder(&batch.path) {
         None => format!("titan: batch {} has already finished; get its output and exit code with: {attach}", batch.id),
         Some(_) => format!(
             "titan: batch {} is running in the background; the local machine must stay on\n  \

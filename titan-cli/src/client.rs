@@ -1,7 +1,7 @@
 //! Clients that say on stderr when a batch does not respond.
 
 use titan_control::client::{Client, User};
-use titan_engine::state::Stored;
+use titan_store::Stored;
 use tokio::sync::watch;
 
 use crate::tell;

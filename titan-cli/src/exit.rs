@@ -4,27 +4,13 @@ use std::fmt;
 use std::io::{self, Write as _};
 
 use signal_hook::low_level::emulate_default_handler;
-use titan::{Error, ErrorKind};
+use titan::Error;
 use titan_config::toml_file::ConfigError;
-use titan_engine::ending::signal_came;
-
-/// Everything COMPLETED, or nothing to do.
-pub(crate) const SUCCESS: u8 = 0;
-/// Some task FAILED or CANCELLED; for `titan hosts`: some hosts usable.
-pub(crate) const TASKS_FAILED: u8 = 1;
-/// Usage, configuration, a bad file.
-pub(crate) const USAGE: u8 = 2;
-/// No usable worker, or fewer than `min_workers`.
-pub(crate) const NO_WORKERS: u8 = 3;
-/// titan couldn't write here, or had too little space or no state directory at the start.
-pub(crate) const CANNOT_WRITE: u8 = 4;
-/// A bug of titan.
-pub(crate) const BUG: u8 = 70;
-/// The reader of stdout left.
-pub(crate) const BROKEN_PIPE: u8 = 141;
-
-/// Base of the exit codes for signals: the signal's number is added to it.
-pub(crate) const SIGNAL: u8 = 128;
+pub(crate) use titan_engine::exit_code::{
+    BROKEN_PIPE, BUG, CANNOT_WRITE, NO_WORKERS, SIGNAL, SUCCESS, TASKS_FAILED, USAGE,
+};
+use titan_spec::hosts::HostError;
+use titan_store::ending::signal_came;
 
 /// The table of exit codes in the `--help` of commands that run a batch.
 pub(crate) const CODES_HELP: &str = "\
@@ -81,14 +67,19 @@ impl Failure {
 
 impl From<Error> for Failure {
     fn from(Error { kind, problem, remedy }: Error) -> Self {
-        let code = match kind {
-            ErrorKind::Asked => USAGE,
-            ErrorKind::Here => CANNOT_WRITE,
-            ErrorKind::Hosts => NO_WORKERS,
-        };
+        let code = titan_engine::exit_code::of_error(kind);
         match remedy {
             Some(remedy) => Self::hinted(code, problem, remedy),
             None => Self::plain(code, problem),
+        }
+    }
+}
+
+impl From<HostError> for Failure {
+    fn from(error: HostError) -> Self {
+        match error {
+            HostError::File(error) => error.into(),
+            error => Error::from(error).into(),
         }
     }
 }

@@ -4,21 +4,16 @@
 
 mod background;
 mod batch;
-mod batch_file;
 mod bug;
 mod client;
 mod commands;
 mod exit;
-mod explore;
-mod host_selection;
+mod host_options;
 mod json;
-mod named_file;
 mod options;
 mod output;
 mod output_files;
 mod progress;
-mod report;
-mod rules;
 mod signals;
 mod snapshot;
 mod srun_ranks;
@@ -44,7 +39,7 @@ pub fn main() -> ExitCode {
     }
     let outcome = panic::catch_unwind(|| match commands::is_version_asked_for() {
         true => commands::version(),
-        false => Cli::try_parse_from(host_selection::slurm::joined(background::words()))
+        false => Cli::try_parse_from(host_options::join_slurm_options(background::words()))
             .map_err(|error| commands::told_by_parser(&error))
             .and_then(Cli::run),
     });

@@ -9,12 +9,12 @@ use clap::{ArgAction, Args};
 use titan_config::cluster::{parse_policy, parse_speculate};
 use titan_config::units::parse_duration;
 use titan_control::client::Placement;
-use titan_engine::batch::{Batch, Kind, Printing, ProgressMode, Rules};
 use titan_manager::policy::PolicyKind;
+use titan_spec::batch::{Batch, Kind, Printing, ProgressMode, Rules};
+use titan_spec::hosts::{Environment, HostSelection};
 
 use crate::exit::{self, Failure};
-use crate::host_selection::{HostOptions, HostSelection, Surroundings};
-use crate::report;
+use crate::host_options::HostOptions;
 
 /// Options of every command that runs a batch.
 #[derive(Debug, Args)]
@@ -33,10 +33,10 @@ pub(crate) struct CommonOptions {
 
 impl CommonOptions {
     pub(crate) fn new_batch(&self, name: &str, kind: Kind) -> Result<Batch, Failure> {
-        let surroundings = Surroundings::of_this_process()?;
-        let place = HostSelection::resolve(&self.place, &surroundings, true)?;
+        let surroundings = Environment::of_process()?;
+        let place = self.place.request().resolve(&surroundings)?;
         if !self.noise.quiet {
-            place.warn_of_twins();
+            crate::host_options::warn_of_duplicates(&place);
         }
         self.batch_in(place, name, kind, surroundings.current_dir)
     }
@@ -74,7 +74,7 @@ impl CommonOptions {
             verbose: noise.verbose,
             ..Printing::default()
         };
-        report::check(&printing, &folder)?;
+        titan_report::check(&printing, &folder)?;
         Ok(Batch {
             name: name.to_owned(),
             kind,

@@ -1,15 +1,15 @@
 //! The signals INT, TERM and HUP. A signal that is ignored when titan starts, as with `nohup`, stays ignored.
 
-use std::future;
-use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::Poll;
+use std::{future, io};
 
 use rustix::process;
-use titan_engine::ending::{self, Ending, Endings};
-use titan_engine::system::boxed;
 use titan_platform::signals::is_ignored;
+use titan_store::ending;
+use titan_store::ending::{Ending, Endings};
+use titan_store::system::boxed;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::bug;

@@ -1,8 +1,8 @@
 //! Read-only snapshots of a detached batch's state, downloaded from its hosts.
 
 use titan_control::client::Snapshot;
-use titan_engine::state::Stored;
-use titan_engine::state::detached::Detached;
+use titan_store::Stored;
+use titan_store::detached::Detached;
 
 use crate::client;
 use crate::exit::Failure;

@@ -1,6 +1,6 @@
 //! Keeps `srun -N 2 titan …` from running a batch twice: srun starts one process per task, all with the same arguments.
 
-use crate::host_selection::HostOptions;
+use crate::host_options::HostOptions;
 use crate::tell;
 
 /// Returns true if another process of the same step runs the batch.

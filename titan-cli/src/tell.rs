@@ -58,7 +58,7 @@ pub(crate) fn warnings(is_shown: bool) -> Warn {
 pub(crate) fn open_values(path: &Path) -> io::Result<File> {
     let file = if path == "-" { io::stdin().as_fd().try_clone_to_owned()?.into() } else { File::open(path)? };
     if file.is_terminal() {
-        titan_engine::launch::prompt::disable();
+        titan_launch::prompt::disable();
     }
     Ok(file)
 }

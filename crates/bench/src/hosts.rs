@@ -9,15 +9,14 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
+use titan_config::cluster::{Cluster, Host, Reach};
+use titan_launch::binaries::{Binary, Executable};
+use titan_launch::ssh_options::{Destination, SSH};
+use titan_launch::{binaries, script};
 
 use crate::figure::{Subject, Target};
-use crate::memory;
 use crate::runner::Runner;
-use crate::{Bench, Targets};
-use titan_config::cluster::{Cluster, Host, Reach};
-use titan_engine::launch::binaries::{self, Binary, Executable};
-use titan_engine::launch::script;
-use titan_engine::launch::ssh_options::{Destination, SSH};
+use crate::{Bench, Targets, memory};
 
 /// Bytes that are sent to measure the speed of the link.
 const PROBE_BYTES: u64 = 4 << 20;

@@ -1,14 +1,13 @@
 //! HyperQueue, run as its users run it while it is measured: a server that keeps a journal, and a worker with all cores of this machine.
 
-use std::fs;
-use std::io;
 use std::path::PathBuf;
 use std::process::Child;
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{fs, io, thread};
+
+use titan_launch::child::is_program;
 
 use crate::runner::{Ran, Runner};
-use titan_engine::launch::child::is_program;
 
 const HQ: &str = "hq";
 /// Longest time that HyperQueue may take to start, or to end when it is asked to.

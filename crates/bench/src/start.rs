@@ -6,11 +6,12 @@ use std::io::{self, Write};
 use std::path::Path;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
+use titan_launch::child::is_program;
+
 use crate::Bench;
 use crate::figure::{Subject, Target};
 use crate::hyperqueue::{self, HyperQueue};
 use crate::runner::Runner;
-use titan_engine::launch::child::is_program;
 
 /// Number of syncs and spawns that are measured for one sample. Their mean counts.
 const PARTS: u32 = 20;

@@ -1,18 +1,17 @@
 //! Measures processes per second: `true N` with captured output and a journal, against a loop that only starts as many at once and reads
 //! their two pipes. `true` is given an argument because it does less without one.
 
-use std::fs;
-use std::io;
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::thread;
 use std::time::Instant;
+use std::{fs, io, thread};
+
+use titan_launch::child::is_program;
 
 use crate::Bench;
 use crate::figure::{Subject, Target};
 use crate::hyperqueue::{self, HyperQueue};
 use crate::runner::Runner;
-use titan_engine::launch::child::is_program;
 
 /// Tasks of a run.
 const TASKS: u32 = 3000;

@@ -68,6 +68,25 @@ impl fmt::Display for Error {
 
 impl std::error::Error for Error {}
 
+/// A typed error that users see. It converts to [`Error`], whose released fields have no room for a source.
+pub trait Diagnostic: std::error::Error {
+    /// Returns the category, which determines the exit code.
+    fn kind(&self) -> ErrorKind {
+        ErrorKind::Usage
+    }
+
+    /// Returns how to fix the problem, unless the message says so.
+    fn hint(&self) -> Option<String> {
+        None
+    }
+}
+
+impl<E: Diagnostic> From<E> for Error {
+    fn from(error: E) -> Self {
+        Self { kind: error.kind(), problem: error.to_string(), remedy: error.hint() }
+    }
+}
+
 impl From<io::Error> for Error {
     fn from(error: io::Error) -> Self {
         if error.kind() == io::ErrorKind::InvalidInput { Self::asked(error) } else { Self::here(error) }

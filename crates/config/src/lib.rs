@@ -18,4 +18,4 @@ pub mod toml_file;
 pub mod units;
 pub mod values;
 
-pub use error::{Error, ErrorKind};
+pub use error::{Diagnostic, Error, ErrorKind};

@@ -64,6 +64,11 @@ pub fn is_temporary(name: &[u8]) -> bool {
     })
 }
 
+/// Fails if the project directory is gone, which creating the directories of an output would hide.
+pub fn check_project(root: &Path) -> io::Result<()> {
+    std::fs::metadata(root.join(".")).map(drop).map_err(|error| named(root, &error))
+}
+
 #[cfg(test)]
 mod tests {
     use std::os::unix::ffi::OsStrExt;

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use titan_collections::SortedMap;
 use titan_config::cluster::Ports;
-use titan_engine::request::Response;
+use titan_store::request::Response;
 
 use crate::membership::{Membership, NodeId};
 

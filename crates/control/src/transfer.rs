@@ -12,9 +12,9 @@ use serde::{Deserialize, Serialize};
 use titan_agent::files::archive::normalize;
 use titan_collections::SortedSet;
 use titan_config::paths::{FILES_OF_OTHERS, folder_of, named};
-use titan_engine::state::{make_file, make_folders};
 use titan_engine::tasks::inputs::Inputs;
 use titan_proto::files::{is_inside, parents, stays_inside};
+use titan_store::{make_file, make_folders};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 
 use crate::wire::{self, PIECE_BYTES, STALL_TIMEOUT, within};

@@ -7,23 +7,12 @@
     reason = "module overviews link to private files, which keeps the links checked"
 )]
 
-pub mod batch;
 pub mod driver;
-pub mod ending;
-pub mod fetch;
-pub mod files;
+pub mod exit_code;
 pub mod image_format;
-pub mod intake;
-pub mod launch;
 pub mod on_finish;
-pub mod python;
-pub mod request;
-pub mod reuse;
 pub mod run;
 pub mod runtime;
 pub mod sinks;
-pub mod snapshot;
-pub mod state;
-pub mod system;
 pub mod tally;
 pub mod tasks;

@@ -2,8 +2,8 @@
 
 use titan_config::{Error, ErrorKind};
 use titan_control::client::{Client, Delivery};
-use titan_engine::request::Action;
 use titan_engine::tasks::inputs::Inputs;
+use titan_store::request::Action;
 
 use crate::project::input_path;
 use crate::scenario::{Control, Hold};

@@ -9,13 +9,13 @@ use titan_config::Error;
 use titan_config::cluster::{Cluster, Host, Ports, SshOptions};
 use titan_control::daemon::{AgentStart, Daemon, Listening, Platform};
 use titan_control::membership::{Membership, NodeId};
-use titan_engine::launch::{
+use titan_launch::{
     LaunchError, LaunchStats, Launcher, Launching, Link, LinkGuard, StderrTail, Temporaries, Transport,
 };
-use titan_engine::state::now_ms;
-use titan_engine::system::BoxFuture;
 use titan_platform::sync::lock;
 use titan_raft::Stream;
+use titan_store::now_ms;
+use titan_store::system::BoxFuture;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 

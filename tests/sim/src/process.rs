@@ -8,8 +8,8 @@ use std::task::Poll;
 use std::time::Duration;
 use std::{fmt, io};
 
-use titan_engine::system::{BoxFuture, Network, System};
 use titan_platform::sync::lock;
+use titan_store::system::{BoxFuture, Network, System};
 use titan_wal::Storage;
 use tokio::task::{AbortHandle, spawn_local};
 use tokio::time::{Instant, sleep};

@@ -10,10 +10,10 @@ use titan_engine::sinks::Reporter;
 use titan_engine::sinks::backlog::BacklogLimits;
 use titan_engine::sinks::print::Console;
 use titan_engine::sinks::record::TaskRecord;
-use titan_engine::state::spool::Spool;
-use titan_engine::system::BoxFuture;
 use titan_manager::{Manager, Report};
 use titan_proto::capture::Channel;
+use titan_store::spool::Spool;
+use titan_store::system::BoxFuture;
 use tokio::time::{Instant, sleep};
 
 use crate::random::Random;

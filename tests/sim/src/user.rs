@@ -8,23 +8,24 @@ use std::time::Duration;
 
 use titan_config::Error;
 use titan_control::client::{Client, Delivery, Placement};
-use titan_engine::batch::change::changes;
-use titan_engine::batch::{Batch, Values};
 use titan_engine::driver::Ended;
-use titan_engine::ending::{Ending, Endings};
-use titan_engine::intake::Intake;
-use titan_engine::request::Request;
 use titan_engine::run::{Options, Ready};
-use titan_engine::snapshot::{self, Snapshot};
-use titan_engine::state::detached::Detached;
-use titan_engine::state::dir::{BatchDir, Conclusion, Opened};
-use titan_engine::state::ended::{BatchState, EndMark};
-use titan_engine::state::specification::{Heading, Specification, refuse};
-use titan_engine::state::{Store, Stored, now_ms};
 use titan_engine::tasks::inputs::Inputs;
 use titan_manager::End;
 use titan_manager::journal::Past;
 use titan_platform::sync::lock;
+use titan_project::snapshot;
+use titan_project::snapshot::Snapshot;
+use titan_spec::batch::change::changes;
+use titan_spec::batch::{Batch, Values};
+use titan_store::detached::Detached;
+use titan_store::dir::{BatchDir, Conclusion, Opened};
+use titan_store::ended::{BatchState, EndMark};
+use titan_store::ending::{Ending, Endings};
+use titan_store::intake::Intake;
+use titan_store::request::Request;
+use titan_store::specification::{Heading, Specification, refuse};
+use titan_store::{Store, Stored, now_ms, values};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tracing::info;
@@ -324,9 +325,9 @@ fn open_pipe(batch: &Batch, directory: &BatchDir) -> io::Result<()> {
     let Values::Lists(lists) = &batch.jobs[0].values else { return Ok(()) };
     let Some(name) = lists.pipe() else { return Ok(()) };
     if Intake::is_kept(directory.path()) {
-        return directory.take_in(Intake::go_on(name, lists.framing(), directory.path(), None)?);
+        return directory.take_in(Intake::go_on(name, values::framing(lists), directory.path(), None)?);
     }
-    let intake = Intake::begin(name, lists.framing(), File::open(batch.root.join(SOURCE_FILE))?);
+    let intake = Intake::begin(name, values::framing(lists), File::open(batch.root.join(SOURCE_FILE))?);
     io::copy(&mut intake.reader(), &mut io::sink())?;
     directory.take_in(intake)
 }

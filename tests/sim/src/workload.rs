@@ -11,15 +11,15 @@ use titan_config::values::combine::{Filter, Reading};
 use titan_config::values::lines::End;
 use titan_config::values::records::Records;
 use titan_config::values::split::{HeaderRule, Splitting};
-use titan_engine::batch::service::Check;
-use titan_engine::batch::{
-    Array, Batch, InputSpec, Job, Lists, Printing, ProjectSync, Rules, Run, Service, Set, Source, SourceKind, Stdin,
-    Values,
-};
-use titan_engine::files::chunk::FileVersion;
 use titan_manager::{Dependency, Rerun};
 use titan_proto::id::JobId;
 use titan_proto::message::Part;
+use titan_spec::batch::service::Check;
+use titan_spec::batch::{
+    Array, Batch, InputSpec, Job, Lists, Printing, ProjectSync, Rules, Run, Service, Set, Source, SourceKind, Stdin,
+    Values,
+};
+use titan_spec::paths::FileVersion;
 
 use crate::project::{INPUT_PREFIX, LINES_PER_CHUNK, SOURCE_FILE, output_prefix, value_of, values};
 use crate::scenario::{JobKind, JobPlan, MachineId, Scenario, ValueSource};

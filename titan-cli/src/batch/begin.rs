@@ -7,10 +7,10 @@ use std::path::Path;
 
 use titan_config::pattern::shell;
 use titan_config::text::{cut, printable};
-use titan_engine::batch::Batch;
-use titan_engine::state::Store;
-use titan_engine::state::dir::BatchDir;
-use titan_engine::state::specification::{Heading, Specification};
+use titan_spec::batch::Batch;
+use titan_store::Store;
+use titan_store::dir::BatchDir;
+use titan_store::specification::{Heading, Specification};
 
 use crate::background;
 use crate::exit::Failure;
@@ -26,7 +26,7 @@ pub(crate) fn begin(batch: Batch, batch_dir: Option<&Path>) -> Result<(Batch, Ba
         name: batch.name.clone(),
         shown: cut(&printable(&String::from_utf8_lossy(&line)), MAX_SHOWN_CHARS),
         version: env!("CARGO_PKG_VERSION").to_owned(),
-        began_ms: titan_engine::state::now_ms(),
+        began_ms: titan_store::now_ms(),
     };
     let secret = std::hash::RandomState::new().hash_one(heading.began_ms);
     let specification = Specification { heading, secret, batch };

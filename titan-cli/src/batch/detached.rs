@@ -5,13 +5,13 @@ use std::io;
 use titan_config::text::printable;
 use titan_config::{Error, ErrorKind};
 use titan_control::client::{Client, Handover, Placement, can_run_detached};
-use titan_engine::batch::Batch;
 use titan_engine::driver::Ended;
-use titan_engine::ending::Endings;
 use titan_engine::run::Ready;
-use titan_engine::state::Stored;
-use titan_engine::state::detached::Detached;
-use titan_engine::state::specification::refuse;
+use titan_spec::batch::Batch;
+use titan_store::Stored;
+use titan_store::detached::Detached;
+use titan_store::ending::Endings;
+use titan_store::specification::refuse;
 
 use super::judge::to_batch;
 use super::{Running, first_requests};

@@ -6,10 +6,10 @@ use titan_collections::SortedMap;
 use titan_config::cluster::Cluster;
 use titan_config::text::printable;
 use titan_control::client::Client;
-use titan_engine::state::detached::Detached;
-use titan_engine::state::live::{Live, LiveWorker};
 use titan_engine::tally::HostState;
 use titan_manager::End;
+use titan_store::detached::Detached;
+use titan_store::live::{Live, LiveWorker};
 use tokio::time::timeout;
 
 use crate::exit::{self, Failure};

@@ -3,13 +3,15 @@
 use clap::ValueEnum;
 use titan_config::text::{counted, path_list, printable};
 use titan_config::units::human_size;
-use titan_engine::batch::{Batch, Job, Kind};
-use titan_engine::files::listing::{self, Local, LocalKind};
-use titan_engine::files::project::SharedFiles;
-use titan_engine::snapshot::{self, InputChanges, Snapshot};
-use titan_engine::state::dir::BatchDir;
 use titan_manager::journal::Past;
+use titan_project::files::listing;
+use titan_project::files::listing::{Local, LocalKind};
+use titan_project::files::project::SharedFiles;
+use titan_project::snapshot;
+use titan_project::snapshot::{InputChanges, Snapshot};
 use titan_proto::files::parents;
+use titan_spec::batch::{Batch, Job, Kind};
+use titan_store::dir::BatchDir;
 
 use crate::exit::{self, Failure};
 use crate::progress::announce;

@@ -5,24 +5,24 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::time::Instant;
 
+use titan_config::cluster::Host;
+use titan_config::pattern::shell;
+use titan_config::text::{counted, printable};
+use titan_engine::driver::Ended;
+use titan_engine::tally::HostTally;
+use titan_engine::tally::files::FileSummary;
 use titan_manager::End;
+use titan_spec::batch::Kind;
+use titan_store::dir::Conclusion;
+use titan_store::ended::BatchState;
+use titan_store::ending::Ending;
+use titan_store::intake::{Intake, Missing};
 
 use super::{Running, unsent};
 use crate::background;
 use crate::exit::{self, Failure};
 use crate::progress::Progress;
 use crate::progress::summary::Summary;
-use titan_config::cluster::Host;
-use titan_config::pattern::shell;
-use titan_config::text::{counted, printable};
-use titan_engine::batch::Kind;
-use titan_engine::driver::Ended;
-use titan_engine::ending::Ending;
-use titan_engine::intake::{Intake, Missing};
-use titan_engine::state::dir::Conclusion;
-use titan_engine::state::ended::BatchState;
-use titan_engine::tally::HostTally;
-use titan_engine::tally::files::FileSummary;
 
 /// Exit code, files that are in place, and the failure that `main` reports.
 pub(super) struct Judged {

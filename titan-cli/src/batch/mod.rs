@@ -20,19 +20,19 @@ use std::path::{Path, PathBuf};
 
 use titan_config::Error;
 use titan_control::client::Client;
-use titan_engine::batch::{Batch, Kind};
-use titan_engine::ending::{Ending, Endings};
-use titan_engine::reuse::Reuse;
 use titan_engine::run::{Options, Ready};
-use titan_engine::state::Stored;
-use titan_engine::state::detached::Detached;
-use titan_engine::state::dir::BatchDir;
 use titan_engine::tally::HostState;
 use titan_engine::tally::files::FileSummary;
 use titan_engine::tasks::spec::ReadyTasks;
 use titan_manager::journal::Past;
 use titan_manager::journal::past::PastCounts;
+use titan_project::reuse::Reuse;
 use titan_proto::id::{BatchId, JobId};
+use titan_spec::batch::{Batch, Kind};
+use titan_store::Stored;
+use titan_store::detached::Detached;
+use titan_store::dir::BatchDir;
+use titan_store::ending::{Ending, Endings};
 
 use crate::exit::{self, Failure};
 use crate::output::joblog::JobLog;
@@ -41,8 +41,7 @@ use crate::output::results::ResultsFolder;
 use crate::progress::Progress;
 use crate::signals::Signals;
 use crate::tell::warnings;
-use crate::{background, bug, report};
-
+use crate::{background, bug};
 use judge::Judged;
 
 /// A batch that has its directory, and what the process that runs it knows beside.
@@ -161,8 +160,8 @@ impl<'a> Running<'a> {
             detached::release(&directory.stored(), detached).await;
         }
         let exit_code = code.as_ref().map_or_else(|failure| failure.code, |code| *code);
-        let told = report::at_end(batch, directory, exit_code);
-        code.and_then(|code| told.map(|()| code))
+        let told = titan_report::at_end(batch, directory, exit_code);
+        code.and_then(|code| Ok(told.map(|()| code)?))
     }
 
     /// Installs the Python environment, if the batch has one. A new batch is discarded if that fails.
@@ -225,7 +224,7 @@ fn place(batch: &Batch) -> Option<String> {
         // For a command the hosts aren't named if nobody is looking, or if they are the default.
         (place, Kind::Command) => place.clone().filter(|_| is_looked_at),
         (Some(place), _) => Some(place.clone()),
-        (None, _) => Some(crate::host_selection::DEFAULT.to_owned()),
+        (None, _) => Some(titan_spec::hosts::DEFAULT.to_owned()),
     }
 }
 

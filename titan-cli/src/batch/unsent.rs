@@ -5,15 +5,16 @@ use std::path::Path;
 use titan_collections::SortedSet;
 use titan_config::pattern::shell;
 use titan_config::text::printable;
-use titan_engine::batch::{Batch, Job, Kind};
-use titan_engine::files::Input;
-use titan_engine::files::listing::{self, LocalKind};
-use titan_engine::python::LocalVenv;
-use titan_engine::snapshot::list_job;
 use titan_engine::tasks::command;
 use titan_engine::tasks::spec::workdir;
+use titan_project::files::listing;
+use titan_project::files::listing::LocalKind;
+use titan_project::python::LocalVenv;
+use titan_project::snapshot::list_job;
 use titan_proto::command::Workdir;
 use titan_proto::files::parents;
+use titan_spec::batch::{Batch, Job, Kind};
+use titan_spec::paths::Input;
 
 use crate::progress::examples::Example;
 

@@ -10,10 +10,11 @@ use titan_config::units::human_size;
 use titan_config::values::combine::Values;
 use titan_config::values::header::Header;
 use titan_control::client::{Client, Delivery};
-use titan_engine::batch::{Batch, Job, Lists, Source, SourceKind, Values as JobValues};
-use titan_engine::intake::Intake;
-use titan_engine::request::{Action, MAX_REQUEST_BYTES, added_bytes};
 use titan_engine::tasks::inputs::{self, Inputs};
+use titan_spec::batch::{Batch, Job, Lists, Source, SourceKind, Values as JobValues};
+use titan_store::intake::Intake;
+use titan_store::request::{Action, MAX_REQUEST_BYTES, added_bytes};
+use titan_store::values;
 
 use super::control::{Target, Wording};
 use super::legacy_format;
@@ -107,7 +108,7 @@ fn sources(args: &AddArgs, original: &Lists) -> Result<Vec<Source>, Error> {
 /// Reads the values of all tasks, so that a bad one adds none.
 fn read(lists: &Lists, pipe: Option<&Intake>) -> Result<Vec<Values>, Error> {
     pipe.into_iter().for_each(Intake::set_dry_run);
-    let tasks = lists.open(Path::new(""), pipe, &warnings(true))?;
+    let tasks = values::open(lists, Path::new(""), pipe, &warnings(true))?;
     check_header(lists, &tasks.headers)?;
     let (mut all, mut bytes) = (Vec::new(), 0);
     for values in tasks.problem.map(Err).into_iter().chain(tasks.values) {

@@ -2,8 +2,8 @@
 
 use std::process::ExitCode;
 
-use titan_engine::launch::gateway;
-use titan_engine::launch::local::AGENT_WORD;
+use titan_launch::gateway;
+use titan_launch::local::AGENT_WORD;
 
 /// Checks whether the command line asks this process to run as an agent.
 pub(crate) fn is_asked_for() -> bool {

@@ -12,27 +12,26 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use rustix::process::{Pid, test_kill_process};
 use titan_control::client::{self, Origin};
-use titan_engine::batch::{Batch, Job};
-use titan_engine::state::detached::Detached;
-use titan_engine::state::dir::Opened;
-use titan_engine::state::ended::BatchState;
-use titan_engine::state::lock::{self, Holder};
-use titan_engine::state::view::View;
-use titan_engine::state::{Store, Stored};
+use titan_spec::batch::{Batch, Job};
+use titan_store::detached::Detached;
+use titan_store::dir::Opened;
+use titan_store::ended::BatchState;
+use titan_store::lock::Holder;
+use titan_store::view::View;
+use titan_store::{Store, Stored, lock};
 use tokio::sync::oneshot;
 
 use super::legacy_format;
 use super::status::tell_that_it_runs;
-use crate::background;
 use crate::batch::{Running, check_project};
 use crate::exit::{self, Failure};
-use crate::host_selection::{HostOptions, HostSelection};
+use crate::host_options::HostOptions;
 use crate::options::StateArgs;
 use crate::output::replay::Replay;
 use crate::output_files::ELSEWHERE;
 use crate::progress::Watched;
 use crate::signals::{self, Signals};
-use crate::tell;
+use crate::{background, tell};
 
 /// Attach to a detached batch: show its output and progress, and download its results
 #[derive(Debug, Args)]
@@ -105,7 +104,7 @@ pub(super) fn run(args: &AttachArgs) -> Result<u8, Failure> {
             batch.id
         ));
     }
-    if titan_engine::launch::prompt::is_enabled() && io::stderr().is_terminal() && Detached::of(&batch.path).is_some() {
+    if titan_launch::prompt::is_enabled() && io::stderr().is_terminal() && Detached::of(&batch.path).is_some() {
         // The download runs without a terminal, so any prompt has to come first.
         titan_engine::runtime::block_on(async { client::Client::new(&batch).status().await.map(drop) })?;
     }
@@ -126,7 +125,7 @@ pub(super) fn run(args: &AttachArgs) -> Result<u8, Failure> {
 /// Makes a directory for a batch that another machine has begun.
 fn adopt(store: &Store, args: &AttachArgs) -> Result<Stored, Failure> {
     let options = HostOptions { hosts: args.hosts.clone(), ..HostOptions::default() };
-    let cluster = HostSelection::of(&options)?.cluster;
+    let cluster = options.select()?.cluster;
     let word = args.batch.as_deref().unwrap_or_default();
     let (Origin { id, mut specification, journal }, detached) =
         titan_engine::runtime::block_on(async { Ok::<_, Failure>(client::find(&cluster, word).await?) })?;

@@ -4,16 +4,16 @@ use std::time::Duration;
 
 use clap::Args;
 use serde_json::json;
+use titan_config::text::{cut, printable};
+use titan_config::units::human_duration;
+use titan_store::view::Brief;
+use titan_store::{Store, Stored, now_ms};
 
 use super::hosts::aligned;
 use super::status::{ask_all, time};
 use crate::exit::Failure;
 use crate::json;
 use crate::options::StateArgs;
-use titan_config::text::{cut, printable};
-use titan_config::units::human_duration;
-use titan_engine::state::view::Brief;
-use titan_engine::state::{Store, Stored, now_ms};
 
 /// List running, interrupted and finished batches
 #[derive(Debug, Args)]

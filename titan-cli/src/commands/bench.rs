@@ -5,9 +5,10 @@ use std::{process, thread};
 
 use clap::Args;
 use titan_bench::{Bench, Options, Section, Targets};
+use titan_spec::hosts::HostSelection;
 
 use crate::exit::{self, Failure};
-use crate::host_selection::{HostOptions, HostSelection};
+use crate::host_options::HostOptions;
 use crate::json;
 use crate::signals::{Signals, exit_code};
 use crate::tell::{print, to_stderr};
@@ -90,7 +91,7 @@ fn place(args: &BenchArgs) -> Result<Option<Targets>, Failure> {
     if args.cluster.is_some() || !args.hosts.is_empty() {
         let (cluster, hosts) = (args.cluster.clone(), args.hosts.clone());
         let HostSelection { cluster, choice, .. } =
-            HostSelection::of(&HostOptions { cluster, hosts, ..HostOptions::default() })?;
+            HostOptions { cluster, hosts, ..HostOptions::default() }.select()?;
         return Ok(Some(Targets {
             cluster,
             file: choice.file.map(std::path::absolute).transpose().map_err(titan_config::Error::from)?,

@@ -6,36 +6,34 @@ use std::time::Duration;
 
 use clap::Args;
 use serde_json::json;
+use titan_config::Error;
+use titan_config::cluster::Host;
+use titan_config::text::printable;
+use titan_control::client::{Client, Delivery};
+use titan_engine::driver::handshake::{AcceptedBuilds, read_hello, rendezvous_name, shut_down_agent};
 use titan_engine::tally::files::FileSummary;
 use titan_engine::tasks::inputs::Inputs;
+use titan_launch::{LaunchError, Launching, launcher_for};
 use titan_manager::journal::{Aside, Entry};
 use titan_manager::{End, Verdict};
 use titan_proto::id::Epoch;
+use titan_spec::batch::Printing;
+use titan_store::detached::Detached;
+use titan_store::dir::{BatchDir, Conclusion, Opened};
+use titan_store::ended::{BatchState, EndMark};
+use titan_store::leftovers::Leftovers;
+use titan_store::request::{Action, Request};
+use titan_store::{Store, Stored, kept, now_ms, view};
+use tokio::time::{sleep, timeout};
 
 use super::control::{Target, Wording};
 use super::hosts::on_each_host;
 use super::status::over_line;
 use super::{legacy_format, request};
-use crate::background;
-use crate::batch::Running;
-use crate::batch::detached;
+use crate::batch::{Running, detached};
 use crate::exit::{self, Failure};
-use crate::json;
 use crate::snapshot::snapshot_of;
-use titan_config::Error;
-use titan_config::cluster::Host;
-use titan_config::text::printable;
-use titan_control::client::{Client, Delivery};
-use titan_engine::batch::Printing;
-use titan_engine::driver::handshake::{AcceptedBuilds, read_hello, rendezvous_name, shut_down_agent};
-use titan_engine::launch::{LaunchError, Launching, launcher_for};
-use titan_engine::request::{Action, Request};
-use titan_engine::state::detached::Detached;
-use titan_engine::state::dir::{BatchDir, Conclusion, Opened};
-use titan_engine::state::ended::{BatchState, EndMark};
-use titan_engine::state::leftovers::Leftovers;
-use titan_engine::state::{Store, Stored, kept, now_ms, view};
-use tokio::time::{sleep, timeout};
+use crate::{background, json};
 
 /// Cancel a batch, or some of its tasks; a cancelled batch cannot be resumed
 #[derive(Debug, Args)]

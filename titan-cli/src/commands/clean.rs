@@ -5,24 +5,25 @@ use std::path::Path;
 
 use clap::Args;
 use serde_json::{Value, json};
-
-use super::hosts::ask_each_host;
-use crate::exit::{self, Failure};
-use crate::host_selection::{HostOptions, HostSelection, Surroundings};
-use crate::json;
-use crate::options::StateArgs;
-use crate::tell::{print, to_stderr};
 use titan_config::cluster::{Cluster, Host};
 use titan_config::text::{counted, printable};
 use titan_config::units::human_size;
 use titan_control::client::Client;
-use titan_engine::launch::allocation::kubernetes;
-use titan_engine::launch::{LaunchError, bootstrap, launcher_for};
-use titan_engine::state::detached::Detached;
-use titan_engine::state::dir::FETCHED;
-use titan_engine::state::ended::EndMark;
-use titan_engine::state::leftovers::Leftovers;
-use titan_engine::state::{Store, Stored, lock};
+use titan_launch::allocation::kubernetes;
+use titan_launch::{LaunchError, bootstrap, launcher_for};
+use titan_spec::hosts::Environment;
+use titan_store::detached::Detached;
+use titan_store::dir::FETCHED;
+use titan_store::ended::EndMark;
+use titan_store::leftovers::Leftovers;
+use titan_store::{Store, Stored, lock};
+
+use super::hosts::ask_each_host;
+use crate::exit::{self, Failure};
+use crate::host_options::HostOptions;
+use crate::json;
+use crate::options::StateArgs;
+use crate::tell::{print, to_stderr};
 
 /// Remove finished batches, leftover pods and Titan's caches on the hosts
 #[derive(Debug, Args)]
@@ -66,8 +67,8 @@ type Caches = (String, Result<Left, LaunchError>);
 
 pub(super) fn run(args: &CleanArgs) -> Result<u8, Failure> {
     let store = Store::existing(args.state.batch_dir.as_deref())?;
-    let place = HostSelection::resolve(&args.place, &Surroundings::of_this_process()?, false)?;
-    place.warn_of_twins();
+    let place = args.place.request().resolve_for_cleanup(&Environment::of_process()?)?;
+    crate::host_options::warn_of_duplicates(&place);
     let removes = !args.dry_run;
     if removes {
         titan_engine::runtime::block_on(async {

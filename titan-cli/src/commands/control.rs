@@ -4,10 +4,10 @@ use clap::Args;
 use serde_json::json;
 use titan_config::Error;
 use titan_control::client::{Client, Delivery};
-use titan_engine::request::Action;
-use titan_engine::state::ended::EndMark;
-use titan_engine::state::{Store, Stored};
 use titan_engine::tasks::inputs::Inputs;
+use titan_store::ended::EndMark;
+use titan_store::request::Action;
+use titan_store::{Store, Stored};
 
 use super::request;
 use crate::exit::{self, Failure};

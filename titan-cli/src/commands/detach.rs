@@ -4,9 +4,9 @@ use clap::Args;
 use titan_config::cluster::Cluster;
 use titan_config::text::printable;
 use titan_control::client::{Placement, can_run_detached};
-use titan_engine::state::detached::Detached;
-use titan_engine::state::ended::EndMark;
-use titan_engine::state::{Store, Stored, lock};
+use titan_store::detached::Detached;
+use titan_store::ended::EndMark;
+use titan_store::{Store, Stored, lock};
 
 use super::status::over_line;
 use super::{legacy_format, request};

@@ -9,12 +9,13 @@ use titan_config::cluster::slots::Slots;
 use titan_config::pattern::shell;
 use titan_config::text::{counted, printable};
 use titan_config::units::human_size;
-use titan_engine::batch::{Batch, Job};
-use titan_engine::files::listing::LocalKind;
-use titan_engine::files::{Input, TaskFiles, listing};
-use titan_engine::python::Dependencies;
-use titan_engine::snapshot::list_job;
 use titan_manager::Rerun;
+use titan_project::files::listing::LocalKind;
+use titan_project::files::{TaskFiles, listing};
+use titan_project::python::Dependencies;
+use titan_project::snapshot::list_job;
+use titan_spec::batch::{Batch, Job};
+use titan_spec::paths::Input;
 
 use crate::exit::Failure;
 use crate::tell::{print, to_stderr};
@@ -24,7 +25,7 @@ pub(super) const MAX_LOOKED_AT: u64 = 10_000;
 
 /// Shows where a batch would run, and a line for each host.
 pub(super) fn show_place(batch: &Batch) {
-    to_stderr(&format!("titan: {}", batch.place.as_deref().unwrap_or(crate::host_selection::DEFAULT)));
+    to_stderr(&format!("titan: {}", batch.place.as_deref().unwrap_or(titan_spec::hosts::DEFAULT)));
     for host in &batch.cluster.hosts {
         let slots = match host.slots {
             _ if host.allocated_cores().is_some() => counted(host.guessed_slots().into(), "slot"),

@@ -4,11 +4,13 @@ use std::time::Duration;
 
 use clap::Args;
 use titan_config::units::parse_duration;
+use titan_explore::{Explorer, StartFiles, Startup};
+use titan_spec::hosts::{DEFAULT, HostSelection};
 
-use crate::exit::Failure;
-use crate::explore::{self, Options, StartFiles, Startup};
-use crate::host_selection::{DEFAULT, HostOptions, HostSelection};
-use crate::tell::to_stderr;
+use crate::exit::{self, Failure};
+use crate::host_options::HostOptions;
+use crate::signals::{Signals, exit_code};
+use crate::tell::{print, to_stderr};
 
 /// Explore the Mandelbrot set in a browser while your hosts render it
 #[derive(Debug, Args)]
@@ -18,8 +20,18 @@ use crate::tell::to_stderr;
 pub(crate) struct ExploreArgs {
     #[command(flatten)]
     place: HostOptions,
-    #[command(flatten)]
-    files: StartFiles,
+    /// Start at the location in this file, as for `titan run mandelbrot`
+    #[arg(long, value_name = "FILE", help_heading = None)]
+    location: Option<String>,
+    /// Entry of a Fractint .par file, by name or number
+    #[arg(long, value_name = "NAME", requires = "location", help_heading = None)]
+    entry: Option<String>,
+    /// Start with this palette or gradient file. Repeat the option to add more files to the list of palettes
+    #[arg(long, value_name = "NAME|FILE", help_heading = None)]
+    palette: Vec<String>,
+    /// Gradient of each Ultra Fractal .ugr file, by name or number
+    #[arg(long, value_name = "NAME", requires = "palette", help_heading = None)]
+    gradient: Option<String>,
     /// Print the URL without opening a browser
     #[arg(long, help_heading = None)]
     no_open: bool,
@@ -29,17 +41,33 @@ pub(crate) struct ExploreArgs {
     idle_timeout: Duration,
 }
 
-pub(super) fn run(args: &ExploreArgs) -> Result<u8, Failure> {
-    let startup = Startup::read(&args.files)?;
-    let HostSelection { source, cluster, .. } = HostSelection::of(&args.place)?;
+pub(super) fn run(args: ExploreArgs) -> Result<u8, Failure> {
+    let ExploreArgs { place, location, entry, palette, gradient, no_open, idle_timeout } = args;
+    let files = StartFiles { location, entry, palette, gradient };
+    let startup = Startup::read(&files, |notice| to_stderr(&format!("titan: {notice}")))?;
+    let HostSelection { source, cluster, .. } = place.select()?;
     to_stderr(&format!("titan: {}", source.as_deref().unwrap_or(DEFAULT)));
-    explore::run(Options {
-        cluster,
-        place: args.place.words(),
-        startup,
-        opens: !args.no_open,
-        stays: args.idle_timeout,
-    })
+    let explorer = Explorer::start(cluster, place.words(), startup)?;
+    print(format!("{}\n", explorer.url()))?;
+    match explorer.port_forwarding_command() {
+        Some(command) => to_stderr(&format!(
+            "titan: to open the page, forward the port from the machine that runs your browser: {command}"
+        )),
+        None if no_open => {}
+        None => explorer.open_browser(),
+    }
+    to_stderr("titan: press Ctrl-C or close the page to exit");
+    let code = titan_engine::runtime::block_on(async {
+        let mut signals = Signals::listen()?;
+        tokio::select! {
+            ending = signals.next() => return Ok(exit_code(ending)),
+            idle = explorer.idle(idle_timeout) => idle?,
+        }
+        to_stderr("titan: exiting because the page was closed");
+        Ok(exit::SUCCESS)
+    });
+    explorer.stop();
+    code
 }
 
 #[cfg(test)]

@@ -6,6 +6,8 @@ use titan_collections::SortedMap;
 use titan_manager::journal::{Entry, JobName};
 use titan_manager::{Control, Lifecycle, Record, TaskEnd};
 use titan_proto::id::{JobId, TaskId};
+use titan_store::view::label;
+use titan_store::{Store, view};
 
 use super::status::time;
 use crate::exit::Failure;
@@ -14,8 +16,6 @@ use crate::options::StateArgs;
 use crate::output::record::text;
 use crate::output::results::table_row;
 use crate::snapshot::{seen_in, snapshot_of};
-use titan_engine::state::Store;
-use titan_engine::state::view::{self, label};
 
 /// Export the tasks of a batch and their outcomes as CSV or JSON
 #[derive(Debug, Args)]

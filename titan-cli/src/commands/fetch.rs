@@ -7,16 +7,17 @@ use serde_json::json;
 use titan_config::cluster::Cluster;
 use titan_config::text::{counted, printable};
 use titan_config::units::human_size;
-use titan_engine::batch::Batch;
-use titan_engine::fetch::{Fetch, FetchOutcome, FetchedTask};
-use titan_engine::state::{Store, view};
 use titan_manager::journal::Past;
+use titan_project::fetch::{Fetch, FetchOutcome, FetchedTask};
 use titan_proto::id::TaskId;
+use titan_spec::batch::Batch;
+use titan_spec::hosts::{HostSelection, Reselection};
+use titan_store::{Store, view};
 
 use super::legacy_format;
 use super::logs::find_task;
 use crate::exit::{self, Failure};
-use crate::host_selection::{HostOptions, HostSelection};
+use crate::host_options::HostOptions;
 use crate::json;
 use crate::options::StateArgs;
 use crate::signals::{Signals, exit_code};
@@ -56,8 +57,8 @@ Exit codes: 0 if everything was downloaded, 1 if a host or a file is unavailable
 pub(super) fn run(args: &FetchArgs) -> Result<u8, Failure> {
     let stored = Store::existing(args.state.batch_dir.as_deref())?.named(&args.batch)?;
     let specification = stored.current_specification(&legacy_format::convert)?;
-    let cluster = match args.place.selects_hosts() {
-        true => HostSelection::of(&args.place)?.cluster,
+    let cluster = match args.place.request().selects_hosts() {
+        true => args.place.select()?.cluster,
         false => hosts_of(&specification.batch),
     };
     let snapshot = snapshot_of(&stored)?;
@@ -91,9 +92,10 @@ pub(super) fn run(args: &FetchArgs) -> Result<u8, Failure> {
 
 /// Returns the hosts that the batch started with, updated from its cluster file, which a resume reloads.
 fn hosts_of(batch: &Batch) -> Cluster {
-    let Ok(Some(HostSelection { mut cluster, .. })) = HostSelection::again(batch, None, true) else {
+    let Ok(Reselection::Selected(selection)) = HostSelection::repeat(batch, None) else {
         return batch.cluster.clone();
     };
+    let mut cluster = selection.cluster;
     let removed: Vec<_> =
         batch.cluster.hosts.iter().filter(|host| cluster.find_host(&host.name).is_none()).cloned().collect();
     cluster.hosts.extend(removed);

@@ -5,12 +5,13 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use titan_config::cluster::slots::MOST_SLOTS;
 use titan_config::text::printable;
-use titan_engine::request::Action;
+use titan_spec::hosts::Environment;
+use titan_store::request::Action;
 
 use super::control::{Target, Wording};
 use super::legacy_format;
 use crate::exit::{self, Failure};
-use crate::host_selection::{HostOptions, HostSelection, Surroundings};
+use crate::host_options::HostOptions;
 
 /// Add, drain or resize the hosts of a running batch
 #[derive(Debug, Args)]
@@ -109,9 +110,9 @@ fn add(target: &Target, hosts: &[String], cluster: Option<PathBuf>) -> Result<u8
     let choice = batch.choice.unwrap_or_default();
     let file = choice.file.map(|file| batch.folder.join(file)).filter(|file| file.exists());
     let found_before = cluster.is_none().then(|| file.zip(choice.origin));
-    let surroundings = Surroundings { found_before, ..Surroundings::of_this_process()? };
+    let surroundings = Environment { found_before, ..Environment::of_process()? };
     let options = HostOptions { cluster, hosts: hosts.to_vec(), jobs: choice.jobs, ..HostOptions::default() };
-    for host in HostSelection::resolve(&options, &surroundings, true)?.cluster.hosts {
+    for host in options.request().resolve(&surroundings)?.cluster.hosts {
         let done = format!("{}: added", printable(&host.name));
         let wording = Wording { action: "add-host", attempt: "add a host to", done: &done };
         target

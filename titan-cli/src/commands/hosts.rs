@@ -12,17 +12,18 @@ use titan_config::cluster::{Cluster, Host, Reach};
 use titan_config::text::{columns, printable};
 use titan_config::units::{human_duration, human_size};
 use titan_control::client::{Survey, survey};
-use titan_engine::launch::allocation::{AllocationTerms, Allocator};
-use titan_engine::launch::bootstrap::{self, Requirements};
-use titan_engine::launch::gate::jittered;
-use titan_engine::launch::prompt::Deadline;
-use titan_engine::launch::{LaunchError, LaunchErrorKind, Launcher, Launching, Shell, launcher_for, script};
+use titan_launch::allocation::{AllocationTerms, Allocator};
+use titan_launch::bootstrap::Requirements;
+use titan_launch::gate::jittered;
+use titan_launch::prompt::Deadline;
+use titan_launch::{LaunchError, LaunchErrorKind, Launcher, Launching, Shell, bootstrap, launcher_for, script};
 use titan_platform::machine;
+use titan_spec::hosts::{DEFAULT, HostSelection};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::task::JoinSet;
 
 use crate::exit::{self, Failure};
-use crate::host_selection::{DEFAULT, HostOptions, HostSelection};
+use crate::host_options::HostOptions;
 use crate::json;
 use crate::signals::{Signals, exit_code};
 use crate::tell::print;
@@ -78,7 +79,7 @@ impl Seen {
 type Answer<T> = (String, Result<T, LaunchError>);
 
 pub(super) fn run(args: &HostsArgs) -> Result<u8, Failure> {
-    let HostSelection { source, cluster, .. } = HostSelection::of(&args.place)?;
+    let HostSelection { source, cluster, .. } = args.place.select()?;
     if !args.json {
         crate::tell::to_stderr(&format!("titan: {}", source.as_deref().unwrap_or(DEFAULT)));
     }
@@ -331,7 +332,7 @@ fn gpu_json(device: &Device) -> Value {
 }
 
 fn target(uname: &str) -> String {
-    titan_engine::launch::binaries::target_name(uname).map_or_else(|| uname.to_owned(), str::to_owned)
+    titan_launch::binaries::target_name(uname).map_or_else(|| uname.to_owned(), str::to_owned)
 }
 
 fn kib(facts: &BTreeMap<String, String>, name: &str) -> Option<u64> {

@@ -5,13 +5,13 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-
-use super::hosts::look_and_print;
-use crate::exit::{self, Failure};
-use crate::host_selection::{MOST_HOSTS, THIS_MACHINE};
 use titan_config::cluster::destination::Destination;
 use titan_config::cluster::{Cluster, Trust};
 use titan_config::ranges;
+use titan_spec::hosts::{MOST_HOSTS, THIS_MACHINE};
+
+use super::hosts::look_and_print;
+use crate::exit::{self, Failure};
 
 /// Create a cluster.toml in the current directory and check its hosts
 #[derive(Debug, Args)]

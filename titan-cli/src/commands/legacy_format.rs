@@ -12,21 +12,21 @@ use titan::{Error, ErrorKind};
 use titan_config::pattern::language::Language;
 use titan_config::text::printable;
 use titan_config::values::combine::{Filter, Reading};
-use titan_engine::batch::job::KernelRun;
-use titan_engine::batch::lists::Earlier as Rules;
-use titan_engine::batch::{Batch, FileMark, Kind, Lists, Origin, Source, SourceKind, Values};
-use titan_engine::intake::Intake;
-use titan_engine::state::specification::{Earlier, Heading, Specification};
 use titan_proto::codec;
 use titan_proto::files::BlobId;
+use titan_spec::batch::job::KernelRun;
+use titan_spec::batch::lists::Earlier as Rules;
+use titan_spec::batch::{Batch, FileMark, Kind, Lists, Origin, Source, SourceKind, Values};
+use titan_spec::batch_file::{KnownHost, RecordedFile, Surroundings};
+use titan_spec::hosts::Environment;
+use titan_store::intake::Intake;
+use titan_store::specification::{Earlier, Heading, Specification};
 
-use crate::batch_file::{KnownHost, RecordedFile, Surroundings};
 use crate::commands::batch::BatchArgs;
 use crate::commands::map::args::MapArgs;
 use crate::commands::map::{self, job, lists, sources};
 use crate::commands::{Cli, Command, batch, run};
 use crate::exit::{self, Failure};
-use crate::host_selection::{self, HostSelection};
 use crate::options::CommonOptions;
 
 /// File in a batch's directory that says that its values are read by the present rules. Builds after 0.1.0 made it.
@@ -111,12 +111,9 @@ impl Recorded {
         let found = self.cluster.as_ref();
         let found = found.map(|(path, origin)| (PathBuf::from(OsStr::from_bytes(path)), *origin));
         let folder = self.folder().to_owned();
-        let facts = host_selection::Surroundings {
-            current_dir: folder.clone(),
-            found_before: Some(found),
-            ..host_selection::Surroundings::of_this_process()?
-        };
-        let place = HostSelection::resolve(&common.place, &facts, true)?;
+        let facts =
+            Environment { current_dir: folder.clone(), found_before: Some(found), ..Environment::of_process()? };
+        let place = common.place.request().resolve(&facts)?;
         common.batch_in(place, &self.heading.name, kind, folder)
     }
 

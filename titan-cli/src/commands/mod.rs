@@ -44,12 +44,11 @@ mod status;
 use clap::{Parser, Subcommand};
 use titan_control::client::Placement;
 
-use crate::background;
 use crate::exit::{self, Failure};
-use crate::host_selection::HostOptions;
+use crate::host_options::HostOptions;
 use crate::options::{CommonOptions, Managers, NoiseOptions};
-use crate::srun_ranks;
 use crate::tell::{self, print};
+use crate::{background, srun_ranks};
 
 /// A distributed job scheduler for machines you can reach over SSH
 #[derive(Debug, Parser)]
@@ -135,7 +134,7 @@ impl Cli {
             return Ok(exit::SUCCESS);
         }
         if !self.no_prompt {
-            titan_engine::launch::prompt::enable(crate::progress::prompts::on_prompt);
+            titan_launch::prompt::enable(crate::progress::prompts::on_prompt);
         }
         let detached = self.command.as_ref().and_then(Command::detached).filter(|_| !background::is_here());
         if let (Some(_), Some(Command::Batch(args))) = (&detached, &self.command)
@@ -172,7 +171,7 @@ impl Cli {
             Some(Command::Pause(target)) => pause::pause(&target),
             Some(Command::Unpause(target)) => pause::unpause(&target),
             Some(Command::Host(args)) => host::run(&args),
-            Some(Command::Explore(args)) => explore::run(&args),
+            Some(Command::Explore(args)) => explore::run(args),
             Some(Command::Export(args)) => export::run(&args),
             Some(Command::Report(args)) => report::run(&args),
             Some(Command::Clean(args)) => clean::run(&args),

@@ -1,6 +1,6 @@
 //! `titan pause` and `titan unpause`: stop and continue the starting of tasks.
 
-use titan_engine::request::Action;
+use titan_store::request::Action;
 
 use super::control::{Target, Wording};
 use crate::exit::Failure;

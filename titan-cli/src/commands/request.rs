@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use titan_config::Error;
 use titan_control::client::Client;
-use titan_engine::state::Stored;
+use titan_store::Stored;
 use tokio::time::timeout;
 
 use crate::client;

@@ -5,30 +5,29 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-
 use titan_config::cluster::Host;
 use titan_config::cluster::slots::Slots;
 use titan_config::text::printable;
 use titan_config::units::parse_duration;
-use titan_engine::batch::lists::unread;
-use titan_engine::batch::{Batch, Kind, ProgressMode, Values};
-use titan_engine::intake::Intake;
-use titan_engine::state::detached::Detached;
-use titan_engine::state::dir::{BatchDir, Opened};
-use titan_engine::state::ended::{BatchState, EndMark};
-use titan_engine::state::owner::Owner;
-use titan_engine::state::specification::Heading;
-use titan_engine::state::{Store, Stored};
 use titan_manager::journal::Past;
 use titan_proto::id::JobId;
+use titan_spec::batch::{Batch, Kind, ProgressMode, Values};
+use titan_spec::hosts::{HostSelection, Reselection};
+use titan_store::detached::Detached;
+use titan_store::dir::{BatchDir, Opened};
+use titan_store::ended::{BatchState, EndMark};
+use titan_store::intake::Intake;
+use titan_store::owner::Owner;
+use titan_store::specification::Heading;
+use titan_store::values::unread;
+use titan_store::{Store, Stored, values};
 
 use super::legacy_format;
 use crate::batch::inputs::{self, Version};
 use crate::batch::{Running, check_project};
 use crate::exit::{self, Failure};
-use crate::host_selection::{HostOptions, HostSelection};
+use crate::host_options::HostOptions;
 use crate::options::{DetachOption, NoiseOptions, StateArgs};
-use crate::report;
 
 /// Resume an interrupted batch or retry its failed tasks; completed tasks are not rerun
 #[derive(Debug, Args)]
@@ -93,7 +92,7 @@ pub(super) fn run(args: &ResumeArgs) -> Result<u8, Failure> {
             format!("attach to download its results: {}", stored.command("attach")),
         ));
     }
-    let other_place = args.place.selects_hosts().then(|| HostSelection::of(&args.place)).transpose()?;
+    let other_place = args.place.request().selects_hosts().then(|| args.place.select()).transpose()?;
     let more = args.more.as_deref().map(open_values).transpose()?;
     let Opened { directory, specification, past } = store.open(&stored, &legacy_format::convert)?;
     let counts = past.counts();
@@ -117,14 +116,24 @@ pub(super) fn run(args: &ResumeArgs) -> Result<u8, Failure> {
     check_project(&batch, &stored, "resume")?;
     let place = match other_place {
         Some(place) => Some(place),
-        None => HostSelection::again(&batch, args.place.jobs, args.noise.quiet)?,
+        None => match HostSelection::repeat(&batch, args.place.jobs)? {
+            Reselection::Selected(selection) => Some(*selection),
+            Reselection::Fixed => None,
+            Reselection::FileMissing(file) => {
+                let file = titan_config::text::printable(&file.to_string_lossy());
+                crate::tell::warnings(!args.noise.quiet)(&format!(
+                    "{file} no longer exists: resuming the batch with its previous hosts"
+                ));
+                None
+            }
+        },
     };
     adapt(&mut batch, place, args);
     batch.printing.on_finish.take_if(|_| stored.has_unprinted_results());
-    if !args.place.selects_hosts() {
+    if !args.place.request().selects_hosts() {
         batch.add_hosts(&past.added_hosts);
     }
-    report::check(&batch.printing, &batch.folder)?;
+    titan_report::check(&batch.printing, &batch.folder)?;
     go_on_with_pipe(&batch, &directory, &past, more)?;
     super::run::check(&batch, directory.path())?;
     // A retry usually follows a fix.
@@ -180,7 +189,7 @@ fn go_on_with_pipe(batch: &Batch, directory: &BatchDir, past: &Past, more: Optio
     let path = directory.path();
     let is_closed = past.is_closed(job) && !Intake::is_part(path);
     let Some(name) = lists.pipe().filter(|_| !is_closed && Intake::is_kept(path)) else { return Ok(()) };
-    let intake = Intake::go_on(name, lists.framing(), path, more).map_err(|error| unread(name, &error))?;
+    let intake = Intake::go_on(name, values::framing(lists), path, more).map_err(|error| unread(name, &error))?;
     directory.take_in(intake).map_err(|error| unread(name, &error))?;
     Ok(())
 }

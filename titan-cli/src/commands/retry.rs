@@ -2,10 +2,10 @@
 
 use clap::Args;
 use titan_config::text::path_list;
-use titan_engine::request::Action;
-use titan_engine::snapshot::Snapshot;
-use titan_engine::state::{Stored, view};
 use titan_manager::journal::Past;
+use titan_project::snapshot::Snapshot;
+use titan_store::request::Action;
+use titan_store::{Stored, view};
 
 use super::control::{Target, Wording};
 use super::legacy_format;

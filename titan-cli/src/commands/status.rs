@@ -7,6 +7,16 @@ use std::time::{Duration, UNIX_EPOCH};
 use clap::Args;
 use rustix::termios::tcgetwinsize;
 use serde_json::{Value, json};
+use titan_config::text::{columns, counted, printable};
+use titan_config::units::human_duration;
+use titan_control::client::Client;
+use titan_engine::tally::display_word;
+use titan_store::detached::Detached;
+use titan_store::ended::{BatchState, EndMark};
+use titan_store::live::{LiveFailure, LiveReplica, LiveTask, LiveWorker};
+use titan_store::view::View;
+use titan_store::{Store, Stored, now_ms};
+use tokio::task::JoinSet;
 
 use crate::client;
 use crate::exit::{self, Failure};
@@ -14,16 +24,6 @@ use crate::json::line;
 use crate::options::StateArgs;
 use crate::signals::Signals;
 use crate::tell::{print, to_stderr};
-use titan_config::text::{columns, counted, printable};
-use titan_config::units::human_duration;
-use titan_control::client::Client;
-use titan_engine::state::detached::Detached;
-use titan_engine::state::ended::{BatchState, EndMark};
-use titan_engine::state::live::{LiveFailure, LiveReplica, LiveTask, LiveWorker};
-use titan_engine::state::view::View;
-use titan_engine::state::{Store, Stored, now_ms};
-use titan_engine::tally::display_word;
-use tokio::task::JoinSet;
 
 /// Show the progress of a batch, its tasks per host, and why tasks are waiting or failed
 #[derive(Debug, Args)]

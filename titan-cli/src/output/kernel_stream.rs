@@ -9,7 +9,8 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use titan_engine::state::cursors::{self, CursorFile};
+use titan_store::cursors;
+use titan_store::cursors::CursorFile;
 
 use crate::background;
 

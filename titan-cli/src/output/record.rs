@@ -8,9 +8,9 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 use titan_engine::sinks::record::TaskRecord;
-use titan_engine::state::spool::Spool;
 use titan_manager::{Lifecycle, TaskEnd};
 use titan_proto::capture::Channel;
+use titan_store::spool::Spool;
 
 use crate::json::line;
 

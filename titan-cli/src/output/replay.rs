@@ -10,7 +10,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use titan_config::paths::named;
-use titan_engine::state::cursors::CursorFile;
+use titan_store::cursors::CursorFile;
 
 use super::kernel_stream;
 use super::streams::{REPETITION_WARNING, Stream};

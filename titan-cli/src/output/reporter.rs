@@ -8,15 +8,15 @@ use std::path::{Path, PathBuf};
 
 use kernels::Piece;
 use titan_config::paths::named;
-use titan_engine::batch::{Batch, Kind, Printing};
 use titan_engine::sinks::Reporter;
 use titan_engine::sinks::backlog::BacklogLimits;
 use titan_engine::sinks::print::Console;
 use titan_engine::sinks::record::TaskRecord;
-use titan_engine::state::dir::BatchDir;
-use titan_engine::state::spool::Spool;
 use titan_manager::Lifecycle;
 use titan_proto::capture::Channel;
+use titan_spec::batch::{Batch, Kind, Printing};
+use titan_store::dir::BatchDir;
+use titan_store::spool::Spool;
 
 use super::joblog::JobLog;
 use super::kernel_stream::KernelStream;

@@ -6,13 +6,13 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use titan_collections::{SortedMap, SortedSet};
-use titan_proto::capture::Channel;
-
-use super::record::object;
 use titan_config::paths::named;
 use titan_engine::sinks::record::TaskRecord;
-use titan_engine::state::disk::{sync_files, sync_folders_of};
-use titan_engine::state::spool::Spool;
+use titan_proto::capture::Channel;
+use titan_store::disk::{sync_files, sync_folders_of};
+use titan_store::spool::Spool;
+
+use super::record::object;
 
 const TABLE: &str = "results.csv";
 const NEW_TABLE: &str = ".results.csv.new";

@@ -11,9 +11,9 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::{SendFlags, send};
 use rustix::pipe::PIPE_BUF;
 use titan_engine::sinks::print::Console;
-use titan_engine::system::BoxFuture;
 use titan_platform::fs::{reopen_nonblocking, send_to_pipe};
 use titan_proto::capture::Channel;
+use titan_store::system::BoxFuture;
 
 use crate::background;
 use crate::progress::Stage;

@@ -5,10 +5,10 @@ use std::sync::{Arc, Mutex};
 
 use titan_collections::SortedMap;
 use titan_engine::sinks::record::TaskRecord;
-use titan_engine::state::spool::Spool;
 use titan_manager::Lifecycle;
 use titan_platform::sync::lock;
 use titan_proto::capture::Channel;
+use titan_store::spool::Spool;
 
 /// Most kinds of failure that have an example.
 const MAX_KINDS: usize = 100;

@@ -27,21 +27,20 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use titan_collections::{SortedMap, SortedSet};
-use titan_manager::{Counts, HostId, Lifecycle, Manager, Report, TaskEnd};
-use titan_proto::id::{JobId, TaskId};
-
 use titan_config::paths::folder_of;
 use titan_config::text::{cut, printable};
 use titan_config::units::{human_duration, human_size};
-use titan_engine::batch::{Batch, Kind, ProgressMode};
 use titan_engine::driver::Observer;
 use titan_engine::driver::notification::Notification;
-use titan_engine::ending::Ending;
 use titan_engine::run::Ready;
-use titan_engine::state::Store;
+use titan_manager::{Counts, HostId, Lifecycle, Manager, Report, TaskEnd};
+use titan_proto::id::{JobId, TaskId};
+use titan_report::metrics::Metrics;
+use titan_spec::batch::{Batch, Kind, ProgressMode};
+use titan_store::Store;
+use titan_store::ending::Ending;
 
 use crate::background;
-use crate::report::metrics::Metrics;
 pub(crate) use canvas::Room;
 use examples::Examples;
 pub(crate) use reports::describe_control;

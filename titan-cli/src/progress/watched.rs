@@ -1,14 +1,14 @@
 //! Progress of a batch that another titan runs, on this terminal.
 
 use titan_config::text::printable;
-use titan_engine::ending::Ending;
-use titan_engine::state::live::{Live, LiveWorker};
+use titan_engine::tally::{HostState, HostTally};
 use titan_manager::Counts;
+use titan_store::ending::Ending;
+use titan_store::live::{Live, LiveWorker};
 
 use super::bars::Bars;
 use super::screen::{Stage, View};
 use super::total_of;
-use titan_engine::tally::{HostState, HostTally};
 
 pub(crate) struct Watched {
     name: String,

@@ -5,16 +5,16 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use titan_manager::Rerun;
-
-use super::{Tasks, Value, program_name};
 use titan_config::Error;
 use titan_config::cluster::Cluster;
 use titan_config::pattern::language::Language;
 use titan_config::pattern::{Pattern, ShellLine};
-use titan_engine::batch::job::{Variable, gpu_thousandths};
-use titan_engine::batch::{Checkpoint, InputSpec, Job, Run, Values, Workdir};
-use titan_engine::files::Input;
+use titan_manager::Rerun;
+use titan_spec::batch::job::{Variable, gpu_thousandths};
+use titan_spec::batch::{Checkpoint, InputSpec, Job, Run, Values, Workdir};
+use titan_spec::paths::Input;
+
+use super::{Tasks, Value, program_name};
 
 /// The replacement strings of a program's commands, whose values aren't known yet.
 const LANGUAGE: Language<'static> =

@@ -4,19 +4,20 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
 
 use kernels::OutputSpec;
-
-use super::Parts;
-use super::running::{Running, batch};
 use titan_config::Error;
 use titan_config::cluster::{Cluster, Host};
-use titan_engine::batch::job::{KernelRun, Target};
-use titan_engine::batch::{Batch, Job, Kind, Run};
 use titan_engine::image_format;
 use titan_engine::run::Options;
 use titan_engine::sinks::Reporter;
+use titan_engine::sinks::outputs::target_of;
 use titan_engine::sinks::record::TaskRecord;
-use titan_engine::state::spool::Spool;
 use titan_engine::tasks::spec::plan;
+use titan_spec::batch::job::{KernelRun, Target};
+use titan_spec::batch::{Batch, Job, Kind, Run};
+use titan_store::spool::Spool;
+
+use super::Parts;
+use super::running::{Running, batch};
 
 /// A computation that is built into Titan, such as `mandelbrot`.
 #[derive(Debug, Clone)]
@@ -53,7 +54,7 @@ impl Kernel {
     /// Fails if an option is invalid, no usable host remains, or the output cannot be written.
     pub fn run(mut self, cluster: &Cluster, path: impl AsRef<Path>) -> Result<Vec<PathBuf>, Error> {
         let output = self.output()?;
-        self.run.outputs.insert(output.name.to_owned(), Target::of(output.kind, path.as_ref().to_owned()));
+        self.run.outputs.insert(output.name.to_owned(), target_of(output.kind, path.as_ref().to_owned()));
         self.run.slots = cluster.hosts.iter().map(Host::guessed_slots).fold(0, u32::saturating_add);
         if let Some(Target::File(path)) = self.run.outputs.get(output.name) {
             let plan = plan(&self.run)?;

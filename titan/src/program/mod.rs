@@ -31,8 +31,8 @@ pub use value::Value;
 use titan_agent::serve::is_rendezvous_name;
 use titan_config::Error;
 use titan_config::cluster::Cluster;
-use titan_engine::launch::gateway;
-use titan_engine::launch::local::AGENT_WORD;
+use titan_launch::gateway;
+use titan_launch::local::AGENT_WORD;
 
 static IS_READY: AtomicBool = AtomicBool::new(false);
 

@@ -10,10 +10,10 @@ use titan_config::cluster::Cluster;
 use titan_engine::run::Options;
 use titan_engine::sinks::Reporter;
 use titan_engine::sinks::record::TaskRecord;
-use titan_engine::state::spool::Spool;
 use titan_engine::tasks::parts::{Asker, asking};
 use titan_manager::Lifecycle;
 use titan_platform::sync::lock;
+use titan_store::spool::Spool;
 
 use super::hosts::HostState;
 use super::running::{Files, Running, batch};

@@ -4,26 +4,27 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread;
 
+use titan_config::Error;
+use titan_config::cluster::Cluster;
+use titan_engine::driver;
+use titan_engine::run::{Options, Ready};
+use titan_engine::sinks::Reporter;
+use titan_engine::tally::files::FileSummary;
 use titan_manager::End;
 use titan_manager::journal::Past;
+use titan_project::fetch::Fetch;
+use titan_project::snapshot;
+use titan_project::snapshot::Snapshot;
+use titan_spec::batch::Batch;
+use titan_store::dir::{BatchDir, Conclusion};
+use titan_store::ended::BatchState;
+use titan_store::ending::{Ending, Endings};
+use titan_store::specification::{Heading, Specification};
+use titan_store::{Store, Stored, now_ms};
 use tokio::sync::mpsc::UnboundedSender;
 
 use super::hosts::{HostState, Hosts};
 use super::{check_ready, program_name};
-use titan_config::Error;
-use titan_config::cluster::Cluster;
-use titan_engine::batch::Batch;
-use titan_engine::driver;
-use titan_engine::ending::{Ending, Endings};
-use titan_engine::fetch::Fetch;
-use titan_engine::run::{Options, Ready};
-use titan_engine::sinks::Reporter;
-use titan_engine::snapshot::{self, Snapshot};
-use titan_engine::state::dir::{BatchDir, Conclusion};
-use titan_engine::state::ended::BatchState;
-use titan_engine::state::specification::{Heading, Specification};
-use titan_engine::state::{Store, Stored, now_ms};
-use titan_engine::tally::files::FileSummary;
 
 /// Files that the batch has left as a whole, or why it couldn't go on.
 pub(super) type Files = Result<Vec<PathBuf>, Error>;

@@ -8,19 +8,19 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{self, Receiver, SyncSender};
 use std::time::Duration;
 
-use titan_manager::Lifecycle;
-use titan_proto::capture::Channel;
-
-use super::Value;
-use super::running::{Files, Running, batch};
 use titan_config::Error;
 use titan_config::cluster::Cluster;
 use titan_config::values::combine::{Rows, Values};
-use titan_engine::batch::{Batch, Job};
 use titan_engine::run::Options;
 use titan_engine::sinks::Reporter;
 use titan_engine::sinks::record::TaskRecord;
-use titan_engine::state::spool::Spool;
+use titan_manager::Lifecycle;
+use titan_proto::capture::Channel;
+use titan_spec::batch::{Batch, Job};
+use titan_store::spool::Spool;
+
+use super::Value;
+use super::running::{Files, Running, batch};
 
 /// Results that may wait for the program. Beyond them tasks wait.
 const MAX_WAITING: usize = 64;

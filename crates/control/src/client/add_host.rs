@@ -3,10 +3,10 @@
 use titan_config::Error;
 use titan_config::cluster::{Host, Ports};
 use titan_config::text::printable;
-use titan_engine::request::Action;
-use titan_engine::state::detached::{Detached, Protocol};
 use titan_engine::tasks::inputs::Inputs;
 use titan_proto::codec;
+use titan_store::detached::{Detached, Protocol};
+use titan_store::request::Action;
 
 use super::daemons::Member;
 use super::raft_group::RaftGroup;

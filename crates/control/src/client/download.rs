@@ -10,17 +10,17 @@ use titan_config::Error;
 use titan_engine::driver::follower::{Cursor, Downloaded};
 use titan_engine::driver::notification::Notification;
 use titan_engine::driver::{Ended, Observer};
-use titan_engine::ending::Endings;
 use titan_engine::run::Ready;
 use titan_engine::sinks::Reporter;
-use titan_engine::state::arrivals::{SpoolError, Writer};
-use titan_engine::state::detached::Detached;
-use titan_engine::state::dir::BatchDir;
-use titan_engine::state::spool::Spool;
-use titan_engine::state::{checkpoints, disk};
 use titan_manager::Record as ManagerRecord;
 use titan_manager::journal::{Entry, Past};
 use titan_proto::id::AttemptId;
+use titan_store::arrivals::{SpoolError, Writer};
+use titan_store::detached::Detached;
+use titan_store::dir::BatchDir;
+use titan_store::ending::Endings;
+use titan_store::spool::Spool;
+use titan_store::{checkpoints, disk};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
@@ -237,10 +237,10 @@ impl Assembler {
 
 #[cfg(test)]
 mod tests {
-    use titan_engine::state::dir::spool_of;
     use titan_manager::{HostId, Kept};
     use titan_proto::id::{Epoch, JobId, TaskId};
     use titan_proto::message::ResultSummary;
+    use titan_store::dir::spool_of;
 
     use super::*;
 

@@ -8,31 +8,31 @@
 //! The handover lock is held throughout. If it is released before step 4, the paused manager continues by itself.
 
 use std::collections::HashSet;
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use std::{fs, io};
 
 use titan_collections::SortedMap;
 use titan_config::Error;
 use titan_config::cluster::Reach;
 use titan_config::text::{counted, printable};
 use titan_config::units::human_size;
-use titan_engine::batch::Values;
-use titan_engine::files::store;
-use titan_engine::intake::Intake;
-use titan_engine::request::Request;
 use titan_engine::run::{Options, Ready};
-use titan_engine::snapshot::Snapshot;
-use titan_engine::state::detached::Detached;
-use titan_engine::state::dir::{BatchDir, Opened, SNAPSHOT, spool_of};
-use titan_engine::state::ended::EndMark;
-use titan_engine::state::live::Live;
-use titan_engine::state::specification::{Convert, Specification};
-use titan_engine::state::{Store, checkpoints, journal, lock, mailbox, make_file, make_folders, now_ms, view};
 use titan_engine::tasks::inputs;
 use titan_manager::HostId;
 use titan_manager::journal::{Aside, Entry, Journal, Past, Traffic};
+use titan_project::snapshot::Snapshot;
+use titan_spec::batch::Values;
+use titan_store::detached::Detached;
+use titan_store::dir::{BatchDir, Opened, SNAPSHOT, spool_of};
+use titan_store::ended::EndMark;
+use titan_store::intake::Intake;
+use titan_store::live::Live;
+use titan_store::request::Request;
+use titan_store::specification::{Convert, Specification};
+use titan_store::{
+    Store, checkpoints, journal, lock, mailbox, make_file, make_folders, now_ms, values, versions, view,
+};
 use tokio::time::{sleep, timeout};
 
 use super::Client;
@@ -334,7 +334,7 @@ fn assemble_state(batch: &Path, specification: &Specification, outgoing: &Path) 
         fs::copy(batch.join(STDIN), outgoing.join(STDIN))?;
     }
     for name in
-        [SNAPSHOT, checkpoints::DIRECTORY, store::DIRECTORY].into_iter().filter(|name| batch.join(name).exists())
+        [SNAPSHOT, checkpoints::DIRECTORY, versions::DIRECTORY].into_iter().filter(|name| batch.join(name).exists())
     {
         link_tree(&batch.join(name), &outgoing.join(name))?;
     }
@@ -368,7 +368,7 @@ fn reopen_pipe(specification: &Specification, directory: &BatchDir) -> io::Resul
         if let Values::Lists(lists) = &job.values
             && let Some(name) = lists.pipe().filter(|_| Intake::is_kept(directory.path()))
         {
-            directory.take_in(Intake::go_on(name, lists.framing(), directory.path(), None)?)?;
+            directory.take_in(Intake::go_on(name, values::framing(lists), directory.path(), None)?)?;
         }
     }
     Ok(())

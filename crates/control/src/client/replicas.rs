@@ -5,11 +5,11 @@ use std::path::Path;
 
 use bytes::Bytes;
 use titan_engine::driver::notification::Notification;
-use titan_engine::request::{Request, Response};
-use titan_engine::state::live::Live;
-use titan_engine::state::specification::Specification;
-use titan_engine::system::BoxFuture;
 use titan_proto::id::BatchId;
+use titan_store::live::Live;
+use titan_store::request::{Request, Response};
+use titan_store::specification::Specification;
+use titan_store::system::BoxFuture;
 use tokio::sync::mpsc;
 
 use super::wait::Wait;

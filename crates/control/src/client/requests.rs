@@ -6,11 +6,11 @@
 use std::time::Duration;
 
 use titan_config::Error;
-use titan_engine::request::{Request, Response};
-use titan_engine::state::detached::Detached;
-use titan_engine::state::mailbox;
-use titan_engine::state::owner::Owner;
 use titan_engine::tasks::inputs::Inputs;
+use titan_store::detached::Detached;
+use titan_store::mailbox;
+use titan_store::owner::Owner;
+use titan_store::request::{Request, Response};
 use tokio::time::sleep;
 
 use super::wait::Wait;

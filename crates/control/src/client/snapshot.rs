@@ -6,13 +6,14 @@ use std::sync::Arc;
 
 use titan_collections::{SortedMap, SortedSet};
 use titan_config::Error;
-use titan_engine::state::detached::Detached;
-use titan_engine::state::dir::spool_of;
-use titan_engine::state::journal::{self, Journal};
-use titan_engine::system::{Os, System};
 use titan_manager::journal::{Boot, Entry, Past};
 use titan_manager::{Record, TaskEnd};
 use titan_proto::id::AttemptId;
+use titan_store::detached::Detached;
+use titan_store::dir::spool_of;
+use titan_store::journal;
+use titan_store::journal::Journal;
+use titan_store::system::{Os, System};
 use tokio::sync::mpsc;
 
 use super::Client;
@@ -38,7 +39,7 @@ impl Client {
         let Some(detached) = Detached::of(&self.batch.path) else { return Ok(None) };
         match self.take_snapshot(&detached).await {
             // A download has finished meanwhile.
-            Err(_) if titan_engine::state::ended::EndMark::read(&self.batch.path).is_some() => Ok(None),
+            Err(_) if titan_store::ended::EndMark::read(&self.batch.path).is_some() => Ok(None),
             taken => taken.map(Some),
         }
     }

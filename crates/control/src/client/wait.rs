@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use titan_config::Error;
 use titan_config::cluster::SshOptions;
-use titan_engine::launch::prompt::Deadline;
-use titan_engine::state::owner::Owner;
+use titan_launch::prompt::Deadline;
 use titan_platform::sync::lock;
+use titan_store::owner::Owner;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::watch;
 
@@ -189,8 +189,8 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Monitored<'_, S> {
 mod tests {
     use std::future::pending;
 
-    use titan_engine::state::Store;
-    use titan_engine::state::specification::Specification;
+    use titan_store::Store;
+    use titan_store::specification::Specification;
     use tokio::io::AsyncWriteExt;
     use tokio::time::{Instant, sleep};
 

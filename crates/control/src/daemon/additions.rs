@@ -3,9 +3,9 @@
 
 use std::io;
 
-use titan_engine::request::{Refusal, Response};
 use titan_manager::journal::AddedHost;
 use titan_proto::codec;
+use titan_store::request::{Refusal, Response};
 
 use super::Daemon;
 use crate::membership::{Addition, Membership};

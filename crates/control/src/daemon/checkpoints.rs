@@ -11,8 +11,8 @@ use std::{fs, io};
 use futures_util::future::join_all;
 use titan_collections::{SortedMap, SortedSet};
 use titan_config::paths::folder_of;
-use titan_engine::state::{checkpoints, make_file, make_folders};
 use titan_proto::id::TaskId;
+use titan_store::{checkpoints, make_file, make_folders};
 use tokio::sync::watch;
 use tokio::time::sleep;
 

@@ -15,8 +15,8 @@ use std::time::{Duration, SystemTime};
 
 use titan_collections::SortedSet;
 use titan_config::paths::folder_of;
-use titan_engine::state::{disk, make_file, make_folders};
 use titan_proto::codec;
+use titan_store::{disk, make_file, make_folders};
 
 use crate::membership::Membership;
 use crate::protocol::NO_BATCH;

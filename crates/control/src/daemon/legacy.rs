@@ -2,19 +2,17 @@
 //!
 //! Only that release can read the daemon's directory. Removing the directory needs no daemon.
 
-use std::fs;
-use std::io;
 use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::thread;
 use std::time::Instant;
+use std::{fs, io, thread};
 
 use titan_agent::own_file::{cached_agents, legacy_daemon_roots};
 use titan_agent::serve::meeting::Meeting;
-use titan_engine::launch::local::AGENT_WORD;
+use titan_launch::local::AGENT_WORD;
 use titan_proto::codec;
 
 use super::RETENTION;

@@ -36,11 +36,11 @@ use std::time::Duration;
 
 use serde::de::DeserializeOwned;
 use titan_config::cluster::Ports;
-use titan_engine::launch::Transport;
-use titan_engine::state::{disk, make_folders};
-use titan_engine::system::{BoxFuture, System, boxed};
+use titan_launch::Transport;
 use titan_platform::sync::lock;
 use titan_raft::{Raft, Stream};
+use titan_store::system::{BoxFuture, System, boxed};
+use titan_store::{disk, make_folders};
 use titan_wal::Storage;
 use tokio::sync::{broadcast, mpsc, watch};
 use tokio::task::JoinSet;

@@ -8,11 +8,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use titan_config::cluster::Ports;
-use titan_engine::launch::local::AGENT_WORD;
-use titan_engine::state::now_ms;
-use titan_engine::system::{BoxFuture, boxed};
+use titan_launch::local::AGENT_WORD;
 use titan_platform::sync::lock;
 use titan_raft::Stream;
+use titan_store::now_ms;
+use titan_store::system::{BoxFuture, boxed};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::process::Command;
 use tokio::sync::{OnceCell, Semaphore, mpsc};

@@ -16,12 +16,12 @@ use rustix::io::{FdFlags, fcntl_setfd};
 use titan_agent::serve::lasting;
 use titan_agent::serve::meeting::{Meeting, is_own};
 use titan_config::Error;
-use titan_engine::launch::Direct;
-use titan_engine::launch::local::AGENT_WORD;
-use titan_engine::system::{Os, boxed};
+use titan_launch::Direct;
+use titan_launch::local::AGENT_WORD;
 use titan_platform::descriptors::close_others_on_exec;
 use titan_platform::executable;
 use titan_raft::Stream;
+use titan_store::system::{Os, boxed};
 use tokio::net::UnixListener;
 use tokio::sync::mpsc;
 

@@ -5,11 +5,11 @@ use std::path::PathBuf;
 use std::sync::Mutex;
 
 use bytes::Bytes;
-use titan_engine::state::journal::{Committed, Log, Recovery, copy_of};
 use titan_manager::journal::Entry;
 use titan_platform::sync::lock;
 use titan_proto::id::AttemptId;
 use titan_raft::{LEASE, Leadership};
+use titan_store::journal::{Committed, Log, Recovery, copy_of};
 use tokio::sync::watch;
 
 use crate::record::{encode_entries, encode_output};

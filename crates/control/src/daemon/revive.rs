@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use titan_collections::SortedMap;
 use titan_config::cluster::{Host, Reach, SshOptions};
-use titan_engine::launch::LaunchErrorKind;
-use titan_engine::system::boxed;
+use titan_launch::LaunchErrorKind;
+use titan_store::system::boxed;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 

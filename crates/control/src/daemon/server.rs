@@ -1,17 +1,16 @@
 //! Answers the calls on one connection.
 
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fs, io};
 
 use serde::Serialize;
-use titan_engine::request::{Action, Request};
-use titan_engine::state::view::History;
-use titan_engine::state::{disk, journal, make_folders, specification};
 use titan_platform::sync::lock;
 use titan_raft::Stream;
+use titan_store::request::{Action, Request};
+use titan_store::view::History;
+use titan_store::{disk, journal, make_folders, specification};
 use tokio::io::AsyncReadExt;
 use tokio::time::sleep;
 

@@ -10,12 +10,12 @@ use titan_agent::serve::surroundings;
 use titan_collections::SortedMap;
 use titan_config::Error;
 use titan_config::cluster::{Cluster, Host, SshOptions};
-use titan_engine::launch::{
+use titan_launch::{
     BoxFuture, LaunchError, LaunchStats, Launcher, Launching, Link, LinkGuard, Locale, StderrTail, Temporaries,
     Transport, allocation,
 };
-use titan_engine::system::boxed;
 use titan_raft::{Leadership, Stream};
+use titan_store::system::boxed;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, duplex, empty, split};
 use tokio::task::JoinSet;
 

@@ -3,9 +3,8 @@
 //! Every frame acknowledges the output received so far, and the agent then drops its copy. So a frame waits until that
 //! output is committed, and while the batch is paused for a handover, whose snapshot may already have been taken.
 
+use titan_store::journal::Committed;
 use tokio::sync::watch;
-
-use crate::state::journal::Committed;
 
 #[derive(Debug, Clone)]
 pub(crate) struct AckGate {

@@ -6,12 +6,12 @@ use titan_config::text::printable;
 use titan_config::values::combine::Values;
 use titan_manager::journal::{AddedHost, Entry};
 use titan_manager::{Counts, Event, HostId, RequestId};
+use titan_store::journal::Recovery;
+use titan_store::request::{MAX_REQUEST_BYTES, Refusal, Response, added_bytes};
+use titan_store::{lock, now_ms};
 
 use super::Driver;
 use super::host::HostTask;
-use crate::request::{MAX_REQUEST_BYTES, Refusal, Response, added_bytes};
-use crate::state::journal::Recovery;
-use crate::state::{lock, now_ms};
 use crate::tasks::feed;
 
 /// Maximum number of unfinished tasks after an addition. Their values are all in memory.

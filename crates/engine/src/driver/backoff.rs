@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use crate::launch::LaunchErrorKind;
+use titan_launch::LaunchErrorKind;
 use tokio::time::Instant;
 
 /// Initial retry delay. It doubles each time, up to `MAX_DELAY`.

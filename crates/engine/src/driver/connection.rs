@@ -8,19 +8,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use titan_collections::SortedMap;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout_at};
-
+use titan_config::units::human_duration;
 use titan_manager::WorkerId;
 use titan_manager::journal::Traffic;
 use titan_manager::session_state::{Heard, SessionState};
+use titan_project::files::check::OutputCheck;
 use titan_proto::codec;
 use titan_proto::command::{SETUP_CHECK, Secret};
 use titan_proto::frame::{Decoder, Received};
 use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::message::{Held, HeldState, MAX_HELD, MAX_REASON_CHARS, Outcome, ToAgent, ToManager, Work};
 use titan_proto::time::Timestamp;
+use titan_store::spool::Spool;
+use titan_store::system::System;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout_at};
 
 use super::ack_gate::AckGate;
 use super::clock::Clock;
@@ -29,10 +32,6 @@ use super::offers::Offers;
 use super::result_writer::ResultWriter;
 use super::staging::FullStart;
 use super::throttle::Throttle;
-use crate::files::check::OutputCheck;
-use crate::state::spool::Spool;
-use crate::system::System;
-use titan_config::units::human_duration;
 
 /// Size of one read.
 const READ_BYTES: usize = 64 << 10;

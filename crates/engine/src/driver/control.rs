@@ -8,10 +8,10 @@ use titan_manager::journal::{Aside, JobName};
 use titan_manager::{Control, Event, Health, HostId, Lifecycle, RequestId};
 use titan_proto::id::{JobId, TaskId};
 use titan_proto::message::{MAX_SLOTS, Work};
+use titan_store::request::{Action, Refusal, Response};
+use titan_store::view::{find_task, label};
 
 use super::Driver;
-use crate::request::{Action, Refusal, Response};
-use crate::state::view::{find_task, label};
 
 /// Maximum number of hosts that a hint lists.
 const MAX_LISTED_HOSTS: usize = 10;

@@ -5,13 +5,13 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
+use titan_store::ending::{Ending, Endings};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::messages::HostEvent;
 use super::{Driver, resume_panic};
-use crate::ending::{Ending, Endings};
 
 /// Time to reach the hosts, counted from the request to stop, or from the end of the batch if there was none.
 const TIMEOUT: Duration = Duration::from_secs(5);

@@ -2,6 +2,7 @@
 
 use titan_manager::journal::{Entry, Identity};
 use titan_manager::{Effect, Event, Lifecycle, Record, TaskEnd, WorkerId};
+use titan_project::files::check::OutputCheck;
 use titan_proto::files::BlobId;
 use titan_proto::id::{AttemptId, TaskId};
 use titan_proto::message::{Outcome, Part, ResultSummary, ToAgent, ToManager};
@@ -9,7 +10,6 @@ use titan_proto::message::{Outcome, Part, ResultSummary, ToAgent, ToManager};
 use super::Driver;
 use super::messages::WorkerCommand;
 use super::staging::{StagedStart, Start};
-use crate::files::check::OutputCheck;
 
 impl Driver<'_> {
     pub(super) fn apply(&mut self, effect: Effect) {

@@ -5,9 +5,8 @@ use std::path::PathBuf;
 
 use kernels::SinkReport;
 use titan_manager::Verdict;
-
-use crate::ending::Ending;
-use crate::files::OutputReport;
+use titan_project::files::OutputReport;
+use titan_store::ending::Ending;
 
 /// How a batch ended, and why.
 #[derive(Debug)]

@@ -4,6 +4,7 @@ use std::io;
 
 use titan_agent::descriptors;
 use titan_config::text::cut;
+use titan_launch::LaunchErrorKind;
 use titan_manager::journal::{Aside, Traffic};
 use titan_manager::{Event, WorkerId};
 use titan_proto::id::AttemptId;
@@ -14,7 +15,6 @@ use super::messages::HostEvent;
 use super::notification::Notification;
 use super::recorder::Progress;
 use super::{Connected, Driver};
-use crate::launch::LaunchErrorKind;
 use crate::sinks::{SinkEvent, is_disk_unwritable};
 use crate::tasks::feed::Fed;
 

@@ -8,15 +8,15 @@ use std::sync::Arc;
 use titan_collections::SortedMap;
 use titan_manager::journal::{AddedHost, Aside, Entry, NoteKind, Remark};
 use titan_manager::{Backpressure, Effect, End, Event, Kept, Record, Report, TaskEnd};
+use titan_project::files::Committed;
 use titan_proto::id::TaskId;
+use titan_store::ending::Endings;
 use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::notification::Notification;
 use super::recorder::Recorder;
 use super::{Ended, REFRESH_INTERVAL};
-use crate::ending::Endings;
-use crate::files::Committed;
 use crate::sinks::is_disk_unwritable;
 use crate::tasks::JobTasks;
 

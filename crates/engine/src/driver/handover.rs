@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use titan_collections::SortedSet;
 use titan_manager::{Event, HostId};
+use titan_store::detached::Detached;
+use titan_store::lock;
+use titan_store::request::{Call, Refusal, Request, Response};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
 use super::{Driver, REFRESH_INTERVAL};
-use crate::request::{Call, Refusal, Request, Response};
-use crate::state::detached::Detached;
-use crate::state::lock;
 
 /// Time without a new value after which the input counts as still open.
 const VALUES_IDLE_TIMEOUT: Duration = Duration::from_secs(5);

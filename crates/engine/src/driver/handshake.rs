@@ -4,6 +4,9 @@ use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
 
 use sha2::{Digest, Sha256};
+use titan_launch::binaries::install_hint;
+use titan_launch::prompt::Deadline;
+use titan_launch::{LaunchError, LaunchErrorKind, Link};
 use titan_manager::Capacity;
 use titan_proto::PROTOCOL_VERSION;
 use titan_proto::command::GPU_RESOURCE;
@@ -11,14 +14,11 @@ use titan_proto::frame::Decoder;
 use titan_proto::handshake::{GOODBYE, HandshakeError, Hello, Opening, Role, Surroundings};
 use titan_proto::id::{Epoch, SessionId};
 use titan_proto::message::{Configure, ToAgent};
+use titan_store::leftovers::kept_key;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, timeout};
 
 use super::host::HostTask;
-use crate::launch::binaries::install_hint;
-use crate::launch::prompt::Deadline;
-use crate::launch::{LaunchError, LaunchErrorKind, Link};
-use crate::state::leftovers::kept_key;
 
 /// Time a rejected agent has to exit. It counts towards the start timeout.
 const REJECT_TIMEOUT: Duration = Duration::from_millis(500);

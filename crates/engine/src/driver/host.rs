@@ -7,9 +7,17 @@ use std::sync::atomic::AtomicU32;
 use std::time::Duration;
 
 use titan_config::cluster::Host;
+use titan_launch::allocation::Recovered;
+use titan_launch::gate::jittered;
+use titan_launch::prompt::Deadline;
+use titan_launch::{Allocator, LaunchError, Launcher, Launching};
 use titan_manager::HostId;
 use titan_proto::handshake::Hello;
 use titan_proto::id::{BatchId, Epoch, SessionId};
+use titan_store::checkpoints::Checkpoints;
+use titan_store::journal::Journal;
+use titan_store::spool::Spool;
+use titan_store::system::{Network, System};
 use tokio::io::AsyncWriteExt;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
@@ -23,14 +31,6 @@ use super::messages::HostEvent;
 use super::notification::Notification;
 use super::session::{INITIAL_DELAY, SessionEnd};
 use super::throttle::Throttle;
-use crate::launch::allocation::Recovered;
-use crate::launch::gate::jittered;
-use crate::launch::prompt::Deadline;
-use crate::launch::{Allocator, LaunchError, Launcher, Launching};
-use crate::state::checkpoints::Checkpoints;
-use crate::state::journal::Journal;
-use crate::state::spool::Spool;
-use crate::system::{Network, System};
 
 /// Settings and channels that the tasks of all hosts share.
 #[derive(Clone)]

@@ -4,17 +4,16 @@ use std::io;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use tokio::sync::mpsc;
-
+use titan_launch::{LaunchError, LaunchStats};
 use titan_manager::journal::Traffic;
 use titan_manager::{Capacity, HostId, WorkerId};
+use titan_project::files::check::OutputCheck;
 use titan_proto::id::{AttemptId, TaskId};
 use titan_proto::message::{Held, ToAgent, ToManager};
+use tokio::sync::mpsc;
 
 use super::notification::Notification;
 use super::staging::FullStart;
-use crate::files::check::OutputCheck;
-use crate::launch::{LaunchError, LaunchStats};
 
 /// Event from a host task to the driver.
 #[derive(Debug)]

@@ -43,19 +43,19 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use titan_collections::{SortedMap, SortedSet};
+use titan_launch::{Allocator, Launcher};
 use titan_manager::journal::past::Warnings;
 use titan_manager::{Event, HostId, JobSpec, Manager, WorkerId};
+use titan_project::reuse::Reuse;
+use titan_store::dir::BatchDir;
+use titan_store::ending::{Ending, Endings};
+use titan_store::logs::Logs;
+use titan_store::request::Call;
+use titan_store::system::boxed;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{AbortHandle, JoinError, JoinSet};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout};
 
-use crate::ending::{Ending, Endings};
-use crate::launch::{Allocator, Launcher};
-use crate::request::Call;
-use crate::reuse::Reuse;
-use crate::state::dir::BatchDir;
-use crate::state::logs::Logs;
-use crate::system::boxed;
 use crate::tasks::JobTasks;
 use crate::tasks::feed::Fed;
 use additions::Additions;

@@ -3,13 +3,13 @@
 //! Host daemons send them to clients of other releases, so new variants go at the end.
 
 use serde::{Deserialize, Serialize};
+use titan_launch::LaunchError;
 use titan_manager::journal::{Aside, Traffic};
 use titan_manager::{HostId, Report, TaskEnd};
 use titan_proto::id::TaskId;
+use titan_store::ending::Ending;
 
 use super::messages::Joined;
-use crate::ending::Ending;
-use crate::launch::LaunchError;
 
 /// An event that may be shown to the user.
 #[derive(Debug, Serialize, Deserialize)]

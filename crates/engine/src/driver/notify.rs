@@ -4,11 +4,11 @@ use std::fmt;
 
 use titan_manager::WorkerId;
 use titan_manager::journal::{Aside, Entry};
+use titan_store::now_ms;
 use tokio::time::Instant;
 
 use super::Driver;
 use super::notification::Notification;
-use crate::state::now_ms;
 
 impl Driver<'_> {
     /// Reports a message of a session. `is_ours` is true if it goes to the agent.

@@ -4,13 +4,12 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use titan_collections::{SortedMap, SortedSet};
+use titan_project::files::contents::{HashedFile, Listing};
 use titan_proto::files::{BlobId, Content, Entry, EntryKind, FileSet, MAX_PIECE_BYTES};
 use titan_proto::id::AttemptId;
 use titan_proto::message::ToAgent;
+use titan_store::system::{System, blocking};
 use tokio::sync::oneshot;
-
-use crate::files::contents::{HashedFile, Listing};
-use crate::system::{System, blocking};
 
 /// Size of the entries in one message, far below the message size limit.
 const MESSAGE_BYTES: usize = 256 << 10;

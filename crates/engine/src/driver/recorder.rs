@@ -13,18 +13,18 @@ use titan_manager::{Effect, End, Event, HostId, Lifecycle, Manager, Record};
 use titan_proto::id::TaskId;
 use titan_proto::message::ResultSummary;
 use titan_proto::time::Timestamp;
+use titan_store::dir::BatchDir;
+use titan_store::ending::{Ending, Endings};
+use titan_store::journal::{Committed, Journal, Recovery, copy_of};
+use titan_store::now_ms;
+use titan_store::spool::Spool;
 use tokio::sync::watch;
 use tokio::time::interval;
 
 use super::clock::Clock;
 use super::notification::Notification;
 use super::{Ended, Observer, REFRESH_INTERVAL};
-use crate::ending::{Ending, Endings};
 use crate::sinks::{Announcement, Finish, SinkEvent, SinkThread, is_disk_unwritable};
-use crate::state::dir::BatchDir;
-use crate::state::journal::{Committed, Journal, Recovery, copy_of};
-use crate::state::now_ms;
-use crate::state::spool::Spool;
 
 /// The result of a shorter computation is not synced: after a power failure it is cheaper to compute it again.
 const MIN_SYNCED_COMPUTE: Duration = Duration::from_secs(1);

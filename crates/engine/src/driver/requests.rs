@@ -2,11 +2,11 @@
 //! client nor any agent hears of it before it is committed.
 
 use titan_manager::journal::Entry;
+use titan_store::request::{Call, Request, Response};
 use tokio::sync::oneshot;
 
 use super::Driver;
 use super::notification::Notification;
-use crate::request::{Call, Request, Response};
 
 /// A request that was applied, and is acknowledged when the log is committed up to `position`.
 pub(super) struct Uncommitted {

@@ -7,11 +7,11 @@ use titan_manager::session_state::{Results, StoreError};
 use titan_proto::id::{AttemptId, TaskId};
 use titan_proto::message::{Fault, Outcome, ResultSummary};
 
-use crate::files::check::{OutputCheck, Refused};
-use crate::state::arrivals::{SpoolError, Writer};
-use crate::state::checkpoints::{Checkpoints, Incoming};
-use crate::state::journal::Journal;
 use titan_config::paths::named;
+pub(super) use titan_project::files::check::{OutputCheck, Refused};
+use titan_store::arrivals::{SpoolError, Writer};
+use titan_store::checkpoints::{Checkpoints, Incoming};
+use titan_store::journal::Journal;
 
 /// Stores the results of one session.
 pub(crate) struct ResultWriter {

@@ -10,6 +10,9 @@ use std::time::Duration;
 use titan_collections::SortedMap;
 use titan_config::cluster::Host;
 use titan_config::cluster::labels::labels;
+use titan_launch::gate::jittered;
+use titan_launch::prompt::Deadline;
+use titan_launch::{AllocationTerms, Allocator, LaunchError, LaunchErrorKind, Link};
 use titan_manager::journal::Traffic;
 use titan_manager::session_state::SessionState;
 use titan_manager::{Allocation, Capacity, WorkerId};
@@ -29,9 +32,6 @@ use super::messages::{HostEvent, Joined};
 use super::notification::Notification;
 use super::offers::Offers;
 use super::result_writer::{ResultWriter, max_results_in_flight};
-use crate::launch::gate::jittered;
-use crate::launch::prompt::Deadline;
-use crate::launch::{AllocationTerms, Allocator, LaunchError, LaunchErrorKind, Link};
 
 /// Lower limit of the idle timeout of a connection.
 const MIN_IDLE_TIMEOUT: Duration = Duration::from_secs(2);

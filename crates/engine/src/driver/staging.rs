@@ -12,24 +12,24 @@ use titan_collections::SortedMap;
 use titan_manager::WorkerId;
 use titan_manager::journal::{self, NoteKind, OutputNote, Remark};
 use titan_platform::sync::lock;
+use titan_project::files::check::OutputCheck;
+use titan_project::files::chunk::{Divisions, Purpose, TaskChunk};
+use titan_project::files::contents::{Contents, Listing};
+use titan_project::files::implied::ImpliedDirectories;
+use titan_project::files::view::View;
+use titan_project::files::{Committed, TaskFiles, listing};
+use titan_project::snapshot::Snapshot;
 use titan_proto::command::{CHECKPOINT_ARCHIVE, CommandTask, VERSION_STORE};
 use titan_proto::files::{BlobId, CACHE_REQUEST, Entry, EntryKind, FileSet};
 use titan_proto::id::{AttemptId, Epoch, JobId, TaskId};
 use titan_proto::message::{Part, ToAgent};
+use titan_spec::paths::{Input, Output, bytes_of};
+use titan_store::checkpoints::Checkpoints;
+use titan_store::dir::BatchDir;
+use titan_store::journal::Journal;
+use titan_store::system::{System, blocking, boxed};
+use titan_store::versions::VersionStore;
 use tokio::sync::{Semaphore, mpsc, oneshot};
-
-use crate::files::check::OutputCheck;
-use crate::files::chunk::{Divisions, Purpose, TaskChunk};
-use crate::files::contents::{Contents, Listing};
-use crate::files::implied::ImpliedDirectories;
-use crate::files::store::VersionStore;
-use crate::files::view::View;
-use crate::files::{Committed, Input, Output, TaskFiles, bytes_of, listing};
-use crate::snapshot::Snapshot;
-use crate::state::checkpoints::Checkpoints;
-use crate::state::dir::BatchDir;
-use crate::state::journal::Journal;
-use crate::system::{System, blocking, boxed};
 
 /// Maximum number of times an attempt's inputs are read while they are being modified.
 const MAX_READS: u32 = 4;

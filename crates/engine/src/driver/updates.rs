@@ -6,16 +6,17 @@ use sha2::{Digest, Sha256};
 use titan_collections::SortedMap;
 use titan_manager::Event;
 use titan_manager::journal::{Entry, Past};
+use titan_project::files::listing;
+use titan_project::files::listing::LocalKind;
 use titan_proto::files::BlobId;
 use titan_proto::id::{AttemptId, JobId};
+use titan_spec::batch::change::Change;
+use titan_spec::batch::{Batch, Job, Values};
+use titan_spec::paths::Input;
+use titan_store::dir::BatchDir;
+use titan_store::request::{Refusal, Response};
 
 use super::Driver;
-use crate::batch::change::Change;
-use crate::batch::{Batch, Job, Values};
-use crate::files::Input;
-use crate::files::listing::{self, LocalKind};
-use crate::request::{Refusal, Response};
-use crate::state::dir::BatchDir;
 use crate::tasks::JobTasks;
 use crate::tasks::spec::ReadyJob;
 

@@ -5,14 +5,19 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
 use std::time::Duration;
 
+use titan_config::Error;
+use titan_config::cluster::{Cluster, Host, Reach, Scheduler};
+use titan_launch::Launching;
 use titan_manager::{HostId, RequestId};
 use titan_proto::id::Epoch;
 use titan_proto::message::Work;
+use titan_spec::batch::service::fixed_ports;
+use titan_spec::batch::{Batch, Run};
+use titan_store::checkpoints::Checkpoints;
+use titan_store::journal::Recovery;
 use tokio::sync::{mpsc, watch};
 
 use super::Ready;
-use crate::batch::service::fixed_ports;
-use crate::batch::{Batch, Run};
 use crate::driver::Hosts;
 use crate::driver::ack_gate::AckGate;
 use crate::driver::additions::Additions;
@@ -23,14 +28,8 @@ use crate::driver::handshake::AcceptedBuilds;
 use crate::driver::host::{Common, HostTask};
 use crate::driver::messages::HostEvent;
 use crate::driver::throttle::Throttle;
-use crate::launch::Launching;
 use crate::sinks::LiveBacklog;
-use crate::state::checkpoints::Checkpoints;
-use crate::state::journal::Recovery;
 use crate::tasks::spec::{ReadyJob, ReadyTasks, workdir};
-use titan_config::Error;
-use titan_config::cluster::Scheduler;
-use titan_config::cluster::{Cluster, Host, Reach};
 
 /// Maximum size of a host's file cache.
 const CACHE_BYTES: u64 = 10 << 30;

@@ -3,19 +3,19 @@
 use std::time::Duration;
 
 use sha2::{Digest, Sha256};
+use titan_config::Error;
+use titan_config::cluster::{Host, Reach};
+use titan_config::units::human_duration;
 use titan_manager::JobSpec;
 use titan_proto::codec;
 use titan_proto::files::BlobId;
 use titan_proto::id::JobId;
 use titan_proto::message::Work;
+use titan_spec::batch::{Batch, Stdin};
+use titan_spec::paths::cannot;
 
-use crate::batch::{Batch, Stdin};
 use crate::driver::connection;
-use crate::files::contents::cannot;
 use crate::tasks::spec::ReadyJob;
-use titan_config::Error;
-use titan_config::cluster::{Host, Reach};
-use titan_config::units::human_duration;
 
 /// Rejects jobs that are too large to send to a host.
 pub(super) fn check_jobs(batch: &Batch, jobs: &[ReadyJob]) -> Result<(), Error> {
@@ -47,7 +47,7 @@ pub(super) fn check_split_file(batch: &Batch, job: JobId) -> Result<(), Error> {
 fn check_venv(batch: &Batch) -> Result<(), Error> {
     let jobs = batch.jobs.iter().filter(|job| job.has_venv);
     let hosts = batch.cluster.hosts.iter().filter(|host| host.pod().is_some());
-    if !hosts.into_iter().any(|host| jobs.clone().any(|job| crate::python::may_run_on(job, host))) {
+    if !hosts.into_iter().any(|host| jobs.clone().any(|job| titan_project::python::may_run_on(job, host))) {
         return Ok(());
     }
     let error = Error::asked("cannot install a Python environment (--venv) in Kubernetes pods");

@@ -22,34 +22,35 @@ use titan_config::cluster::Scheduler;
 use titan_config::values::Warn;
 use titan_config::values::combine::Rows;
 use titan_config::values::split::Chunk;
+use titan_launch::{Direct, Transport};
 use titan_manager::journal::{Boot, Entry, JobName, Past};
 use titan_manager::{Config, End, Event, HostId, Manager, Record};
+use titan_project::commit::Committer;
+use titan_project::files::{Committed, OutputReport};
+use titan_project::python;
+use titan_project::reuse::Reuse;
+use titan_project::snapshot::Snapshot;
 use titan_proto::id::{Epoch, JobId, TaskId};
 use titan_proto::message::Work;
+use titan_spec::batch::{Batch, Lists, Run, Values};
+use titan_spec::paths::path_of;
+use titan_store::checkpoints::Checkpoints;
+use titan_store::dir::BatchDir;
+use titan_store::ending::Endings;
+use titan_store::intake::Intake;
+use titan_store::request::{Call, Requester};
+use titan_store::versions::VersionStore;
+use titan_store::{mailbox, now_ms, values};
 use tokio::sync::mpsc;
 
-use crate::batch::{Batch, Lists, Run, Values};
 use crate::driver::follower::{Downloaded, Follower};
 use crate::driver::recorder::Recorder;
 use crate::driver::staging::Staging;
 use crate::driver::updates::Services;
 use crate::driver::{Driver, Ended, Inputs, Jobs, MAX_HOST_EVENTS, Observer, Settings};
-use crate::ending::Endings;
-use crate::files::store::VersionStore;
-use crate::files::{Committed, OutputReport, path_of};
-use crate::intake::Intake;
-use crate::launch::{Direct, Transport};
-use crate::python;
-use crate::request::{Call, Requester};
-use crate::reuse::Reuse;
-use crate::sinks::commit::Committer;
 use crate::sinks::deferred::NoReporter;
 use crate::sinks::outputs::Outputs;
 use crate::sinks::{Reporter, SinkThread};
-use crate::snapshot::Snapshot;
-use crate::state::checkpoints::Checkpoints;
-use crate::state::dir::BatchDir;
-use crate::state::{mailbox, now_ms};
 use crate::tasks::feed::{self, Fed, Remaining};
 use crate::tasks::parts::Asking;
 use crate::tasks::spec::{ReadyJob, ReadyTasks};
@@ -411,9 +412,9 @@ impl<'a> Ready<'a> {
             if let Some(intake) = intake {
                 intake.restore_chunks(last.as_ref(), unfinished);
             }
-            return Ok((Remaining::Rest(lists.chunks(&self.batch.folder, intake, last)?), None));
+            return Ok((Remaining::Rest(values::chunks(lists, &self.batch.folder, intake, last)?), None));
         }
-        let tasks = lists.open(&self.batch.folder, self.directory.intake(), &self.options.warn)?;
+        let tasks = values::open(lists, &self.batch.folder, self.directory.intake(), &self.options.warn)?;
         match tasks.problem {
             Some(problem) => Err(Error::asked(problem)),
             None if is_closed => Ok((Remaining::Closed, tasks.total)),

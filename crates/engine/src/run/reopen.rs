@@ -6,10 +6,9 @@ use titan_collections::SortedSet;
 use titan_manager::journal::{Entry, Past};
 use titan_manager::{Lifecycle, Record, Saved};
 use titan_proto::id::{JobId, TaskId};
-
-use crate::batch::{Batch, Job};
-use crate::state::dir::BatchDir;
-use crate::state::{cursors, now_ms};
+use titan_spec::batch::{Batch, Job};
+use titan_store::dir::BatchDir;
+use titan_store::{cursors, now_ms};
 
 /// Reopens the tasks that must run again, and the services that they need.
 pub(super) fn unfinished_work(batch: &Batch, directory: &BatchDir, past: &mut Past, retries_failed: bool) {

@@ -3,14 +3,15 @@
 use std::io;
 use std::sync::Arc;
 
+use titan_project::commit::{Committer, Project};
+use titan_project::files::Committed;
 use titan_proto::id::JobId;
+use titan_spec::batch::Run;
+use titan_spec::batch::job::{Target, task_order};
+use titan_store::detached::Detached;
 
 use super::Ready;
-use crate::batch::Run;
-use crate::batch::job::{Target, task_order};
-use crate::files::Committed;
 use crate::sinks::command::{CommandSink, Outlet};
-use crate::sinks::commit::{Committer, Project};
 use crate::sinks::deferred::Deferred;
 use crate::sinks::kernel::KernelSink;
 use crate::sinks::outputs::Outputs;
@@ -19,7 +20,6 @@ use crate::sinks::print::{Console, Printer};
 use crate::sinks::retryable::Retryable;
 use crate::sinks::runs::RunsSink;
 use crate::sinks::{JobSink, Reporter, SinkThread};
-use crate::state::detached::Detached;
 use crate::tasks::spec::ReadyTasks;
 
 impl Ready<'_> {

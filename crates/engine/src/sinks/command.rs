@@ -9,25 +9,25 @@ use std::{fs, io};
 
 use kernels::SinkReport;
 use titan_collections::{SortedMap, SortedSet};
+use titan_config::text::printable;
 use titan_manager::journal::{Entry, NoteKind, Past, PlacedFile};
 use titan_manager::{Lifecycle, TaskEnd};
+use titan_project::commit::{Commit, Committer};
+use titan_project::reuse::Reuse;
 use titan_proto::id::{AttemptId, JobId, TaskId};
+use titan_spec::paths::path_of;
+use titan_store::dir::{BatchDir, UNDELIVERED};
+use titan_store::intake::Intake;
+use titan_store::journal::Journal;
+use titan_store::kept::KeptOutput;
+use titan_store::spool::{Spool, StoredResult};
+use titan_store::versions::preserve;
+use titan_store::{disk, make_folders, write_file};
 
 use super::record::TaskRecord;
 use super::retryable::Retryable;
 use super::{JobSink, Reporter};
-use crate::files::path_of;
-use crate::files::store::preserve;
-use crate::intake::Intake;
-use crate::reuse::Reuse;
-use crate::sinks::commit::{Commit, Committer};
-use crate::state::dir::{BatchDir, UNDELIVERED};
-use crate::state::journal::Journal;
-use crate::state::kept::KeptOutput;
-use crate::state::spool::{Spool, StoredResult};
-use crate::state::{disk, make_folders, write_file};
 use crate::tasks::JobTasks;
-use titan_config::text::printable;
 
 /// State that the sinks of all jobs of a batch have in common.
 pub(crate) struct Outlet<'a> {
@@ -293,10 +293,10 @@ mod tests {
     use std::sync::Mutex;
 
     use super::*;
-    use crate::files::Committed;
-    use crate::sinks::commit::Project;
-    use crate::state::any_batch;
     use crate::tasks::Asked;
+    use titan_project::commit::Project;
+    use titan_project::files::Committed;
+    use titan_store::Store;
 
     /// Notes for which tasks `conclude` was called.
     #[derive(Default)]
@@ -333,7 +333,7 @@ mod tests {
     #[test]
     fn what_waits_for_its_turn_makes_no_room_for_more() {
         let folder = tempfile::tempdir().unwrap();
-        let directory = any_batch(folder.path());
+        let directory = Store::at(folder.path()).create(&Default::default(), Default::default()).unwrap();
         let outlet = Outlet {
             hosts: &Arc::from([]),
             directory: &directory,

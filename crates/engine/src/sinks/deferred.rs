@@ -4,13 +4,13 @@ use std::io;
 
 use kernels::SinkReport;
 use titan_manager::TaskEnd;
+use titan_project::files::Committed;
 use titan_proto::id::TaskId;
+use titan_store::spool::Spool;
 
 use super::record::TaskRecord;
 use super::retryable::Retryable;
 use super::{JobSink, Reporter};
-use crate::files::Committed;
-use crate::state::spool::Spool;
 
 pub(crate) struct Deferred {
     /// The sink that writes the job's output files, if later jobs need them as inputs.

@@ -10,6 +10,8 @@ use kernels::SinkReport;
 use titan_agent::faults::checkpoint;
 use titan_platform::sync::lock;
 use titan_proto::id::{AttemptId, TaskId};
+use titan_store::journal::copy_of;
+use titan_store::spool::Spool;
 use tokio::sync::mpsc;
 
 use super::backlog::Backlog;
@@ -17,8 +19,6 @@ use super::command::{CommandSink, Unreported};
 use super::print::{Printer, Step};
 use super::record::TaskRecord;
 use super::{Announcement, Finish, JobSink, Reporter, Shared, SinkEvent, is_disk_unwritable};
-use crate::state::journal::copy_of;
-use crate::state::spool::Spool;
 
 /// Work that must wait for the output before it.
 enum Queued {

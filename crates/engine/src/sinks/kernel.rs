@@ -4,9 +4,9 @@ use std::io;
 
 use kernels::SinkReport;
 use titan_manager::{Lifecycle, TaskEnd};
+use titan_store::spool::Reader;
 
 use super::{JobSink, Reporter};
-use crate::state::spool::Reader;
 
 /// Hands results to the kernel's own sink.
 pub(crate) struct KernelSink {

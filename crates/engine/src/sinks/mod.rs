@@ -4,7 +4,7 @@
 //! # Layout
 //! - this file: the thread's handle, and the traits of sinks and reporters; `delivery`: the thread's work.
 //! - [`mod@print`]: prints output exactly once; [`backlog`]: limits unprinted output.
-//! - `command`: the sink of a command's tasks; `commit`: moves output files into place.
+//! - `command`: the sink of a command's tasks.
 //! - `kernel`: the combined output of a kernel's tasks; `runs`: the outputs of an array of kernel runs.
 //! - `parts`: passes results to a program.
 //! - `deferred`: leaves results for `titan attach`. `retryable`: keeps the values of failed tasks.
@@ -13,7 +13,6 @@
 
 pub mod backlog;
 pub(crate) mod command;
-pub(crate) mod commit;
 pub(crate) mod deferred;
 mod delivery;
 pub(crate) mod kernel;
@@ -35,11 +34,11 @@ use kernels::{Piece, SinkReport};
 use titan_manager::{Backpressure, TaskEnd};
 use titan_platform::sync::lock;
 use titan_proto::id::{AttemptId, TaskId};
+use titan_store::dir::BatchDir;
+use titan_store::spool::Spool;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use crate::state::dir::BatchDir;
-use crate::state::spool::Spool;
 use backlog::{Backlog, BacklogLimits};
 use command::CommandSink;
 use delivery::Delivery;
@@ -328,9 +327,4 @@ pub(crate) fn is_disk_unwritable(error: &io::Error) -> bool {
         error.kind(),
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded | io::ErrorKind::ReadOnlyFilesystem
     )
-}
-
-/// Fails if the project directory is gone, which creating the directories of an output would hide.
-fn check_project(root: &std::path::Path) -> io::Result<()> {
-    std::fs::metadata(root.join(".")).map(drop).map_err(|error| titan_config::paths::named(root, &error))
 }

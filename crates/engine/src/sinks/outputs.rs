@@ -15,39 +15,29 @@ use titan_collections::SortedMap;
 use titan_config::paths::{at, folder_of, named, temporary_beside};
 use titan_manager::journal::{NoteKind, Remark};
 use titan_platform::sync::lock;
+use titan_project::commit::{ChangeSet, Declared, NewFile, follow_symlink};
+use titan_project::files::contents::content_at;
 use titan_proto::files::escape_glob;
+use titan_spec::batch::job::Target;
+use titan_spec::paths::bytes_of;
+use titan_store::steady::Steady;
+use titan_store::temporaries::Temporaries;
 
-use super::commit::{ChangeSet, Declared, NewFile, follow_symlink};
 use super::video;
 use super::video::Encoder;
-use crate::batch::job::Target;
-use crate::files::bytes_of;
-use crate::files::contents::content_at;
 use crate::image_format::Format;
-use crate::state::steady::Steady;
-use crate::state::temporaries::Temporaries;
 
 /// Bytes gathered before a write.
 const BUFFER_BYTES: usize = 256 << 10;
 /// Time between two looks whether a pipe is read.
 const READER_SPAN: Duration = Duration::from_millis(20);
 
-impl Target {
-    /// Makes the target of an output of that kind.
-    pub fn of(kind: OutputKind, path: PathBuf) -> Self {
-        match kind {
-            OutputKind::Folder => Self::Folder(path),
-            OutputKind::Film { .. } if !video::is_raw(&path) => Self::Film(path),
-            OutputKind::File | OutputKind::Film { .. } => Self::File(path),
-        }
-    }
-
-    /// Returns the target's path, if it has one.
-    pub fn path(&self) -> Option<&Path> {
-        match self {
-            Self::Stdout => None,
-            Self::File(path) | Self::Film(path) | Self::Folder(path) => Some(path),
-        }
+/// Returns the target for a kernel's output of that kind.
+pub fn target_of(kind: OutputKind, path: PathBuf) -> Target {
+    match kind {
+        OutputKind::Folder => Target::Folder(path),
+        OutputKind::Film { .. } if !video::is_raw(&path) => Target::Film(path),
+        OutputKind::File | OutputKind::Film { .. } => Target::File(path),
     }
 }
 
@@ -159,7 +149,7 @@ impl kernels::Outputs for Outputs {
             (Target::Film(path), None) => self.create_film(path),
             (Target::Folder(folder), Some(name)) => {
                 if folder.is_relative() {
-                    super::check_project(&self.folder)?;
+                    titan_config::paths::check_project(&self.folder)?;
                 }
                 fs::create_dir_all(at(&self.folder, folder)).map_err(|error| named(folder, &error))?;
                 self.create_file(&folder.join(name))

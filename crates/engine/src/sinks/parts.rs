@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use kernels::SinkReport;
 use titan_manager::TaskEnd;
+use titan_store::spool::Spool;
 
 use super::record::TaskRecord;
 use super::{JobSink, Reporter};
-use crate::state::spool::Spool;
 use crate::tasks::JobTasks;
 
 pub(crate) struct PartsSink {

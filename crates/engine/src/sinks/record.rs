@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use titan_manager::{Lifecycle, TaskEnd};
 use titan_proto::capture::Channel;
+use titan_store::spool::{Spool, StoredResult, each_written};
 
-use crate::state::spool::{Spool, StoredResult, each_written};
 use crate::tasks::Asked;
 
 /// All that is known of an ended task.

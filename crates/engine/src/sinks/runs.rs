@@ -7,22 +7,23 @@ use std::sync::Arc;
 
 use kernels::{OutputKind, SinkReport};
 use titan_collections::{SortedMap, SortedSet};
+use titan_config::paths::{at, folder_of, named};
 use titan_manager::journal::Entry;
 use titan_manager::{Lifecycle, TaskEnd};
+use titan_project::commit::Committer;
+use titan_project::files::TaskFiles;
+use titan_project::reuse::{Reuse, ReusedResult};
 use titan_proto::id::{JobId, TaskId};
+use titan_spec::batch::job::Target;
+use titan_store::journal::Journal;
+use titan_store::spool::{Reader, Spool};
+use titan_store::temporaries::Temporaries;
 
 use super::command::Outlet;
 use super::outputs::Outputs;
 use super::{JobSink, Reporter};
-use crate::batch::job::Target;
-use crate::files::TaskFiles;
-use crate::reuse::{Reuse, ReusedResult};
-use crate::sinks::commit::Committer;
-use crate::state::journal::Journal;
-use crate::state::spool::{Reader, Spool};
-use crate::state::temporaries::Temporaries;
+use crate::sinks::outputs::target_of;
 use crate::tasks::kernels::KernelRuns;
-use titan_config::paths::{at, folder_of, named};
 
 /// The sinks of all runs that are under way. A run writes its output when all of its tasks have completed, and nothing otherwise.
 pub(crate) struct RunsSink {
@@ -93,13 +94,13 @@ impl RunsSink {
 
     fn open(&self, run: u32) -> io::Result<Open> {
         let plan = self.runs.plan(run).map_err(|error| io::Error::other(error.problem))?;
-        super::check_project(&self.root)?;
+        titan_config::paths::check_project(&self.root)?;
         let output = self.runs.output();
         let path = self.runs.target(run);
         let target = match output.kind {
             OutputKind::File | OutputKind::Film { .. } => {
                 std::fs::create_dir_all(folder_of(&at(&self.root, &path))).map_err(|error| named(&path, &error))?;
-                Target::of(output.kind, path)
+                target_of(output.kind, path)
             }
             OutputKind::Folder => Target::Folder(path),
         };

@@ -10,15 +10,16 @@ use titan_config::pattern::shell;
 use titan_config::text::{counted, path_list, printable};
 use titan_config::units::human_size;
 use titan_manager::journal::Past;
+use titan_project::files::{Committed, Conflict, OutputReport};
 use titan_proto::id::TaskId;
+use titan_spec::batch::job::task_order;
+use titan_spec::batch::{Batch, Kind};
+use titan_spec::paths::{bytes_of, path_of};
+use titan_store::dir::{BatchDir, REPLACED, UNDELIVERED};
+use titan_store::leftovers::{LeftoverTotals, Leftovers};
+use titan_store::view;
 
 use super::outdated::outdated_jobs;
-use crate::batch::job::task_order;
-use crate::batch::{Batch, Kind};
-use crate::files::{Committed, Conflict, OutputReport, bytes_of, path_of};
-use crate::state::dir::{BatchDir, REPLACED, UNDELIVERED};
-use crate::state::leftovers::{LeftoverTotals, Leftovers};
-use crate::state::view;
 
 /// Maximum number of conflicts, and of unplaced files, that are listed.
 const MAX_LISTED: usize = 5;

@@ -7,9 +7,9 @@ use titan_config::text::counted;
 use titan_config::units::human_duration;
 use titan_manager::{Controls, HostId, LeaseWait, Lifecycle, Manager, ReplicaView};
 use titan_proto::id::TaskId;
+use titan_store::live::{Live, LiveFailure, LiveReplica, LiveTask, LiveWorker};
 
 use super::{HostState, Tally};
-use crate::state::live::{Live, LiveFailure, LiveReplica, LiveTask, LiveWorker};
 
 /// Most running tasks that are named.
 const MAX_RUNNING: usize = 1_000;

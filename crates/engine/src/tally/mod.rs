@@ -14,12 +14,12 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use titan_collections::{SortedMap, SortedSet};
+use titan_launch::LaunchErrorKind;
 use titan_manager::journal::Past;
 use titan_manager::{Controls, HostId, Lifecycle, Report, TaskEnd};
 use titan_proto::id::{AttemptId, TaskId};
 
 use crate::driver::notification::Notification;
-use crate::launch::LaunchErrorKind;
 pub use host::{HostState, HostTally, display_word};
 
 /// Most kinds of failures that are told apart.

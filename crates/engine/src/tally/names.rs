@@ -3,11 +3,12 @@
 use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 
-use crate::batch::{Batch, Job, Kind, Values};
-use crate::tasks::JobTasks;
-use crate::tasks::spec::ReadyJob;
 use titan_config::pattern::shell;
 use titan_proto::id::TaskId;
+use titan_spec::batch::{Batch, Job, Kind, Values};
+
+use crate::tasks::JobTasks;
+use crate::tasks::spec::ReadyJob;
 
 pub struct Names {
     kind: Kind,
@@ -33,7 +34,7 @@ fn is_single(job: &Job) -> bool {
 impl Names {
     /// Takes these facts from the jobs of a batch.
     pub fn of(batch: &Batch, ready: &[ReadyJob]) -> Self {
-        let named = |(job, ready): (&crate::batch::Job, &ReadyJob)| {
+        let named = |(job, ready): (&titan_spec::batch::Job, &ReadyJob)| {
             let array = if let Values::Array(array) = &job.values { Some(array) } else { None };
             Named {
                 name: job.name.clone(),

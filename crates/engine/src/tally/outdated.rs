@@ -9,10 +9,9 @@ use titan_config::Error;
 use titan_manager::journal::{Entry, JobName};
 use titan_manager::{Lifecycle, Record};
 use titan_proto::id::{JobId, TaskId};
-
-use crate::batch::Batch;
-use crate::batch::job::task_order;
-use crate::state::view;
+use titan_spec::batch::Batch;
+use titan_spec::batch::job::task_order;
+use titan_store::view;
 
 /// The order in which tasks have started, according to a journal.
 #[derive(Default)]

@@ -4,20 +4,21 @@ use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
+use titan_config::pattern::shell;
+use titan_config::values::split::Chunk;
+use titan_project::files::TaskFiles;
+use titan_project::files::chunk::{Position, TaskChunk};
 use titan_proto::command::{Checkpoint, CommandTask, Secret, Word};
 use titan_proto::files::BlobId;
 use titan_proto::id::JobId;
 use titan_proto::message::Part;
+use titan_spec::batch::job::words_of;
+use titan_spec::batch::{Array, InputSpec, Job, Run, Stdin, Workdir};
+use titan_spec::paths::{Input, Output};
+use titan_store::intake;
 
 use super::table::Table;
 use super::{Asked, JobTasks, identity_of};
-use crate::batch::job::words_of;
-use crate::batch::{Array, InputSpec, Job, Run, Stdin, Workdir};
-use crate::files::chunk::{Position, TaskChunk};
-use crate::files::{Input, Output, TaskFiles};
-use crate::intake;
-use titan_config::pattern::shell;
-use titan_config::values::split::Chunk;
 
 /// Empty stdin. It exists on every host, and tasks read it by default.
 const NOTHING: &[u8] = b"/dev/null";

@@ -9,12 +9,12 @@ use titan_config::values::combine::Rows;
 use titan_manager::journal::past::ValuesMark;
 use titan_manager::journal::{Entry, Past};
 use titan_proto::id::{JobId, TaskId};
+use titan_store::dir::BatchDir;
+use titan_store::journal::Journal;
 use tokio::sync::mpsc;
 
 use super::command::{CommandTasks, TaskValues};
 use super::table::Table;
-use crate::state::dir::BatchDir;
-use crate::state::journal::Journal;
 
 /// Most tasks of a job: a task is numbered in 32 bits.
 pub(crate) const MAX_TASKS: u32 = u32::MAX - 1;

@@ -4,12 +4,13 @@ use std::path::{Path, PathBuf};
 
 use titan_collections::SortedSet;
 use titan_manager::journal::{Past, PlacedContent};
+use titan_project::files::implied::ImpliedDirectories;
+use titan_project::files::{Committed, Location, listing};
 use titan_proto::id::{JobId, TaskId};
+use titan_spec::batch::{Batch, InputSpec, Job, Stdin, Values};
+use titan_spec::order::TaskOrder;
+use titan_spec::paths::path_of;
 
-use crate::batch::{Batch, InputSpec, Job, Stdin, Values};
-use crate::files::implied::ImpliedDirectories;
-use crate::files::order::TaskOrder;
-use crate::files::{Committed, Location, listing, path_of};
 use crate::tasks::command;
 
 /// The input files of a set of tasks.

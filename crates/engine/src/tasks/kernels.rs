@@ -6,18 +6,20 @@ use std::path::PathBuf;
 
 use kernels::mandelbrot::FORMAT_2;
 use kernels::{Kernel, OutputKind, OutputSpec, Plan, Request};
-use titan_proto::files::BlobId;
-use titan_proto::message::{Part, Work};
-
-use super::{JobTasks, identity_of};
-use crate::batch::job::Target;
-use crate::batch::{Array, Job, Run, Values};
-use crate::files::{Output, TaskFiles};
-use crate::image_format;
-use crate::tasks::spec::timeout_ms;
 use titan_config::Error;
 use titan_config::pattern::Pattern;
 use titan_config::toml_file::plain_number;
+use titan_project::files::TaskFiles;
+use titan_proto::files::BlobId;
+use titan_proto::message::{Part, Work};
+use titan_spec::batch::job::Target;
+use titan_spec::batch::{Array, Job, Run, Values};
+use titan_spec::paths::Output;
+
+use super::{JobTasks, identity_of};
+use crate::image_format;
+use crate::sinks::outputs::target_of;
+use crate::tasks::spec::timeout_ms;
 
 /// Option that splits a run into tasks, and its default: a frame of a film is one task unless more is asked for.
 const TILES: (&str, &str) = ("tiles", "1x1");
@@ -134,7 +136,7 @@ impl KernelRuns {
     pub fn plan(&self, run: u32) -> Result<Box<dyn Plan>, Error> {
         let outputs = BTreeSet::from([self.output().name.to_owned()]);
         let (mut options, path) = (self.options(run), self.target(run));
-        if let Target::Film(_) = Target::of(self.output().kind, path.clone()) {
+        if let Target::Film(_) = target_of(self.output().kind, path.clone()) {
             options.insert(Request::ENCODED.to_owned(), String::new());
         }
         let is_migrated = options.contains_key(FORMAT_2);

@@ -11,7 +11,9 @@
 //! - `table`: the values of unfinished tasks.
 
 pub mod command;
-pub(crate) mod feed;
+pub mod feed;
+#[cfg(test)]
+mod fuzz;
 pub mod inputs;
 pub mod kernels;
 pub mod parts;
@@ -22,12 +24,11 @@ pub(crate) mod table;
 use serde::Serialize;
 use sha2::{Digest, Sha256};
 use titan_config::values::split::Chunk;
+use titan_project::files::TaskFiles;
 use titan_proto::codec;
 use titan_proto::files::BlobId;
 use titan_proto::id::JobId;
 use titan_proto::message::Part;
-
-use crate::files::TaskFiles;
 
 /// Work of the tasks of one job.
 pub trait JobTasks: Send + Sync {

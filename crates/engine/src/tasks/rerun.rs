@@ -1,8 +1,7 @@
 //! Decides whether two attempts of a job's task may overlap.
 
 use titan_manager::Rerun;
-
-use crate::batch::{Job, Run, Values};
+use titan_spec::batch::{Job, Run, Values};
 
 /// Returns the rerun policy of a job.
 pub(super) fn policy(job: &Job) -> Rerun {

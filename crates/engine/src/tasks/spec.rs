@@ -7,24 +7,24 @@ use std::time::Duration;
 
 use kernels::{Plan, Request};
 use titan_collections::SortedSet;
+use titan_config::Error;
+use titan_config::cluster::Scheduler;
+use titan_config::paths::FILES_OF_OTHERS;
 use titan_manager::{Condition, JobSpec, Serves};
 use titan_proto::command::{self, CommandJob, ProjectId, SETUP_DIRECTORY, Secret, VENV_DIRECTORY};
 use titan_proto::files::OutputPattern;
 use titan_proto::id::JobId;
 use titan_proto::message::Work;
+use titan_spec::batch::job::{KernelRun, Target};
+use titan_spec::batch::service::fixed_ports;
+use titan_spec::batch::{Batch, InputSpec, Job, Lists, Run, Stdin, Values, Workdir};
+use titan_spec::paths::Input;
 
 use super::command::{CommandTasks, TaskValues};
 use super::kernels::{KernelRuns, find, planless};
 use super::parts::Parts;
 use super::table::Table;
 use super::{JobTasks, Numbered, identity_of, rerun};
-use crate::batch::job::{KernelRun, Target};
-use crate::batch::service::fixed_ports;
-use crate::batch::{Batch, InputSpec, Job, Lists, Run, Stdin, Values, Workdir};
-use crate::files::Input;
-use titan_config::Error;
-use titan_config::cluster::Scheduler;
-use titan_config::paths::FILES_OF_OTHERS;
 
 /// Default number of retries for a kernel's task.
 pub(super) const KERNEL_RETRIES: u32 = 2;
@@ -181,7 +181,7 @@ fn command_job(batch: &Batch, job: &Job, scheduler: &Scheduler, directory: &Path
         served_by: needed(batch, job).next().map(|_| identity_of(&needed(batch, job).collect::<Vec<_>>())),
         follows: followed(batch, job),
         root: batch.cluster.is_local().then(|| batch.root.clone()),
-        kept_stdin: directory.join(crate::intake::STDIN),
+        kept_stdin: directory.join(titan_store::intake::STDIN),
     };
     ReadyJob { spec, tasks: ReadyTasks::Command(Arc::new(tasks)) }
 }

@@ -5,11 +5,11 @@ use std::path::Path;
 use titan_config::Error;
 use titan_config::text::printable;
 use titan_control::client::Delivery;
-use titan_engine::batch::change::{Change, changes};
-use titan_engine::batch::{Batch, Kind};
-use titan_engine::request::Request;
-use titan_engine::state::{Store, Stored, lock};
 use titan_engine::tasks::inputs;
+use titan_spec::batch::change::{Change, changes};
+use titan_spec::batch::{Batch, Kind};
+use titan_store::request::Request;
+use titan_store::{Store, Stored, lock};
 
 use super::BatchArgs;
 use super::earlier::{mark_of, of_name};

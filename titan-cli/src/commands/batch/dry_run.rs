@@ -5,10 +5,10 @@ use std::path::Path;
 
 use titan_config::pattern::shell;
 use titan_config::text::counted;
-use titan_engine::batch::{Batch, Job, Values};
 use titan_engine::tasks::command::{command_line, files};
 use titan_engine::tasks::kernels::KernelRuns;
 use titan_engine::tasks::spec::{ReadyJob, ReadyTasks};
+use titan_spec::batch::{Batch, Job, Values};
 
 use crate::commands::dry_run::{MAX_LOOKED_AT, print_task, show_inputs, show_place, show_shared, when_again};
 use crate::exit::{self, Failure};

@@ -3,13 +3,13 @@
 use std::path::Path;
 
 use titan_config::text::counted;
-use titan_engine::batch::{Batch, FileMark, Kind};
-use titan_engine::reuse::Reuse;
-use titan_engine::state::ended::BatchState;
-use titan_engine::state::owner::Owner;
-use titan_engine::state::view::Brief;
-use titan_engine::state::{Store, Stored};
+use titan_project::reuse::Reuse;
 use titan_proto::id::BatchId;
+use titan_spec::batch::{Batch, FileMark, Kind};
+use titan_store::ended::BatchState;
+use titan_store::owner::Owner;
+use titan_store::view::Brief;
+use titan_store::{Store, Stored};
 
 use crate::commands::legacy_format;
 use crate::exit::Failure;

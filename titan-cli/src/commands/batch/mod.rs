@@ -17,16 +17,17 @@ use clap::Args;
 use titan_collections::SortedSet;
 use titan_config::text::{counted, printable};
 use titan_config::toml_file::Problems;
-use titan_engine::batch::job::task_order;
-use titan_engine::batch::{Batch, InputSpec, Job, Kind, Printing, Run, Values};
-use titan_engine::files::order::Extent;
 use titan_engine::tasks::kernels::KernelRuns;
 use titan_proto::id::JobId;
+use titan_spec::batch::job::task_order;
+use titan_spec::batch::{Batch, InputSpec, Job, Kind, Printing, Run, Values};
+use titan_spec::batch_file;
+use titan_spec::batch_file::{BatchFile, Entry, KnownHost, Surroundings};
+use titan_spec::order::Extent;
 
 use crate::background;
 use crate::batch::Running;
 use crate::batch::begin::begin;
-use crate::batch_file::{self, BatchFile, Entry, KnownHost, Surroundings};
 use crate::exit::{self, Failure};
 use crate::options::CommonOptions;
 

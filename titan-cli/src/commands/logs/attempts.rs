@@ -2,12 +2,12 @@
 
 use titan_collections::SortedMap;
 use titan_config::text::printable;
-use titan_engine::state::live::Live;
-use titan_engine::state::{kept, view};
 use titan_manager::journal::{Aside, Entry};
 use titan_manager::{HostId, Record};
 use titan_proto::capture::Splitter;
 use titan_proto::id::{AttemptId, TaskId};
+use titan_store::live::Live;
+use titan_store::{kept, view};
 
 use super::events::Names;
 use super::{Source, Tail};

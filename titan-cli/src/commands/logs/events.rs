@@ -8,10 +8,11 @@ use serde_json::{Value, json};
 use titan_collections::SortedMap;
 use titan_config::text::printable;
 use titan_config::units::human_duration;
-use titan_engine::state::view::{self, label};
 use titan_manager::journal::{Boot, Entry, JobName};
 use titan_manager::{Lifecycle, Record, TaskEnd};
 use titan_proto::id::{AttemptId, TaskId};
+use titan_store::view;
+use titan_store::view::label;
 
 use super::{LogsArgs, Source};
 use crate::commands::status::time;

@@ -2,8 +2,8 @@
 
 use serde_json::json;
 use titan_config::text::printable;
-use titan_engine::state::Stored;
-use titan_engine::state::detached::Detached;
+use titan_store::Stored;
+use titan_store::detached::Detached;
 
 use crate::exit::{self, Failure};
 use crate::json::line;

@@ -13,10 +13,17 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::json;
 use titan_collections::SortedMap;
+use titan_config::text::printable;
+use titan_control::client::{Client, Snapshot};
 use titan_manager::Record;
 use titan_manager::journal::{Entry, Past};
 use titan_proto::capture::{Channel, Splitter};
 use titan_proto::id::{AttemptId, TaskId};
+use titan_store::live::Live;
+use titan_store::owner::Owner;
+use titan_store::spool::StoredResult;
+use titan_store::view::label;
+use titan_store::{Store, Stored, kept, view};
 
 use self::services::Logs;
 use super::status::looks_again;
@@ -25,14 +32,6 @@ use crate::json;
 use crate::options::StateArgs;
 use crate::signals::Signals;
 use crate::snapshot::{seen_in, snapshot_of};
-use titan_config::text::printable;
-use titan_control::client::{Client, Snapshot};
-use titan_engine::state::kept;
-use titan_engine::state::live::Live;
-use titan_engine::state::owner::Owner;
-use titan_engine::state::spool::StoredResult;
-use titan_engine::state::view::{self, label};
-use titan_engine::state::{Store, Stored};
 
 /// Show the event log of a batch, or the stdout and stderr of a task or service
 #[derive(Debug, Args)]

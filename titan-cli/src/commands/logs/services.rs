@@ -7,9 +7,9 @@ use std::path::Path;
 
 use serde_json::json;
 use titan_config::text::printable;
-use titan_engine::state::live::{Live, LiveLog};
-use titan_engine::state::logs::files;
 use titan_proto::id::TaskId;
+use titan_store::live::{Live, LiveLog};
+use titan_store::logs::files;
 
 use super::{READ_BYTES, cannot_read};
 use crate::exit::Failure;

@@ -7,14 +7,14 @@ use std::time::Duration;
 use clap::Args;
 use titan_config::units::{parse_duration, parse_memory, parse_size, parse_timeout};
 use titan_manager::{Halt, LoadLimit};
+use titan_spec::rules::{
+    Wanted, parse_checkpoint_interval, parse_gpus, parse_halt, parse_load, parse_resource, parse_where,
+};
 
 use super::gnu::GnuOptions;
 use super::split::SplitOptions;
 use crate::exit;
 use crate::options::CommonOptions;
-use crate::rules::{
-    Wanted, parse_checkpoint_interval, parse_gpus, parse_halt, parse_load, parse_resource, parse_where,
-};
 
 /// Run a command once per value, in parallel across hosts
 #[derive(Debug, Args)]

@@ -3,17 +3,18 @@
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 
+use titan_config::cluster::{Cluster, Reach};
+use titan_config::text::{counted, printable};
+use titan_config::units::human_size;
+use titan_launch::child::is_program;
+use titan_proto::command::WHOLE_GPU;
+use titan_spec::batch::job::Variable;
+use titan_spec::batch::{Batch, Job};
+
 use super::args::MapArgs;
 use super::gnu;
 use crate::exit::{self, Failure};
 use crate::output::results;
-use titan_config::cluster::{Cluster, Reach};
-use titan_config::text::{counted, printable};
-use titan_config::units::human_size;
-use titan_engine::batch::job::Variable;
-use titan_engine::batch::{Batch, Job};
-use titan_engine::launch::child::is_program;
-use titan_proto::command::WHOLE_GPU;
 
 /// Checks whether the options go together.
 pub(super) fn check(args: &MapArgs) -> Result<(), Failure> {

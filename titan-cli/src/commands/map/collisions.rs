@@ -8,10 +8,11 @@ use std::os::unix::ffi::OsStrExt;
 
 use titan_config::text::printable;
 use titan_config::values::combine::Values;
-use titan_engine::batch::{Batch, Job};
-use titan_engine::files::{Output, TaskFiles};
-use titan_engine::snapshot::list_job;
 use titan_engine::tasks::command::files;
+use titan_project::files::TaskFiles;
+use titan_project::snapshot::list_job;
+use titan_spec::batch::{Batch, Job};
+use titan_spec::paths::Output;
 
 use crate::exit::{self, Failure};
 
@@ -58,7 +59,7 @@ fn is_file(batch: &Batch, output: &Output) -> bool {
 
 /// Returns true if the task is given the file. Tasks that leave it unchanged do not collide.
 fn is_input(batch: &Batch, job: &Job, files: &TaskFiles, output: &Output) -> bool {
-    let own = titan_engine::files::listing::list(&batch.root, &files.inputs).unwrap_or_default();
+    let own = titan_project::files::listing::list(&batch.root, &files.inputs).unwrap_or_default();
     let shared = list_job(batch, job, None).unwrap_or_default().files;
     own.iter().chain(&shared).any(|input| input.place == output.pattern.text)
 }

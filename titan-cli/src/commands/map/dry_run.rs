@@ -4,11 +4,11 @@ use std::path::Path;
 
 use titan_config::text::counted;
 use titan_config::values::combine::Rows;
-use titan_engine::batch::{Batch, Job, Values};
-use titan_engine::files::TaskFiles;
 use titan_engine::tasks::command::{command_line, files};
 use titan_engine::tasks::spec::ReadyJob;
 use titan_manager::Rerun;
+use titan_project::files::TaskFiles;
+use titan_spec::batch::{Batch, Job, Values};
 
 use super::logged::Done;
 use crate::commands::dry_run::{MAX_LOOKED_AT, print_task, show_inputs, show_place, show_shared, when_again};

@@ -9,11 +9,11 @@ use rustix::fs::FileType;
 use titan_config::pattern::language::{Language, NoSuchValue};
 use titan_config::pattern::{Hole, Part, Pattern, ShellLine, Which};
 use titan_config::text::printable;
-use titan_engine::batch::job::Variable;
-use titan_engine::batch::{Batch, Checkpoint, InputSpec, Job, ProjectSync, Run, Stdin, Values, Workdir};
-use titan_engine::files::Input;
-use titan_engine::files::project::compile_excludes;
 use titan_manager::Request;
+use titan_spec::batch::job::Variable;
+use titan_spec::batch::{Batch, Checkpoint, InputSpec, Job, ProjectSync, Run, Stdin, Values, Workdir};
+use titan_spec::glob::compile_excludes;
+use titan_spec::paths::Input;
 
 use super::args::{FileOptions, MapArgs, ProcessOptions, ValueOptions};
 use super::checks;

@@ -11,9 +11,10 @@ use titan_config::units::human_size;
 use titan_config::values::columns::{Columns, NoSeparator};
 use titan_config::values::combine::{Filter, Reading};
 use titan_config::values::lines::End;
-use titan_engine::batch::lists::unread;
-use titan_engine::batch::{Lists, Source, SourceKind};
-use titan_engine::intake::Intake;
+use titan_spec::batch::{Lists, Source, SourceKind};
+use titan_store::intake::Intake;
+use titan_store::values;
+use titan_store::values::unread;
 
 use super::args::{MapArgs, ValueOptions};
 use super::split::Shared;
@@ -47,7 +48,7 @@ pub(crate) fn open_pipes(mut lists: Lists, max_bytes: u64) -> Result<(Lists, Opt
     while let Some(name) = read_once(&lists.sources) {
         let (shown, pipe) = open_pipe(&name)?;
         if lists.sources.len() == 1 && lists.shuffle.is_none() {
-            let intake = Intake::begin(&shown, lists.framing(), pipe);
+            let intake = Intake::begin(&shown, values::framing(&lists), pipe);
             lists.sources[0].kind = SourceKind::Pipe { name: shown };
             return Ok((lists, Some(intake)));
         }

@@ -2,20 +2,20 @@
 //! that a log can be continued while a list grows. A warning tells if the log has another command under that number.
 
 use titan_collections::SortedMap;
+use titan_config::text::{counted, cut, printable};
+use titan_engine::tasks::command::command_line;
 use titan_manager::journal::{Entry, Past};
 use titan_manager::{Lifecycle, Record, TaskEnd};
 use titan_proto::id::{JobId, TaskId};
+use titan_spec::batch::{Batch, Job, Values};
+use titan_store::dir::BatchDir;
+use titan_store::{now_ms, values};
 
 use super::args::PrintingOptions;
 use super::unlogged::Unlogged;
 use crate::exit::{self, Failure};
 use crate::output::joblog;
 use crate::tell::warnings;
-use titan_config::text::{counted, cut, printable};
-use titan_engine::batch::{Batch, Job, Values};
-use titan_engine::state::dir::BatchDir;
-use titan_engine::state::now_ms;
-use titan_engine::tasks::command::command_line;
 
 /// The only job of a map.
 const JOB: JobId = JobId(0);
@@ -58,7 +58,7 @@ pub(super) fn leave_out(
     let (Some(last), Some(Job { values: Values::Lists(lists), .. })) = (last, batch.jobs.first()) else {
         return Ok(());
     };
-    let values = lists.open(&batch.folder, directory.intake(), &warnings(false))?.values;
+    let values = values::open(lists, &batch.folder, directory.intake(), &warnings(false))?.values;
     let (mut taken, mut entries, mut others) = (0, Vec::new(), Vec::new());
     for (index, of_task) in (0..=last).zip(values) {
         let of_task = of_task.map_err(|reason| Failure::plain(exit::USAGE, reason))?;

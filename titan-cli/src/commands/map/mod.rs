@@ -31,16 +31,17 @@ use std::path::PathBuf;
 use titan_config::pattern::language::{Language, Plus};
 use titan_config::values::combine::Tasks;
 use titan_config::values::header::Header;
-use titan_engine::batch::{Batch, Job, Kind, Lists, Printing, Rules, Source, SourceKind, Stdin, Values};
-use titan_engine::state::dir::BatchDir;
 use titan_engine::tasks::command::words;
 use titan_engine::tasks::spec::workdir;
 use titan_manager::journal::Past;
 use titan_proto::command::{Word, Workdir};
+use titan_spec::batch::{Batch, Job, Kind, Lists, Printing, Rules, Source, SourceKind, Stdin, Values};
+use titan_spec::batch_file::KnownHost;
+use titan_store::dir::BatchDir;
+use titan_store::values;
 
 use crate::batch::Running;
 use crate::batch::begin::begin;
-use crate::batch_file::KnownHost;
 use crate::exit::{self, Failure};
 use crate::tell::warnings;
 use args::MapArgs;
@@ -63,7 +64,7 @@ pub(crate) fn run(args: &MapArgs) -> Result<u8, Failure> {
         intake.set_dry_run();
     }
     // The lists are opened again when the batch runs, and warnings about them are shown then.
-    let mut tasks = lists.open(&batch.folder, intake.as_ref(), &warnings(args.printing.dry_run))?;
+    let mut tasks = values::open(&lists, &batch.folder, intake.as_ref(), &warnings(args.printing.dry_run))?;
     let names: Vec<_> = tasks.headers.iter().flat_map(Header::names).cloned().collect();
     let language = Language {
         whole: options.replace.as_deref().map_or(b"{}", OsStrExt::as_bytes),
@@ -200,7 +201,7 @@ fn check(args: &MapArgs, batch: &Batch, tasks: &mut Tasks) -> Result<(), Failure
     let rest = std::mem::replace(&mut tasks.values, Box::new(std::iter::empty()));
     tasks.values = Box::new(known.into_iter().chain(rest));
     let command = match &job.run {
-        titan_engine::batch::Run::Command(_) => words(job, first.as_deref().unwrap_or_default(), 1),
+        titan_spec::batch::Run::Command(_) => words(job, first.as_deref().unwrap_or_default(), 1),
         _ => Vec::new(),
     };
     let command: Vec<Vec<u8>> = command.iter().map(Word::shown).collect();
@@ -216,7 +217,7 @@ fn check(args: &MapArgs, batch: &Batch, tasks: &mut Tasks) -> Result<(), Failure
 /// Copies titan's own stdin to a file that every task reads.
 fn keep_stdin(directory: &BatchDir) -> Result<(), Failure> {
     let keep = || {
-        let mut file = titan_engine::state::make_file(&directory.path().join("stdin"))?;
+        let mut file = titan_store::make_file(&directory.path().join("stdin"))?;
         io::copy(&mut io::stdin().lock(), &mut file)?;
         titan_platform::fs::sync(&file)
     };

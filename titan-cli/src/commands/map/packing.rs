@@ -2,7 +2,7 @@
 
 use titan_config::pattern::packing::Packing;
 use titan_config::pattern::{Pattern, Which};
-use titan_engine::batch::{InputSpec, Job, Run};
+use titan_spec::batch::{InputSpec, Job, Run};
 
 use super::args::{MAX_COMMAND_BYTES, ValueOptions};
 use crate::exit::{self, Failure};

@@ -5,7 +5,7 @@ use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 
-use titan_engine::batch::{Source, SourceKind};
+use titan_spec::batch::{Source, SourceKind};
 
 /// Splits the words into a command and its sources. `separator` takes the place of `:::`, and `file_separator` that of `::::`.
 pub(crate) fn split(

@@ -12,8 +12,8 @@ use titan_config::units::parse_size;
 use titan_config::values::lines::End;
 use titan_config::values::records::Records;
 use titan_config::values::split::{HeaderRule, Splitting};
-use titan_engine::batch::{Source, SourceKind, Stdin};
-use titan_engine::files::chunk::FileVersion;
+use titan_spec::batch::{Source, SourceKind, Stdin};
+use titan_spec::paths::FileVersion;
 
 use crate::exit::{self, Failure};
 

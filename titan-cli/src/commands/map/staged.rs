@@ -9,11 +9,11 @@ use std::path::Path;
 use titan_config::cluster::Reach;
 use titan_config::text::printable;
 use titan_config::values::combine::Values;
-use titan_engine::batch::{Batch, Job};
-use titan_engine::files::listing::Local;
-use titan_engine::files::{TaskFiles, listing};
-use titan_engine::snapshot::list_job;
 use titan_engine::tasks::command::files;
+use titan_project::files::listing::Local;
+use titan_project::files::{TaskFiles, listing};
+use titan_project::snapshot::list_job;
+use titan_spec::batch::{Batch, Job};
 
 use crate::exit::{self, Failure};
 

@@ -5,12 +5,12 @@ use std::path::Path;
 use std::{fs, io};
 
 use titan_collections::SortedMap;
-use titan_engine::batch::Batch;
-use titan_engine::state::dir::{BatchDir, Opened};
-use titan_engine::state::ended::EndMark;
-use titan_engine::state::{Store, make_file};
 use titan_engine::tasks::command::command_line;
 use titan_manager::{HostId, Lifecycle, TaskEnd};
+use titan_spec::batch::Batch;
+use titan_store::dir::{BatchDir, Opened};
+use titan_store::ended::EndMark;
+use titan_store::{Store, make_file};
 
 use crate::commands::legacy_format;
 

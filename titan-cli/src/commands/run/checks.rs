@@ -7,11 +7,11 @@ use kernels::{OutputKind, OutputSpec, Plan};
 use titan_collections::SortedMap;
 use titan_config::cluster::{Cluster, Host, Reach};
 use titan_config::units::human_size;
-use titan_engine::batch::job::{KernelRun, Target};
 use titan_engine::image_format;
 use titan_engine::sinks::{outputs, video};
 use titan_platform::INSTALL_COMMAND;
 use titan_proto::codec::MAX_MESSAGE_BYTES;
+use titan_spec::batch::job::{KernelRun, Target};
 
 use crate::exit::{self, Failure};
 use crate::tell::to_stderr;
@@ -57,7 +57,7 @@ pub(super) fn films(run: &mut KernelRun) -> Result<(), Failure> {
                 format!("--{name} {}: cannot determine the video format from the file extension", path.display());
             Failure::hinted(exit::USAGE, problem, hint)
         })?;
-        if titan_engine::launch::child::is_program(video::ENCODER) {
+        if titan_launch::child::is_program(video::ENCODER) {
             video::codec_warning(format).inspect(|warning| to_stderr(&format!("titan: {warning}")));
             continue;
         }

@@ -9,10 +9,11 @@ use kernels::{KERNELS, Kernel, OptionSpec, OutputKind};
 use titan_config::suggest::nearest;
 use titan_config::text::shorten;
 use titan_config::toml_file::anchor::Anchor;
-use titan_engine::batch::job::{KernelRun, Target};
+use titan_engine::sinks::outputs::target_of;
+use titan_spec::batch::job::{KernelRun, Target};
+use titan_spec::named_file;
 
 use crate::exit::{self, Failure};
-use crate::named_file;
 
 /// The word after `titan run`.
 #[derive(Debug, Clone)]
@@ -54,7 +55,7 @@ impl FromArgMatches for KernelChoice {
             let value = typed(spec.name).or_else(|| spec.default.map(str::to_owned))?;
             let target = match spec.kind {
                 OutputKind::File | OutputKind::Film { .. } if value == "-" => Target::Stdout,
-                kind => Target::of(kind, value.into()),
+                kind => target_of(kind, value.into()),
             };
             Some((spec.name.to_owned(), target))
         });
@@ -112,7 +113,7 @@ impl KernelChoice {
         };
         let names: Vec<&str> = KERNELS.iter().map(|kernel| kernel.name()).collect();
         let (kernels, shown) = (names.join(", "), shorten(name));
-        if titan_engine::launch::child::is_program(name) {
+        if titan_launch::child::is_program(name) {
             let problem = format!(
                 "titan run only runs built-in kernels ({kernels}); to run a command, use: titan map -- {shown}"
             );

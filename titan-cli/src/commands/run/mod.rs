@@ -20,8 +20,8 @@ use kernels::Plan;
 use titan_config::cluster::Host;
 use titan_config::text::counted;
 use titan_config::units::human_size;
-use titan_engine::batch::job::KernelRun;
-use titan_engine::batch::{Batch, Job, Kind, Run};
+use titan_spec::batch::job::KernelRun;
+use titan_spec::batch::{Batch, Job, Kind, Run};
 
 use crate::batch::Running;
 use crate::batch::begin::begin;

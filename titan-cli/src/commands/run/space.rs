@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 
 use kernels::Plan;
 use titan_collections::SortedMap;
-
-use crate::exit::{self, Failure};
 use titan_config::paths::folder_of;
 use titan_config::units::human_size;
-use titan_engine::batch::job::{KernelRun, Target};
+use titan_spec::batch::job::{KernelRun, Target};
+
+use crate::exit::{self, Failure};
 
 /// Compares the space that the spool and the outputs will take with the free space, for each file system.
 pub(super) fn check(plan: &dyn Plan, batch: &Path, run: &KernelRun, folder: &Path) -> Result<(), Failure> {

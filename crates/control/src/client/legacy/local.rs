@@ -1,12 +1,11 @@
 //! Sends requests to a local process of Titan 0.2.0, which polls for one file per kind of request and never responds.
 
-use std::fs;
-use std::io;
 use std::path::Path;
+use std::{fs, io};
 
-use titan_engine::request::Request;
-use titan_engine::state::owner::Owner;
-use titan_engine::state::{mailbox, write_file};
+use titan_store::owner::Owner;
+use titan_store::request::Request;
+use titan_store::{mailbox, write_file};
 use tokio::time::sleep;
 
 use crate::client::LOCAL_POLL_INTERVAL;

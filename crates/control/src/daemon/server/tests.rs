@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use titan_config::cluster::Ports;
-use titan_engine::launch::Direct;
-use titan_engine::system::{BoxFuture, Os};
+use titan_launch::Direct;
+use titan_store::system::{BoxFuture, Os};
 use tokio::io::{AsyncReadExt, DuplexStream, duplex};
 use tokio::sync::{Mutex, mpsc};
 

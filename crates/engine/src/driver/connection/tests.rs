@@ -5,11 +5,11 @@ use std::path::Path;
 use titan_proto::handshake::GOODBYE;
 use titan_proto::id::Epoch;
 use titan_proto::session::Session;
+use titan_store::checkpoints::Checkpoints;
+use titan_store::journal::Journal;
 use tokio::io::duplex;
 
 use super::*;
-use crate::state::checkpoints::Checkpoints;
-use crate::state::journal::Journal;
 
 const HEARTBEAT: Duration = Duration::from_secs(60);
 const STARTED: ToManager = ToManager::Started { attempt: AttemptId { epoch: Epoch(1), number: 1 } };
@@ -28,7 +28,7 @@ fn connection(
         results: ResultWriter::new(spool.writer(1, 1), Journal::none(), Checkpoints::new(directory)),
         setup: None,
         offers: Offers::default(),
-        system: Arc::new(crate::system::Os),
+        system: Arc::new(titan_store::system::Os),
         clock,
         events,
         commands,

@@ -19,13 +19,13 @@ use titan_collections::SortedMap;
 use titan_manager::{Lifecycle, TaskEnd};
 use titan_proto::capture::Channel;
 use titan_proto::id::{AttemptId, TaskId};
+use titan_spec::batch::Printing;
+use titan_store::cursors::{Cursors, ResultId};
+use titan_store::spool::Spool;
+use titan_store::system::BoxFuture;
+use titan_store::{cursors, replace_file};
 
 use super::record::TaskRecord;
-use crate::batch::Printing;
-use crate::state::cursors::{self, Cursors, ResultId};
-use crate::state::replace_file;
-use crate::state::spool::Spool;
-use crate::system::BoxFuture;
 use source::{Layout, Piece, STDERR, STDOUT, STREAMS, Source};
 use tagged::Tagged;
 

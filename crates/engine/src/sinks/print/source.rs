@@ -7,10 +7,10 @@ use std::io;
 use std::ops::Range;
 
 use titan_proto::capture::{Channel, HEADER_BYTES, MAX_RECORD_BYTES, NoRecord, parse_header};
+use titan_store::cursors::ResultId;
+use titan_store::spool::StoredResult;
 
 use super::tagged::Tagged;
-use crate::state::cursors::ResultId;
-use crate::state::spool::StoredResult;
 
 /// The printed channels. Arrays of two are indexed like this one.
 pub(super) const STREAMS: [Channel; 2] = [Channel::Stdout, Channel::Stderr];

@@ -6,9 +6,9 @@ use proptest::prelude::*;
 use titan_platform::sync::lock;
 use titan_proto::capture::header;
 use titan_proto::id::{Epoch, JobId};
+use titan_store::dir::spool_of;
 
 use super::*;
-use crate::state::dir::spool_of;
 use crate::tasks::Asked;
 
 const TASK: TaskId = TaskId { job: JobId(0), index: 0 };

@@ -1,0 +1,121 @@
+//! `titan explore`: a map of the Mandelbrot set in the browser, drawn by the person's machines. It is a program like any other that uses the
+//! engine: [`titan::Parts`] brings the counts of tiles, and everything else is here.
+//!
+//! # Layout
+//! - this file: from the start to the end.
+//! - [`atlas`]: which tiles are there, which are wanted, and which goes next; [`studio`]: has hosts compute them.
+//! - [`view`]: what a page asks to see; [`show`]: sends it tile by tile, coarse ones first.
+//! - [`door`]: the server, which hears this machine alone; [`http`]: reads requests and writes answers; [`answer`]: who gets what.
+//! - [`hosts`]: tells pages what hosts do, and knows whether a page is open.
+//! - [`save`]: pictures and films to keep, made by `titan run`.
+//! - [`startup`]: the initial location and the palettes; [`minibrot`]: finds the nearest minibrot.
+//! - [`browser`]: opens the page, or says how.
+//! - `page/`: the page itself, as the browser reads it.
+
+#![forbid(unsafe_code)]
+#![expect(missing_docs, reason = "an internal crate: names that explain themselves have no comment")]
+#![expect(
+    rustdoc::private_intra_doc_links,
+    reason = "module overviews link to private files, which keeps the links checked"
+)]
+
+mod answer;
+mod atlas;
+mod browser;
+mod door;
+mod hosts;
+mod http;
+mod minibrot;
+mod save;
+mod show;
+mod startup;
+mod studio;
+mod view;
+
+use std::sync::Arc;
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use titan::{Cluster, Error};
+
+use answer::Site;
+use door::Door;
+pub use startup::{StartFiles, Startup};
+use studio::Studio;
+
+/// Time between two looks whether the page was closed.
+const LOOK_SPAN: Duration = Duration::from_millis(200);
+
+/// Longest times for which a host may be silent before others draw its tiles, and for which it goes on by itself: somebody sits in front of
+/// the screen.
+const HEARTBEAT: Duration = Duration::from_secs(1);
+const UNHEALTHY_AFTER: Duration = Duration::from_secs(4);
+const LEASE: Duration = Duration::from_secs(60);
+
+/// The explorer's web server, and the batch that computes its tiles.
+pub struct Explorer {
+    studio: Arc<Studio>,
+    site: Arc<Site>,
+    tiles: JoinHandle<()>,
+    port: u16,
+    url: String,
+}
+
+impl Explorer {
+    /// Starts the server. `host_arguments` select the same hosts for `titan run`, which saves images and videos.
+    pub fn start(cluster: Cluster, host_arguments: Vec<String>, startup: Startup) -> Result<Self, Error> {
+        let studio = Arc::new(Studio::start(&with_haste(cluster))?);
+        let cannot_serve = |error| Error::here(format!("cannot start the web server: {error}"));
+        let tiles = studio.begin()?;
+        let door = Door::open().map_err(cannot_serve)?;
+        let site = Arc::new(Site::new(Arc::clone(&studio), host_arguments, startup).map_err(cannot_serve)?);
+        let url = door.address(&site);
+        let port = door.port();
+        door.serve(Arc::clone(&site)).map_err(cannot_serve)?;
+        Ok(Self { studio, site, tiles, port, url })
+    }
+
+    pub fn url(&self) -> &str {
+        &self.url
+    }
+
+    /// Returns the command that forwards the server's port, if this process runs in an ssh session.
+    pub fn port_forwarding_command(&self) -> Option<String> {
+        std::env::var("SSH_CONNECTION").ok().map(|connection| browser::way_here(self.port, &connection))
+    }
+
+    /// Opens the page, if there is a desktop.
+    pub fn open_browser(&self) {
+        browser::open(self.port, &self.site);
+    }
+
+    /// Waits until no page has been open for `timeout`. Fails if tiles can no longer be computed.
+    pub async fn idle(&self, timeout: Duration) -> Result<(), Error> {
+        loop {
+            tokio::time::sleep(LOOK_SPAN).await;
+            if let Some(error) = self.studio.failure() {
+                return Err(error);
+            }
+            if self.site.hosts.is_left_for(timeout) {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Stops all renders and agents.
+    pub fn stop(self) {
+        self.site.saver.end();
+        self.studio.end();
+        let _ = self.tiles.join();
+    }
+}
+
+/// Makes sure that a silent host is noticed soon.
+fn with_haste(mut cluster: Cluster) -> Cluster {
+    let scheduler = &mut cluster.scheduler;
+    scheduler.heartbeat = scheduler.heartbeat.min(HEARTBEAT);
+    scheduler.tick = scheduler.tick.min(HEARTBEAT);
+    scheduler.unhealthy_after = scheduler.unhealthy_after.min(UNHEALTHY_AFTER);
+    scheduler.lease = scheduler.lease.min(LEASE);
+    cluster
+}

@@ -1,0 +1,83 @@
+//! Why no hosts could be selected.
+
+use std::io;
+
+use titan_config::Diagnostic;
+use titan_config::cluster::destination::DestinationError;
+use titan_config::cluster::slots::MOST_SLOTS;
+use titan_config::toml_file::ConfigError;
+
+use super::MOST_HOSTS;
+
+/// Names and paths in the variants are printable.
+#[derive(Debug, thiserror::Error)]
+pub enum HostError {
+    #[error(transparent)]
+    File(#[from] ConfigError),
+    #[error("cannot determine the current directory: {0}")]
+    CurrentDirectory(#[source] io::Error),
+    /// `origin` is the option, or the file and its line.
+    #[error("{origin}{source}")]
+    List { origin: String, source: ListError },
+    #[error("{file} defines no hosts (hint: add a [[host]] with ssh = \"alias\", or pass --hosts ':' to run locally)")]
+    EmptyClusterFile { file: String },
+    #[error("no host '{name}' in {file} (hint: {hint})")]
+    NotInFile { name: String, file: String, hint: String },
+    #[error("'{name}' in {file} is not an SSH host (hint: remove the user and port)")]
+    NotSsh { name: String, file: String },
+    #[error(
+        "'{name}' is already a host, so --local would add it a second time (hint: remove the host, or omit --local)"
+    )]
+    DuplicateLocal { name: String },
+    #[error("two hosts are named '{name}'")]
+    DuplicateName { name: String },
+    #[error("--slurm: {0}")]
+    SlurmOptions(String),
+    #[error("--slurm requires srun options, because Titan is not running inside a Slurm allocation")]
+    NoAllocation,
+    #[error("--slurm: cannot run scontrol: {0}")]
+    Scontrol(#[source] io::Error),
+    #[error("--slurm: cannot list the nodes of the current allocation: {stderr}")]
+    NoNodes { stderr: String },
+    #[error("--kubernetes: {0}")]
+    PodSettings(String),
+    #[error("the pod template {path} does not exist")]
+    MissingTemplate { path: String },
+}
+
+impl Diagnostic for HostError {
+    fn hint(&self) -> Option<String> {
+        match self {
+            Self::DuplicateName { .. } => Some("give the host in the cluster file another name".to_owned()),
+            Self::NoAllocation => Some("pass srun options, such as --slurm='-p batch -c 8 -t 1h -N 4'".to_owned()),
+            _ => None,
+        }
+    }
+}
+
+/// A mistake in a list of hosts. The message continues the list's origin.
+#[derive(Debug, thiserror::Error)]
+pub enum ListError {
+    #[error(" lists no hosts")]
+    Empty,
+    #[error(" '{list}' contains an empty host name (hint: use HOST, USER@HOST:PORT, or ':' for the local machine)")]
+    EmptyName { list: String },
+    #[error(" lists more than {MOST_HOSTS} hosts")]
+    TooMany,
+    #[error(" lists '{name}' twice (hint: to run N concurrent tasks on this host, use N/{short})")]
+    Duplicate { name: String, short: String },
+    #[error(": '{item}' has an invalid number of slots (hint: use SLOTS/HOST with SLOTS from 1 to {MOST_SLOTS})")]
+    Slots { item: String },
+    #[error(": '{item}' {problem}")]
+    Range { item: String, problem: String },
+    #[error(": '{line}' is not a host (hint: write [SLOTS/][USER@]HOST[:PORT], and put ssh options in ~/.ssh/config)")]
+    NotAHost { line: String },
+    #[error(": {0}")]
+    Destination(#[from] DestinationError),
+}
+
+impl From<ListError> for HostError {
+    fn from(source: ListError) -> Self {
+        Self::List { origin: "--hosts".to_owned(), source }
+    }
+}

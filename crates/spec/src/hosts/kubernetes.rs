@@ -1,0 +1,31 @@
+//! `--kubernetes`: pods that Titan creates on demand.
+
+use titan_config::cluster::kubernetes::{NAME, Pod};
+use titan_config::cluster::slots::Jobs;
+use titan_config::cluster::{Host, Reach};
+use titan_config::text::printable;
+use titan_config::toml_file::anchor::Anchor;
+
+use super::{Environment, HostError, with_slots};
+
+/// Returns the hosts for `--kubernetes`. They need an image or a template only if `creates_pods` is true.
+pub(super) fn pods(
+    settings: &str,
+    jobs: Option<Jobs>,
+    environment: &Environment,
+    creates_pods: bool,
+) -> Result<Vec<Host>, HostError> {
+    let parsed = if creates_pods { Pod::parse(settings) } else { Pod::parse_partial(settings) };
+    let mut pod = parsed.map_err(HostError::PodSettings)?;
+    let anchor = Anchor { folder: &environment.current_dir, home: environment.home.as_deref() };
+    pod.template = pod.template.map(|template| anchor.path(&template));
+    Ok(pod.hosts(&with_slots(Host::new(NAME, Reach::Local), None, jobs)))
+}
+
+/// Refuses a pool whose template does not exist.
+pub(super) fn check_templates(hosts: &[Host]) -> Result<(), HostError> {
+    let Some(missing) = hosts.iter().filter_map(|host| host.pod()?.template).find(|path| !path.is_file()) else {
+        return Ok(());
+    };
+    Err(HostError::MissingTemplate { path: printable(&missing.to_string_lossy()) })
+}
