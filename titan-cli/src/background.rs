@@ -16,8 +16,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, getpid, kill_process};
+use titan_config::Error;
 use titan_control::client::Placement;
 use titan_engine::tally::HostState;
+use titan_lifecycle::output_files::{ELSEWHERE, PRINTED, SAID, mark_direct_delivery};
 use titan_proto::capture::Channel;
 use titan_spec::hosts::Environment;
 use titan_store::detached::Detached;
@@ -28,8 +30,7 @@ use titan_store::{Store, Stored};
 
 use crate::exit::{self, Failure};
 use crate::options::{CommonOptions, Managers};
-use crate::output_files::{ELSEWHERE, PRINTED, SAID};
-use crate::signals::{self, Signals};
+use crate::signals::Signals;
 use crate::tell;
 
 /// First word of the command line of a titan that runs in the background.
@@ -82,12 +83,6 @@ pub(crate) fn was_shown(batch: &Path) -> bool {
 /// True if a batch goes on, or went on, without the terminal that it was begun in.
 pub(crate) fn is_detached(batch: &Stored) -> bool {
     batch.path.join(PRINTED).exists() || Detached::of(&batch.path).is_some()
-}
-
-/// Notes the last words about a batch that is over and has printed nothing, for `titan attach`.
-pub(crate) fn leave_word(batch: &Path, words: &str) -> io::Result<()> {
-    std::fs::write(batch.join(SAID), format!("{words}\n"))?;
-    std::fs::write(batch.join(PRINTED), "")
 }
 
 /// Saves or clears the exit code of a run that could not log its end. It is a symlink's target, which needs no disk space.
@@ -282,7 +277,7 @@ impl Front {
 
     /// Sends a signal on to the titan in the background, which ends by it as it would have here.
     fn pass_on(&self, ending: Ending) {
-        if let Some(signal) = signals::signal_of(ending) {
+        if let Some(signal) = ending.signal() {
             let _ = kill_process(Pid::from_child(&self.titan), signal);
         }
     }
@@ -301,16 +296,14 @@ impl Front {
 
 /// Leaves the terminal, if this titan is to run in the background: from here on it writes into files of the batch. `has_printed`: tasks
 /// of the batch have printed before.
-pub(crate) fn leave_terminal(batch: &Path, has_printed: bool) -> Result<(), Failure> {
-    let is_known = batch.join(PRINTED).exists();
-    let prints_elsewhere = if is_here() { has_printed && !is_known } else { is_known };
-    if prints_elsewhere {
-        File::create(batch.join(ELSEWHERE)).map_err(|error| cannot(&error))?;
-    }
-    if !is_here() {
-        return Ok(());
-    }
+pub(crate) fn leave_terminal(batch: &Path, has_printed: bool) -> Result<(), Error> {
     let leave = || -> io::Result<()> {
+        if !is_here() {
+            return mark_direct_delivery(batch);
+        }
+        if has_printed && !batch.join(PRINTED).exists() {
+            File::create(batch.join(ELSEWHERE))?;
+        }
         Live::forget(batch);
         let open = |name| OpenOptions::new().append(true).create(true).mode(0o600).open(batch.join(name));
         let (printed, said) = (open(PRINTED)?, open(SAID)?);
@@ -334,6 +327,6 @@ pub(crate) fn code(status: ExitStatus) -> u8 {
     u8::try_from(code).unwrap_or(exit::BUG)
 }
 
-fn cannot(error: &io::Error) -> Failure {
-    Failure::plain(exit::CANNOT_WRITE, format!("cannot run titan in the background: {error}"))
+fn cannot(error: &io::Error) -> Error {
+    Error::here(format!("cannot run titan in the background: {error}"))
 }

@@ -4,11 +4,13 @@ use std::fmt;
 use std::io::{self, Write as _};
 
 use signal_hook::low_level::emulate_default_handler;
-use titan::Error;
 use titan_config::toml_file::ConfigError;
+use titan_config::{Diagnostic, Error, ErrorKind};
+use titan_engine::exit_code;
 pub(crate) use titan_engine::exit_code::{
-    BROKEN_PIPE, BUG, CANNOT_WRITE, NO_WORKERS, SIGNAL, SUCCESS, TASKS_FAILED, USAGE,
+    BROKEN_PIPE, BUG, CANNOT_WRITE, NO_WORKERS, SIGNAL, SUCCESS, TASKS_FAILED, USAGE, of_ending,
 };
+use titan_lifecycle::LifecycleError;
 use titan_spec::hosts::HostError;
 use titan_store::ending::signal_came;
 
@@ -35,57 +37,88 @@ pub(crate) fn end_by_signal(code: u8) {
     let _ = emulate_default_handler(i32::from(code - SIGNAL));
 }
 
-/// Reason why a command can't do what was asked. `main` prints it once.
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// The error of a command. `main` prints it and exits with its code.
+#[derive(Debug)]
 pub(crate) struct Failure {
     pub(crate) code: u8,
-    /// The message, complete; None: nothing is printed.
-    pub(crate) message: Option<String>,
+    report: Report,
+}
+
+#[derive(Debug)]
+enum Report {
+    /// Everything has been said, or stderr has no reader.
+    Silent,
+    Message {
+        message: String,
+        hint: Option<String>,
+    },
+    /// Text with its own `error:` prefix, such as an excerpt of a file.
+    Formatted(String),
 }
 
 impl Failure {
-    /// A failure with a remedy.
     pub(crate) fn hinted(code: u8, message: impl fmt::Display, hint: impl fmt::Display) -> Self {
-        Self { code, message: Some(format!("error: {message}\n  hint: {hint}")) }
+        Self { code, report: Report::Message { message: message.to_string(), hint: Some(hint.to_string()) } }
     }
 
-    /// A failure whose message says it all.
     pub(crate) fn plain(code: u8, message: impl fmt::Display) -> Self {
-        Self { code, message: Some(format!("error: {message}")) }
+        Self { code, report: Report::Message { message: message.to_string(), hint: None } }
     }
 
-    /// A failure whose text is already complete.
-    pub(crate) fn complete(code: u8, text: impl fmt::Display) -> Self {
-        Self { code, message: Some(text.to_string()) }
-    }
-
-    /// A failure with nothing but a code: everything was said before, or there is nobody to say it to.
     pub(crate) fn silent(code: u8) -> Self {
-        Self { code, message: None }
+        Self { code, report: Report::Silent }
+    }
+
+    /// Returns what to print.
+    pub(crate) fn text(&self) -> Option<String> {
+        match &self.report {
+            Report::Silent => None,
+            Report::Message { message, hint: Some(hint) } => Some(format!("error: {message}\n  hint: {hint}")),
+            Report::Message { message, hint: None } => Some(format!("error: {message}")),
+            Report::Formatted(text) => Some(text.clone()),
+        }
     }
 }
 
 impl From<Error> for Failure {
     fn from(Error { kind, problem, remedy }: Error) -> Self {
-        let code = titan_engine::exit_code::of_error(kind);
-        match remedy {
-            Some(remedy) => Self::hinted(code, problem, remedy),
-            None => Self::plain(code, problem),
-        }
+        Self { code: exit_code::of_error(kind), report: Report::Message { message: problem, hint: remedy } }
+    }
+}
+
+impl From<Failure> for Error {
+    fn from(failure: Failure) -> Self {
+        let kind = if failure.code == USAGE { ErrorKind::Usage } else { ErrorKind::Local };
+        let (problem, remedy) = match failure.report {
+            Report::Silent => (String::new(), None),
+            Report::Message { message, hint } => (message, hint),
+            Report::Formatted(text) => (text.trim_start_matches("error: ").to_owned(), None),
+        };
+        Self { kind, problem, remedy }
+    }
+}
+
+impl From<LifecycleError> for Failure {
+    fn from(error: LifecycleError) -> Self {
+        let code = error.exit_code();
+        let report = match error {
+            _ if code == BROKEN_PIPE => Report::Silent,
+            LifecycleError::File(_) => Report::Formatted(error.to_string()),
+            LifecycleError::Interrupted { .. } => Report::Formatted(format!("titan: {error}")),
+            _ => Report::Message { message: error.to_string(), hint: error.hint() },
+        };
+        Self { code, report }
     }
 }
 
 impl From<HostError> for Failure {
     fn from(error: HostError) -> Self {
-        match error {
-            HostError::File(error) => error.into(),
-            error => Error::from(error).into(),
-        }
+        LifecycleError::from(error).into()
     }
 }
 
 impl From<ConfigError> for Failure {
     fn from(error: ConfigError) -> Self {
-        Self::complete(USAGE, error)
+        LifecycleError::from(error).into()
     }
 }

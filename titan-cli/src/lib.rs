@@ -5,17 +5,13 @@
 mod background;
 mod batch;
 mod bug;
-mod client;
 mod commands;
 mod exit;
 mod host_options;
-mod json;
 mod options;
 mod output;
-mod output_files;
 mod progress;
 mod signals;
-mod snapshot;
 mod srun_ranks;
 mod tell;
 
@@ -23,6 +19,7 @@ use std::panic;
 use std::process::ExitCode;
 
 use clap::Parser;
+use titan_lifecycle::agent;
 
 use commands::Cli;
 use exit::Failure;
@@ -30,8 +27,8 @@ use exit::Failure;
 /// Runs `titan` with the arguments of the current process.
 pub fn main() -> ExitCode {
     // Before anything else: an agent has threads, a panic hook and a way to end of its own.
-    if commands::agent::is_asked_for() {
-        return commands::agent::run();
+    if let Some(arguments) = agent::arguments() {
+        return agent::run(&arguments).unwrap_or_else(titan_agent::main);
     }
     bug::watch();
     if let Err(problem) = titan_control::diagnostics::log_to_stderr() {
@@ -57,8 +54,8 @@ pub fn main() -> ExitCode {
 }
 
 fn report(failure: &Failure) -> u8 {
-    if let Some(message) = &failure.message {
-        tell::to_stderr(message);
+    if let Some(text) = failure.text() {
+        tell::to_stderr(&text);
     }
     failure.code
 }

@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 use std::{future, io};
 
-use rustix::process;
+use titan_config::Error;
 use titan_platform::signals::is_ignored;
 use titan_store::ending;
 use titan_store::ending::{Ending, Endings};
@@ -13,7 +13,6 @@ use titan_store::system::boxed;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::bug;
-use crate::exit::{self, Failure};
 
 static HAS_DEFAULT_ACTIONS: OnceLock<Arc<AtomicBool>> = OnceLock::new();
 
@@ -21,12 +20,12 @@ static HAS_DEFAULT_ACTIONS: OnceLock<Arc<AtomicBool>> = OnceLock::new();
 pub(crate) struct Signals(Vec<(Signal, Ending)>);
 
 impl Signals {
-    pub(crate) fn listen() -> Result<Self, Failure> {
+    pub(crate) fn listen() -> Result<Self, Error> {
         let signals = handled().map(|(kind, ending)| Ok((signal(kind)?, ending))).collect::<io::Result<_>>();
         if let Some(has_defaults) = HAS_DEFAULT_ACTIONS.get() {
             has_defaults.store(false, Ordering::SeqCst);
         }
-        signals.map(Self).map_err(|error| Failure::plain(exit::CANNOT_WRITE, error))
+        signals.map(Self).map_err(Error::here)
     }
 
     /// Waits for the next signal, or for a panic of one of titan's threads.
@@ -81,23 +80,4 @@ pub(crate) fn restore_default_actions() {
         has_defaults
     };
     HAS_DEFAULT_ACTIONS.get_or_init(register).store(true, Ordering::SeqCst);
-}
-
-/// Returns the exit code for an ending. For a signal it is 128 plus the signal's number.
-pub(crate) fn exit_code(ending: Ending) -> u8 {
-    match signal_of(ending) {
-        Some(signal) => exit::SIGNAL + signal.as_raw() as u8,
-        None if ending == Ending::Bug => exit::BUG,
-        None => exit::TASKS_FAILED,
-    }
-}
-
-/// Returns the signal that asks for an ending.
-pub(crate) fn signal_of(ending: Ending) -> Option<process::Signal> {
-    match ending {
-        Ending::Hangup => Some(process::Signal::HUP),
-        Ending::Interrupt => Some(process::Signal::INT),
-        Ending::Terminate => Some(process::Signal::TERM),
-        Ending::Dropped | Ending::Bug => None,
-    }
 }

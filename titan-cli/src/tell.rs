@@ -15,9 +15,17 @@ static MESSAGE_COPY: OnceLock<File> = OnceLock::new();
 
 /// Writes to stdout. If the reader has left, there is no message about it.
 pub(crate) fn print(text: impl AsRef<[u8]>) -> Result<u8, Failure> {
+    write_stdout(text.as_ref()).map(|()| exit::SUCCESS).map_err(|error| failure(&error))
+}
+
+pub(crate) fn write_stdout(bytes: &[u8]) -> io::Result<()> {
     let mut stdout = io::stdout().lock();
-    let written = stdout.write_all(text.as_ref()).and_then(|()| stdout.flush());
-    written.map(|()| exit::SUCCESS).map_err(|error| failure(&error))
+    stdout.write_all(bytes).and_then(|()| stdout.flush())
+}
+
+/// Prints an object of the JSON schema.
+pub(crate) fn print_json(kind: &str, body: serde_json::Value) -> Result<u8, Failure> {
+    print(titan_engine::json::line(kind, body) + "\n")
 }
 
 /// Makes the failure for a write to stdout that didn't succeed.

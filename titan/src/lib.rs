@@ -25,8 +25,10 @@
 //! ```
 //!
 //! Results arrive as tasks finish, so a program can use them to choose its next values: call [`Command::start`], then
-//! [`Tasks::add`]. Dropping [`Tasks`] cancels all unfinished tasks. See `examples/` for a threshold search and an
-//! optimizer.
+//! [`Tasks::add`]. Dropping [`Tasks`] cancels all unfinished tasks.
+//!
+//! A [`BatchFile`] runs jobs that depend on each other. A [`Batch`] can be resumed, detached to its hosts, and attached
+//! to again. See `examples/` for a threshold search, an optimizer and a pipeline.
 
 #![forbid(unsafe_code)]
 
@@ -40,7 +42,10 @@ struct Page;
 /// Alias of [`TaskResult`].
 #[doc(hidden)]
 pub use program::TaskResult as Done;
-pub use program::{Command, HostState, Kernel, Part, Parts, TaskResult, Tasks, Value, init};
+pub use program::{
+    Batch, BatchError, BatchFile, BatchState, BatchStatus, Command, FinishedTask, HostState, Kernel, Part, Parts, Run,
+    TaskResult, TaskStatus, Tasks, Value, init,
+};
 #[doc(inline)]
 pub use titan_config::cluster::{self, Cluster};
 #[doc(inline)]

@@ -7,7 +7,9 @@ use std::path::Path;
 use std::thread;
 use std::time::Duration;
 
-use titan::{Cluster, Command, ErrorKind, Kernel, Part, TaskResult};
+use titan::{
+    Batch, BatchFile, BatchState, Cluster, Command, ErrorKind, FinishedTask, Kernel, Part, TaskResult, TaskStatus,
+};
 
 /// A test, which gets a folder for its batches.
 type Test = fn(&Path);
@@ -17,7 +19,7 @@ fn main() {
         Command::new("true").map(&Cluster::local(), ["1"]).expect_err("hosts would run this test again and again");
     assert!(unready.to_string().contains("titan::init()"), "{unready}");
     titan::init();
-    let tests: [(&str, Test); 13] = [
+    let tests: [(&str, Test); 19] = [
         ("results", results),
         ("failures", failures),
         ("files", files),
@@ -31,6 +33,15 @@ fn main() {
         ("parts_of_kernels", parts_of_kernels),
         ("refusals", refusals),
         ("old_and_new_names", old_and_new_names),
+        (
+            "a_batch_file_runs_its_jobs_in_order_and_failures_can_be_retried",
+            a_batch_file_runs_its_jobs_in_order_and_failures_can_be_retried,
+        ),
+        ("a_dropped_run_resumes_with_each_result_once", a_dropped_run_resumes_with_each_result_once),
+        ("a_cancelled_batch_does_not_resume", a_cancelled_batch_does_not_resume),
+        ("reuse_skips_unchanged_tasks", reuse_skips_unchanged_tasks),
+        ("a_batch_without_workers_records_exit_code_3", a_batch_without_workers_records_exit_code_3),
+        ("batch_errors_have_a_kind_a_hint_and_a_source", batch_errors_have_a_kind_a_hint_and_a_source),
     ];
     let chosen = std::env::args().skip(1).find(|word| !word.starts_with('-'));
     for (name, test) in tests.iter().filter(|(name, _)| chosen.as_ref().is_none_or(|chosen| name.contains(chosen))) {
@@ -245,4 +256,142 @@ fn parts_of_kernels(folder: &Path) {
     assert_eq!(parts.next(), Ok(None));
     let left: Vec<_> = std::fs::read_dir(folder).unwrap().flatten().map(|entry| entry.file_name()).collect();
     assert_eq!(left, [".lock"], "nothing is kept");
+}
+
+fn batch_file(text: &str, directory: &Path) -> BatchFile {
+    std::fs::write("jobs.toml", text).unwrap();
+    BatchFile::new("jobs.toml").batch_dir(directory.join("batches"))
+}
+
+fn statuses(tasks: impl Iterator<Item = Result<FinishedTask, titan::BatchError>>) -> Vec<(String, u32, TaskStatus)> {
+    let mut all: Vec<_> = tasks.map(Result::unwrap).map(|task| (task.job, task.index, task.status)).collect();
+    all.sort_by_key(|(job, index, _)| (job.clone(), *index));
+    all
+}
+
+fn a_batch_file_runs_its_jobs_in_order_and_failures_can_be_retried(directory: &Path) {
+    let text = format!(
+        r#"
+        [[job]]
+        name = "part"
+        array = {{ n = [1, 2] }}
+        shell = "test {{n}} = 1 -o -e {}/fixed && echo {{n}} > part-{{n}}"
+        outputs = ["part-{{n}}"]
+        [[job]]
+        name = "sum"
+        inputs = [{{ job = "part" }}]
+        shell = "cat part-* > all"
+        outputs = ["all"]
+        "#,
+        directory.display()
+    );
+    let mut run = batch_file(&text, directory).start(&Cluster::local()).unwrap();
+    let task = |job: &str, index, status| (job.to_owned(), index, status);
+    assert_eq!(
+        statuses(&mut run),
+        [
+            task("part", 0, TaskStatus::Completed),
+            task("part", 1, TaskStatus::Failed),
+            task("sum", 0, TaskStatus::Cancelled)
+        ]
+    );
+    let batch = Batch::open_in(directory.join("batches"), run.batch().id()).unwrap();
+    let status = run.wait().unwrap();
+    assert_eq!((status.state, status.exit_code), (BatchState::Failed, Some(1)));
+    assert_eq!((status.completed, status.failed, status.cancelled, status.total), (1, 1, 1, 3));
+    assert_eq!(batch.resume().unwrap().count(), 0);
+
+    std::fs::write("fixed", "").unwrap();
+    let retried = statuses(batch.retry_failed().unwrap());
+    assert_eq!(retried, [task("part", 1, TaskStatus::Completed), task("sum", 0, TaskStatus::Completed)]);
+    assert_eq!(std::fs::read_to_string("all").unwrap(), "1\n2\n");
+    assert_eq!(batch.status().unwrap().state, BatchState::Completed);
+}
+
+/// Ten quick tasks, and one that waits for the file `go`.
+fn blocked_batch(directory: &Path) -> BatchFile {
+    let text = format!(
+        r#"
+        [[job]]
+        name = "quick"
+        array = {{ n = {{ range = [1, 10] }} }}
+        shell = "echo {{n}} >> {0}/ran; echo {{n}}"
+        [[job]]
+        name = "slow"
+        after = ["quick"]
+        shell = "until test -e {0}/go; do sleep 0.01; done; echo 11"
+        "#,
+        directory.display()
+    );
+    batch_file(&text, directory)
+}
+
+fn a_dropped_run_resumes_with_each_result_once(directory: &Path) {
+    let number = |task: Result<FinishedTask, _>| task.map(|task| task.result.text().parse::<u32>().unwrap()).unwrap();
+    let mut run = blocked_batch(directory).start(&Cluster::local()).unwrap();
+    let mut numbers: Vec<u32> = run.by_ref().take(3).map(number).collect();
+    let batch = run.batch().clone();
+    assert!(batch.resume().unwrap_err().to_string().contains(batch.id()), "a running batch cannot be resumed");
+    drop(run);
+    assert_eq!(batch.status().unwrap().state, BatchState::Interrupted);
+
+    std::fs::write("go", "").unwrap();
+    numbers.extend(batch.resume().unwrap().map(number));
+    numbers.sort_unstable();
+    assert_eq!(numbers, Vec::from_iter(1..=11));
+    assert_eq!(batch.status().unwrap().exit_code, Some(0));
+}
+
+fn a_cancelled_batch_does_not_resume(directory: &Path) {
+    let mut run = blocked_batch(directory).start(&Cluster::local()).unwrap();
+    assert_eq!(run.by_ref().take(10).count(), 10);
+    let batch = run.batch().clone();
+    let canceller = thread::spawn(move || batch.cancel().map(|()| batch));
+    assert_eq!(statuses(&mut run), [("slow".to_owned(), 0, TaskStatus::Cancelled)]);
+    let batch = canceller.join().unwrap().unwrap();
+    let status = batch.retry_failed().unwrap().wait().unwrap();
+    assert_eq!((status.state, status.completed, status.cancelled), (BatchState::Cancelled, 10, 1));
+}
+
+fn reuse_skips_unchanged_tasks(directory: &Path) {
+    let text =
+        format!("[[job]]\nname = 'a'\nshell = 'echo >> {}/ran; echo > out'\noutputs = ['out']", directory.display());
+    for _ in 0..2 {
+        let status = batch_file(&text, directory).reuse().start(&Cluster::local()).unwrap().wait().unwrap();
+        assert_eq!(status.state, BatchState::Completed);
+    }
+    assert_eq!(std::fs::read_to_string("ran").unwrap(), "\n");
+}
+
+fn a_batch_without_workers_records_exit_code_3(directory: &Path) {
+    std::fs::write("hosts.toml", "[[host]]\nname = 'broken'\ncommand = ['/nonexistent/launcher']").unwrap();
+    let cluster = Cluster::read("hosts.toml").unwrap();
+    let error = shell("true", directory).map(&cluster, ["a"]).unwrap().find_map(Result::err).unwrap();
+    assert!(error.problem.starts_with("no usable workers: broken: "), "{error}");
+    let name = std::env::current_exe().unwrap().file_name().unwrap().to_str().unwrap().to_owned();
+    assert_eq!(Batch::open_in(directory.join("batches"), &name).unwrap().status().unwrap().exit_code, Some(3));
+    let error = blocked_batch(directory).start(&cluster).unwrap().wait().unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Hosts);
+}
+
+fn batch_errors_have_a_kind_a_hint_and_a_source(directory: &Path) {
+    use std::error::Error as _;
+
+    let error = batch_file("[[job]]\nname = 'a'\nshel = 'true'", directory).start(&Cluster::local()).unwrap_err();
+    assert!(error.kind() == ErrorKind::Usage && error.to_string().contains("jobs.toml:3:1"), "{error}");
+    let error = blocked_batch(directory).detach(&Cluster::local()).unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Usage, "{error}");
+
+    std::fs::create_dir("project").unwrap();
+    std::env::set_current_dir("project").unwrap();
+    let mut run = blocked_batch(directory).start(&Cluster::local()).unwrap();
+    run.next().unwrap().unwrap();
+    let batch = run.batch().clone();
+    drop(run);
+    assert!(batch.attach().unwrap_err().to_string().contains("it is not detached"));
+    std::env::set_current_dir(directory).unwrap();
+    std::fs::remove_dir_all("project").unwrap();
+    let error = batch.resume().unwrap_err();
+    assert!(error.hint().unwrap().starts_with("restore the directory"));
+    assert_eq!(error.source().unwrap().downcast_ref::<std::io::Error>().unwrap().kind(), std::io::ErrorKind::NotFound);
 }

@@ -1,6 +1,7 @@
 //! The exit codes of Titan's commands, which are also stored with a finished batch.
 
 use titan_config::ErrorKind;
+use titan_store::ending::Ending;
 
 /// All tasks completed, or there was nothing to do.
 pub const SUCCESS: u8 = 0;
@@ -24,5 +25,13 @@ pub fn of_error(kind: ErrorKind) -> u8 {
         ErrorKind::Usage => USAGE,
         ErrorKind::Local => CANNOT_WRITE,
         ErrorKind::Hosts => NO_WORKERS,
+    }
+}
+
+pub fn of_ending(ending: Ending) -> u8 {
+    match ending.signal() {
+        Some(signal) => SIGNAL + signal.as_raw() as u8,
+        None if ending == Ending::Bug => BUG,
+        None => TASKS_FAILED,
     }
 }

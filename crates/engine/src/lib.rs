@@ -10,9 +10,12 @@
 pub mod driver;
 pub mod exit_code;
 pub mod image_format;
+pub mod json;
 pub mod on_finish;
+pub mod outcome;
 pub mod run;
 pub mod runtime;
 pub mod sinks;
+pub mod summary;
 pub mod tally;
 pub mod tasks;

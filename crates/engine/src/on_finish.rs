@@ -15,11 +15,13 @@ use tokio::time::timeout;
 /// Time after which the command is killed.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Runs a shell command in a directory, with a line of JSON on its stdin. The error is a message for the user.
-pub async fn run(command: &str, directory: &Path, summary: &str) -> Result<(), String> {
-    run_within(TIMEOUT, command, directory, summary)
-        .await
-        .map_err(|error| format!("the --on-finish command failed: {error}"))
+#[derive(Debug, thiserror::Error)]
+#[error("the --on-finish command failed: {0}")]
+pub struct OnFinishError(#[source] io::Error);
+
+/// Runs a shell command in a directory, with a line of JSON on its stdin.
+pub async fn run(command: &str, directory: &Path, summary: &str) -> Result<(), OnFinishError> {
+    run_within(TIMEOUT, command, directory, summary).await.map_err(OnFinishError)
 }
 
 async fn run_within(limit: Duration, command: &str, directory: &Path, summary: &str) -> io::Result<()> {

@@ -13,6 +13,7 @@
 //! - [`control`]: the directory for ssh control sockets, and the process that kills ssh if titan dies.
 //! - [`locale`]: the part of this user's environment that tasks have everywhere.
 //! - [`helper`]: requests to a host outside a session.
+//! - [`each_host`]: runs an operation on all hosts.
 //! - [`gate`]: limits the logins to one sshd at once.
 
 #![forbid(unsafe_code)]
@@ -30,6 +31,7 @@ pub mod child;
 pub(crate) mod command;
 mod complaints;
 mod control;
+pub mod each_host;
 #[cfg(test)]
 mod fuzz;
 pub mod gate;

@@ -3,6 +3,7 @@
 use std::future;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
@@ -29,6 +30,17 @@ pub enum Ending {
     Dropped,
     /// Not a signal: a thread of titan has panicked.
     Bug,
+}
+
+impl Ending {
+    pub fn signal(self) -> Option<Signal> {
+        match self {
+            Self::Hangup => Some(Signal::HUP),
+            Self::Interrupt => Some(Signal::INT),
+            Self::Terminate => Some(Signal::TERM),
+            Self::Dropped | Self::Bug => None,
+        }
+    }
 }
 
 /// Receives reasons to end a batch early.

@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use titan_config::Error;
 use titan_control::client::{Client, Delivery, Placement};
-use titan_engine::driver::Ended;
+use titan_engine::driver::{Disposition, Ended};
+use titan_engine::outcome;
 use titan_engine::run::{Options, Ready};
 use titan_engine::tasks::inputs::Inputs;
-use titan_manager::End;
 use titan_manager::journal::Past;
 use titan_platform::sync::lock;
 use titan_project::snapshot;
@@ -19,7 +19,7 @@ use titan_project::snapshot::Snapshot;
 use titan_spec::batch::change::changes;
 use titan_spec::batch::{Batch, Values};
 use titan_store::detached::Detached;
-use titan_store::dir::{BatchDir, Conclusion, Opened};
+use titan_store::dir::{BatchDir, Opened};
 use titan_store::ended::{BatchState, EndMark};
 use titan_store::ending::{Ending, Endings};
 use titan_store::intake::Intake;
@@ -192,7 +192,7 @@ impl User {
         let ready = Ready::new(&specification.batch, &directory, Past::default(), self.options())?;
         let Some(placement) = placement else { return self.run(ready, &directory).await };
         let (client, mut guard) = (self.client(&store.named(directory.id().as_str())?), self.guard(Stake::Handover));
-        let handover = client.prepare_start(&refuse, (ready, &directory), &placement, &mut report).await?;
+        let handover = client.prepare_start(&refuse, ready, &placement, &mut report).await?;
         handover.commit(&mut report).await?;
         guard.has_exited = true;
         Ok("ok")
@@ -245,13 +245,15 @@ impl User {
         let Opened { directory, specification, past } = store.open_shared(batch, &refuse)?;
         if EndMark::read(&batch.path).is_none() {
             let (mut endings, mut guard) = (self.take_foreground(), self.guard(Stake::Results));
-            let opened = (Ready::for_download(&specification.batch, &directory, past)?, &directory);
+            let ready = Ready::for_download(&specification.batch, &directory, past)?;
             let mut ended = client
-                .download(&detached, opened, &mut self.terminal(), Box::new(self.terminal()), &mut endings)
+                .download(&detached, ready, &mut self.terminal(), Box::new(self.terminal()), &mut endings)
                 .await?;
-            ended.is_left |= ended.ending.is_some();
-            if ended.is_lost {
+            if ended.disposition == Disposition::Lost {
                 self.world.oracle.fail(Rule::LostTask, "the hosts have lost the batch");
+            }
+            if ended.ending.is_some() {
+                ended.disposition = Disposition::Detached;
             }
             let result = conclude(&self.world.oracle, &directory, &ended)?;
             guard.has_exited = ended.write_error.is_none();
@@ -334,22 +336,12 @@ fn open_pipe(batch: &Batch, directory: &BatchDir) -> io::Result<()> {
 
 /// Records the end of a run or a download.
 fn conclude(oracle: &Oracle, directory: &BatchDir, ended: &Ended) -> io::Result<&'static str> {
-    let verdict = match (ended.verdict, &ended.write_error) {
-        _ if ended.is_left => return Ok("left running"),
-        (Some(verdict), None) => verdict,
-        _ => return Ok("stopped"),
+    let Some(conclusion) = outcome::conclusion(ended, false) else {
+        return Ok(if ended.disposition == Disposition::Detached { "left running" } else { "stopped" });
     };
-    let is_stopped = ended.ending.is_some() || verdict.end == End::NoWorkers || ended.feed_error.is_some();
-    let (state, exit_code) = match verdict.failed + verdict.cancelled {
-        _ if ended.is_cancelled => (BatchState::Cancelled, 1),
-        _ if verdict.end == End::Halted(true) => (BatchState::Completed, 0),
-        0 => (BatchState::Completed, 0),
-        _ => (BatchState::Failed, 1),
-    };
-    let is_final = ended.is_cancelled || !is_stopped;
-    directory.conclude(Conclusion { verdict, exit_code, is_final, state, ended_at_ms: ended.at_ms })?;
-    oracle.concluded(verdict, exit_code);
-    Ok(if is_final { "ok" } else { "stopped" })
+    directory.conclude(conclusion)?;
+    oracle.concluded(conclusion.verdict, conclusion.exit_code);
+    Ok(if conclusion.is_final { "ok" } else { "stopped" })
 }
 
 /// What a process is responsible for.

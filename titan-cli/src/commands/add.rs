@@ -9,15 +9,12 @@ use titan_config::text::{counted, printable};
 use titan_config::units::human_size;
 use titan_config::values::combine::Values;
 use titan_config::values::header::Header;
-use titan_control::client::{Client, Delivery};
-use titan_engine::tasks::inputs::{self, Inputs};
 use titan_spec::batch::{Batch, Job, Lists, Source, SourceKind, Values as JobValues};
 use titan_store::intake::Intake;
-use titan_store::request::{Action, MAX_REQUEST_BYTES, added_bytes};
+use titan_store::request::{MAX_REQUEST_BYTES, added_bytes};
 use titan_store::values;
 
-use super::control::{Target, Wording};
-use super::legacy_format;
+use super::control::Target;
 use super::map::{lists, sources};
 use crate::exit::Failure;
 use crate::tell::warnings;
@@ -51,28 +48,26 @@ The values are read with the map's options, such as --csv, -N and -0, and run af
 Put -- before values that start with a dash.";
 
 pub(super) fn run(args: &AddArgs) -> Result<u8, Failure> {
-    let stored = args.target.find()?;
-    let batch = stored.specification(&legacy_format::convert_hosts)?.batch;
-    let in_context =
-        |error: Error| Error { problem: format!("cannot {ATTEMPT} batch {}: {}", stored.id, error.problem), ..error };
-    let (job, original) = map_of(&batch).map_err(in_context)?;
+    let handle = args.target.find()?;
+    let batch = handle.partial_specification()?.batch;
+    let in_context = |error: Error| Error {
+        problem: format!("cannot {ATTEMPT} batch {}: {}", handle.stored.id, error.problem),
+        ..error
+    };
+    let original = map_of(&batch).map_err(in_context)?;
     let sources = sources(args, original).map_err(in_context)?;
     let (lists, intake) = lists::open_pipes(Lists { sources, ..original.clone() }, MAX_BYTES as u64)?;
     let values = read(&lists, intake.as_ref()).map_err(in_context)?;
     if values.is_empty() {
         return Err(in_context(Error::asked("the input has no values")).into());
     }
-    let done = format!("added {}", counted(values.len() as u64, "task"));
-    let wording = Wording { action: "add", attempt: ATTEMPT, done: &done };
-    args.target.deliver(&stored, &wording, async |client| {
-        let files = input_files(&client, &batch, job, &values).await?;
-        send(&client, &values, files).await
-    })
+    handle.add_values(ATTEMPT, &batch, &values)?;
+    args.target.confirm(&handle, "add", &format!("added {}", counted(values.len() as u64, "task")))
 }
 
-fn map_of(batch: &Batch) -> Result<(&Job, &Lists), Error> {
+fn map_of(batch: &Batch) -> Result<&Lists, Error> {
     match &batch.jobs[..] {
-        [job @ Job { values: JobValues::Lists(lists), .. }] if lists.splitting.is_none() => Ok((job, lists)),
+        [Job { values: JobValues::Lists(lists), .. }] if lists.splitting.is_none() => Ok(lists),
         _ => Err(Error::asked("it is not a map over values").with_remedy(
             "start another batch; 'titan add' does not work with batch files, 'titan run', --pipe, --pipepart or \
              --each-host",
@@ -137,42 +132,4 @@ fn check_header(lists: &Lists, headers: &[Header]) -> Result<(), Error> {
         [&lists.names, &names].map(|names| printable(&String::from_utf8_lossy(&names.join(&b", "[..]))));
     let error = Error::asked(format!("the header has the columns '{found}', but the map has '{wanted}'"));
     Err(error.with_remedy("start the values with the same header as the map's"))
-}
-
-/// Returns the files that the new tasks need, which a manager on a host cannot read from this machine.
-async fn input_files(client: &Client, batch: &Batch, job: &Job, values: &[Values]) -> Result<Inputs, Error> {
-    if !job.has_files() {
-        return Ok(Inputs::default());
-    }
-    let first = client.count_tasks().await? as u32;
-    let inputs = inputs::of_added(batch, job, values, first).map_err(Error::asked)?;
-    let Some(path) = inputs.missing.first() else { return Ok(inputs) };
-    let error = Error::asked(format!("input '{}' does not exist", printable(&path.to_string_lossy())));
-    Err(error.with_remedy("paths are relative to the directory in which the map was started"))
-}
-
-/// Sends the values in as many requests as they need.
-async fn send(client: &Client, values: &[Values], mut files: Inputs) -> Result<Delivery, Error> {
-    let mut sent = 0;
-    loop {
-        let mut bytes = 0;
-        let fits = |values: &&Values| {
-            bytes += added_bytes(values);
-            bytes <= MAX_REQUEST_BYTES
-        };
-        let part: Vec<Values> = values[sent..].iter().take_while(fits).cloned().collect();
-        let count = part.len();
-        let error = match client.request(&Action::AddValues(part).into(), &std::mem::take(&mut files)).await {
-            Ok(Delivery::Committed) if sent + count < values.len() => {
-                sent += count;
-                continue;
-            }
-            Ok(Delivery::Committed) => return Ok(Delivery::Committed),
-            Ok(Delivery::NoManager) if sent == 0 => return Ok(Delivery::NoManager),
-            Ok(Delivery::NoManager) => Error::asked("it has stopped"),
-            Err(error) => error,
-        };
-        let progress = if sent > 0 { format!(" (after adding the first {sent} tasks)") } else { String::new() };
-        return Err(Error { problem: error.problem + &progress, ..error });
-    }
 }

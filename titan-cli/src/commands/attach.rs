@@ -11,26 +11,24 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use rustix::process::{Pid, test_kill_process};
-use titan_control::client::{self, Origin};
-use titan_spec::batch::{Batch, Job};
+use titan_control::client::{self};
+use titan_lifecycle::BatchHandle;
+use titan_lifecycle::output_files::ELSEWHERE;
 use titan_store::detached::Detached;
-use titan_store::dir::Opened;
 use titan_store::ended::BatchState;
 use titan_store::lock::Holder;
 use titan_store::view::View;
 use titan_store::{Store, Stored, lock};
 use tokio::sync::oneshot;
 
-use super::legacy_format;
+use super::frontend;
 use super::status::tell_that_it_runs;
-use crate::batch::{Running, check_project};
 use crate::exit::{self, Failure};
 use crate::host_options::HostOptions;
 use crate::options::StateArgs;
 use crate::output::replay::Replay;
-use crate::output_files::ELSEWHERE;
 use crate::progress::Watched;
-use crate::signals::{self, Signals};
+use crate::signals::Signals;
 use crate::{background, tell};
 
 /// Attach to a detached batch: show its output and progress, and download its results
@@ -77,7 +75,11 @@ pub(super) fn run(args: &AttachArgs) -> Result<u8, Failure> {
     let store = Store::existing(batch_dir)?;
     let last_taken = |batch: &Stored| std::fs::metadata(batch.path.join("lock")).and_then(|data| data.modified()).ok();
     let batch = match &args.batch {
-        _ if !args.hosts.is_empty() => adopt(&store, args)?,
+        _ if !args.hosts.is_empty() => {
+            let cluster = HostOptions { hosts: args.hosts.clone(), ..HostOptions::default() }.select()?.cluster;
+            BatchHandle::adopt(&store, &cluster, args.batch.as_deref().unwrap_or_default(), frontend::terminal())?
+                .stored
+        }
         Some(word) => store.named(word)?,
         // The one that a titan has begun or gone on with last.
         None => store.list().into_iter().filter(background::is_detached).max_by_key(last_taken).ok_or_else(|| {
@@ -86,7 +88,7 @@ pub(super) fn run(args: &AttachArgs) -> Result<u8, Failure> {
         })?,
     };
     if background::is_here() {
-        return download(&store, &batch, batch_dir);
+        return download(&frontend::handle(batch));
     }
     if !background::is_detached(&batch) {
         let problem = format!("cannot attach to batch {}: it was not started with --detach", batch.id);
@@ -122,54 +124,17 @@ pub(super) fn run(args: &AttachArgs) -> Result<u8, Failure> {
     titan_engine::runtime::block_on(show(watch))
 }
 
-/// Makes a directory for a batch that another machine has begun.
-fn adopt(store: &Store, args: &AttachArgs) -> Result<Stored, Failure> {
-    let options = HostOptions { hosts: args.hosts.clone(), ..HostOptions::default() };
-    let cluster = options.select()?.cluster;
-    let word = args.batch.as_deref().unwrap_or_default();
-    let (Origin { id, mut specification, journal }, detached) =
-        titan_engine::runtime::block_on(async { Ok::<_, Failure>(client::find(&cluster, word).await?) })?;
-    if let Ok(known) = store.named(id.as_str()) {
-        return Ok(known);
-    }
-    // Files go where the user is now.
-    let here = std::env::current_dir().map_err(|error| tell::failure(&error))?;
-    let batch = &mut specification.batch;
-    (batch.folder, batch.root) = (here.clone(), here);
-    let stored = store.adopt(&id, &specification, &journal)?;
-    detached.write(&stored.path).map_err(|error| tell::failure(&error))?;
-    Ok(stored)
-}
-
 /// Downloads and delivers the results of a detached batch, as long as the process that started this one is attached.
-fn download(store: &Store, stored: &Stored, batch_dir: Option<&Path>) -> Result<u8, Failure> {
+fn download(batch: &BatchHandle) -> Result<u8, Failure> {
     background::follow_viewer().map_err(|error| tell::failure(&error))?;
-    let Opened { directory, specification, past } = store.open_shared(stored, &legacy_format::convert)?;
-    // Another process may have finished the download before this one got the lock.
-    let Some(detached) = Detached::of(&stored.path) else { return Ok(exit::SUCCESS) };
-    if writes_files(&specification.batch) {
-        check_project(&specification.batch, stored, "attach")?;
-    }
+    let Some(open) = batch.attach()? else { return Ok(exit::SUCCESS) };
     let stderr = io::stderr().as_fd().try_clone_to_owned().map_err(|error| tell::failure(&error))?;
-    let outcome = Running {
-        past,
-        is_resumed: true,
-        detached: Some(detached),
-        ..Running::new(&specification.batch, &directory, batch_dir)
-    }
-    .run();
-    if outcome.is_err() && Detached::of(&stored.path).is_some() {
+    let result = crate::batch::run(open);
+    if result.is_err() && batch.is_on_hosts() {
         // The error is not part of the batch's output: later viewers must not replay it, and the disk may have no room for it.
         let _ = rustix::stdio::dup2_stderr(stderr);
     }
-    outcome
-}
-
-/// Returns true if a download may write to the project directory.
-fn writes_files(Batch { jobs, printing, .. }: &Batch) -> bool {
-    let has_outputs = |job: &Job| !job.is_command() || !job.outputs.is_empty() || job.sync.is_some();
-    let logs = [&printing.results, &printing.joblog, &printing.report, &printing.metrics];
-    jobs.iter().any(has_outputs) || logs.iter().any(|path| path.is_some())
+    Ok(result?)
 }
 
 /// A batch that is looked at.
@@ -206,7 +171,7 @@ async fn show(watch: Watch) -> Result<u8, Failure> {
             } else {
                 tell_that_it_runs(&batch);
             }
-            Ok(signals::exit_code(ending))
+            Ok(exit::of_ending(ending))
         }
     }
 }

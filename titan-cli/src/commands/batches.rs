@@ -12,7 +12,6 @@ use titan_store::{Store, Stored, now_ms};
 use super::hosts::aligned;
 use super::status::{ask_all, time};
 use crate::exit::Failure;
-use crate::json;
 use crate::options::StateArgs;
 
 /// List running, interrupted and finished batches
@@ -39,7 +38,7 @@ pub(super) fn run(args: &BatchesArgs) -> Result<u8, Failure> {
         batches.into_iter().map(|batch| (Brief::of(&batch), batch)).map(|(brief, batch)| (batch, brief)).collect();
     if args.json {
         let objects: Vec<_> = batches.iter().map(|(batch, brief)| object(batch, brief.as_ref())).collect();
-        return json::print("batches", json!({ "batches": objects }));
+        return crate::tell::print_json("batches", json!({ "batches": objects }));
     }
     if batches.is_empty() {
         crate::tell::to_stderr("titan: no batches found");

@@ -9,8 +9,7 @@ use titan_spec::hosts::HostSelection;
 
 use crate::exit::{self, Failure};
 use crate::host_options::HostOptions;
-use crate::json;
-use crate::signals::{Signals, exit_code};
+use crate::signals::Signals;
 use crate::tell::{print, to_stderr};
 
 const AFTER_HELP: &str = "\
@@ -59,7 +58,7 @@ pub(super) fn run(args: &BenchArgs) -> Result<u8, Failure> {
     clear_when_ended(bench.clearer());
     let figures = bench.run().map_err(|error| Failure::plain(exit::TASKS_FAILED, error))?;
     if args.json {
-        json::print("bench", figures.json())?
+        crate::tell::print_json("bench", figures.json())?
     } else {
         print(figures.table())?
     };
@@ -81,7 +80,7 @@ fn clear_when_ended(clear: impl FnOnce() + Send + 'static) {
         });
         if let Ok(ending) = ending {
             clear();
-            process::exit(exit_code(ending).into());
+            process::exit(exit::of_ending(ending).into());
         }
     });
 }

@@ -21,7 +21,6 @@ use titan_store::{Store, Stored, lock};
 use super::hosts::ask_each_host;
 use crate::exit::{self, Failure};
 use crate::host_options::HostOptions;
-use crate::json;
 use crate::options::StateArgs;
 use crate::tell::{print, to_stderr};
 
@@ -85,7 +84,7 @@ pub(super) fn run(args: &CleanArgs) -> Result<u8, Failure> {
         Ok(Left { caches: bootstrap::clean(&mut shell, removes).await?, ..Left::default() })
     })?;
     match args.json {
-        true => json::print("clean", object(&batches, &hosts, args.dry_run))?,
+        true => crate::tell::print_json("clean", object(&batches, &hosts, args.dry_run))?,
         false => print(table(&batches, &hosts, args.dry_run))?,
     };
     let failed = hosts.iter().filter(|(_, kept)| kept.is_err()).count();

@@ -9,7 +9,7 @@ use titan_spec::hosts::{DEFAULT, HostSelection};
 
 use crate::exit::{self, Failure};
 use crate::host_options::HostOptions;
-use crate::signals::{Signals, exit_code};
+use crate::signals::Signals;
 use crate::tell::{print, to_stderr};
 
 /// Explore the Mandelbrot set in a browser while your hosts render it
@@ -60,7 +60,7 @@ pub(super) fn run(args: ExploreArgs) -> Result<u8, Failure> {
     let code = titan_engine::runtime::block_on(async {
         let mut signals = Signals::listen()?;
         tokio::select! {
-            ending = signals.next() => return Ok(exit_code(ending)),
+            ending = signals.next() => return Ok(exit::of_ending(ending)),
             idle = explorer.idle(idle_timeout) => idle?,
         }
         to_stderr("titan: exiting because the page was closed");

@@ -3,19 +3,19 @@
 use clap::Args;
 use serde_json::json;
 use titan_collections::SortedMap;
+use titan_engine::json::line;
+use titan_lifecycle::logs::record::text;
+use titan_lifecycle::logs::results::table_row;
 use titan_manager::journal::{Entry, JobName};
 use titan_manager::{Control, Lifecycle, Record, TaskEnd};
 use titan_proto::id::{JobId, TaskId};
+use titan_store::view;
 use titan_store::view::label;
-use titan_store::{Store, view};
 
+use super::frontend;
 use super::status::time;
 use crate::exit::Failure;
-use crate::json::line;
 use crate::options::StateArgs;
-use crate::output::record::text;
-use crate::output::results::table_row;
-use crate::snapshot::{seen_in, snapshot_of};
 
 /// Export the tasks of a batch and their outcomes as CSV or JSON
 #[derive(Debug, Args)]
@@ -59,10 +59,8 @@ struct Table {
 }
 
 pub(super) fn run(args: &ExportArgs) -> Result<u8, Failure> {
-    let store = Store::existing(args.state.batch_dir.as_deref())?;
-    let batch = store.named(&args.batch)?;
-    let snapshot = snapshot_of(&batch)?;
-    let batch = seen_in(batch, snapshot.as_ref());
+    let state = frontend::find(&args.state, Some(&args.batch))?.current_state()?;
+    let batch = &state.batch;
     let mut table = Table::default();
     view::read(&batch.path, |entry| table.take(entry))?;
     let mut out: Vec<u8> = if args.json { Vec::new() } else { HEADER.into() };

@@ -12,16 +12,14 @@ use titan_project::fetch::{Fetch, FetchOutcome, FetchedTask};
 use titan_proto::id::TaskId;
 use titan_spec::batch::Batch;
 use titan_spec::hosts::{HostSelection, Reselection};
-use titan_store::{Store, view};
+use titan_store::view;
 
-use super::legacy_format;
 use super::logs::find_task;
+use super::{frontend, legacy_format};
 use crate::exit::{self, Failure};
 use crate::host_options::HostOptions;
-use crate::json;
 use crate::options::StateArgs;
-use crate::signals::{Signals, exit_code};
-use crate::snapshot::{seen_in, snapshot_of};
+use crate::signals::Signals;
 use crate::tell::{print, to_stderr};
 
 /// Download the files that tasks have left on their hosts, such as those of failed tasks
@@ -55,14 +53,15 @@ Hosts keep files for 14 days, up to 10 GiB each.
 Exit codes: 0 if everything was downloaded, 1 if a host or a file is unavailable.";
 
 pub(super) fn run(args: &FetchArgs) -> Result<u8, Failure> {
-    let stored = Store::existing(args.state.batch_dir.as_deref())?.named(&args.batch)?;
+    let handle = frontend::find(&args.state, Some(&args.batch))?;
+    let stored = &handle.stored;
     let specification = stored.current_specification(&legacy_format::convert)?;
     let cluster = match args.place.request().selects_hosts() {
         true => args.place.select()?.cluster,
         false => hosts_of(&specification.batch),
     };
-    let snapshot = snapshot_of(&stored)?;
-    let batch = seen_in(stored.clone(), snapshot.as_ref());
+    let state = handle.current_state()?;
+    let batch = &state.batch;
     let tasks = args.task.as_deref().map(|word| {
         let mut past = Past::default();
         view::read(&batch.path, |entry| past.add(entry, true))?;
@@ -71,7 +70,7 @@ pub(super) fn run(args: &FetchArgs) -> Result<u8, Failure> {
         Ok::<_, Failure>(indices.map(|index| TaskId { index, ..task }).collect())
     });
     let fetch = Fetch {
-        batch: &stored,
+        batch: stored,
         journal: &batch.path,
         secret: specification.secret,
         jobs: &specification.batch.jobs,
@@ -83,7 +82,7 @@ pub(super) fn run(args: &FetchArgs) -> Result<u8, Failure> {
         let mut signals = Signals::listen()?;
         tokio::select! {
             outcome = fetch.run() => Ok(outcome?),
-            ending = signals.next() => Err(Failure::silent(exit_code(ending))),
+            ending = signals.next() => Err(Failure::silent(exit::of_ending(ending))),
         }
     })?;
     if args.json { print_json(&outcome) } else { print_text(&outcome, batch.id.as_str()) }?;
@@ -125,7 +124,7 @@ fn print_text(
 fn print_json(FetchOutcome { fetched, existing, problems, .. }: &FetchOutcome) -> Result<u8, Failure> {
     let task = |FetchedTask { task, directory, files, bytes }: &FetchedTask| json!({ "job": task.job.0, "task": task.index, "directory": directory.to_string_lossy(), "files": files, "bytes": bytes });
     let existing: Vec<_> = existing.iter().map(|path| path.to_string_lossy()).collect();
-    json::print(
+    crate::tell::print_json(
         "fetch",
         json!({ "tasks": fetched.iter().map(task).collect::<Vec<_>>(), "existing": existing, "problems": problems }),
     )

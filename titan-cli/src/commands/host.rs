@@ -8,8 +8,7 @@ use titan_config::text::printable;
 use titan_spec::hosts::Environment;
 use titan_store::request::Action;
 
-use super::control::{Target, Wording};
-use super::legacy_format;
+use super::control::Target;
 use crate::exit::{self, Failure};
 use crate::host_options::HostOptions;
 
@@ -85,8 +84,9 @@ the network, its tasks are still running, and will run twice at the same time.";
 
 pub(super) fn run(args: &HostArgs) -> Result<u8, Failure> {
     let send = |Named { target, hosts }: &Named, make: fn(Vec<String>) -> Action, action, attempt, done: &str| {
-        let done = format!("{}: {done}", printable(&hosts.join(", ")));
-        target.send(make(hosts.clone()), &Wording { action, attempt, done: &done })
+        let batch = target.find()?;
+        batch.send(attempt, make(hosts.clone()))?;
+        target.confirm(&batch, action, &format!("{}: {done}", printable(&hosts.join(", "))))
     };
     match &args.command {
         HostCommand::Add { target, hosts, cluster } => add(target, hosts, cluster.clone()),
@@ -96,27 +96,25 @@ pub(super) fn run(args: &HostArgs) -> Result<u8, Failure> {
         HostCommand::Undrain(named) => send(named, Action::Undrain, "undrain", "undrain hosts of", "back in use"),
         HostCommand::Down(named) => send(named, Action::Down, "down", "declare hosts dead in", "declared dead"),
         HostCommand::Slots { target, host, slots } => {
-            let done = format!("{}: slots set to {slots}", printable(host));
-            let wording = Wording { action: "slots", attempt: "change slots in", done: &done };
-            target.send(Action::Slots { hosts: vec![host.clone()], slots: *slots }, &wording)
+            let batch = target.find()?;
+            batch.send("change slots in", Action::Slots { hosts: vec![host.clone()], slots: *slots })?;
+            target.confirm(&batch, "slots", &format!("{}: slots set to {slots}", printable(host)))
         }
     }
 }
 
 /// Resolves the hosts as `--hosts` would have when the batch started, and adds them one by one.
 fn add(target: &Target, hosts: &[String], cluster: Option<PathBuf>) -> Result<u8, Failure> {
-    let stored = target.find()?;
-    let batch = stored.specification(&legacy_format::convert_hosts)?.batch;
-    let choice = batch.choice.unwrap_or_default();
+    let handle = target.find()?;
+    let batch = handle.partial_specification()?.batch;
+    let choice = batch.choice.clone().unwrap_or_default();
     let file = choice.file.map(|file| batch.folder.join(file)).filter(|file| file.exists());
     let found_before = cluster.is_none().then(|| file.zip(choice.origin));
     let surroundings = Environment { found_before, ..Environment::of_process()? };
     let options = HostOptions { cluster, hosts: hosts.to_vec(), jobs: choice.jobs, ..HostOptions::default() };
     for host in options.request().resolve(&surroundings)?.cluster.hosts {
-        let done = format!("{}: added", printable(&host.name));
-        let wording = Wording { action: "add-host", attempt: "add a host to", done: &done };
-        target
-            .deliver(&stored, &wording, async |client| client.add_host(&host, batch.cluster.scheduler.ports).await)?;
+        handle.add_host("add a host to", &batch, &host)?;
+        target.confirm(&handle, "add-host", &format!("{}: added", printable(&host.name)))?;
     }
     Ok(exit::SUCCESS)
 }

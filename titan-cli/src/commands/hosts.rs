@@ -14,18 +14,15 @@ use titan_config::units::{human_duration, human_size};
 use titan_control::client::{Survey, survey};
 use titan_launch::allocation::{AllocationTerms, Allocator};
 use titan_launch::bootstrap::Requirements;
-use titan_launch::gate::jittered;
-use titan_launch::prompt::Deadline;
-use titan_launch::{LaunchError, LaunchErrorKind, Launcher, Launching, Shell, bootstrap, launcher_for, script};
+use titan_launch::each_host::{Answer, on_each_host};
+use titan_launch::{LaunchError, Launcher, Launching, Shell, bootstrap, launcher_for, script};
 use titan_platform::machine;
 use titan_spec::hosts::{DEFAULT, HostSelection};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::task::JoinSet;
 
 use crate::exit::{self, Failure};
 use crate::host_options::HostOptions;
-use crate::json;
-use crate::signals::{Signals, exit_code};
+use crate::signals::Signals;
 use crate::tell::print;
 
 /// Check each host's connectivity, latency and resources, without uploading anything
@@ -52,9 +49,6 @@ Exit codes: 0 if all hosts are usable, 1 if only some are, 3 if none is.";
 /// Number of round trips that are measured; the shortest counts.
 const ROUND_TRIPS: usize = 3;
 
-/// Approximate wait before the next login at an sshd that has too many under way.
-const BUSY_WAIT: Duration = Duration::from_millis(500);
-
 /// Measurements and facts of a host that could be reached.
 #[derive(Debug, Clone)]
 struct Seen {
@@ -75,9 +69,6 @@ impl Seen {
     }
 }
 
-/// A host's name, and its answer.
-type Answer<T> = (String, Result<T, LaunchError>);
-
 pub(super) fn run(args: &HostsArgs) -> Result<u8, Failure> {
     let HostSelection { source, cluster, .. } = args.place.select()?;
     if !args.json {
@@ -89,7 +80,7 @@ pub(super) fn run(args: &HostsArgs) -> Result<u8, Failure> {
             let mut say = |line: &str| crate::tell::to_stderr(&format!("titan: {line}"));
             tokio::select! {
                 survey = survey(&cluster, &mut say) => Ok(survey?),
-                ending = signals.next() => Err(Failure::silent(exit_code(ending))),
+                ending = signals.next() => Err(Failure::silent(exit::of_ending(ending))),
             }
         })?),
         false => None,
@@ -111,7 +102,7 @@ pub(super) fn look_and_print(cluster: &Cluster, json: bool, survey: Option<&Surv
                 json!({"managers": replicas, "hosts": hosts})
             });
             let hosts: Vec<Value> = looks.iter().map(host_json).collect();
-            json::print("hosts", json!({"hosts": hosts, "detached": detached}))?
+            crate::tell::print_json("hosts", json!({"hosts": hosts, "detached": detached}))?
         }
         false => print(table(&looks) + &survey.map(reach).unwrap_or_default())?,
     };
@@ -163,50 +154,9 @@ where
         let mut signals = Signals::listen()?;
         tokio::select! {
             told = on_each_host(cluster, &launching, act) => Ok(told),
-            ending = signals.next() => Err(Failure::silent(exit_code(ending))),
+            ending = signals.next() => Err(Failure::silent(exit::of_ending(ending))),
         }
     })
-}
-
-/// Runs `act` on all hosts side by side, and returns the results in the order of the hosts.
-pub(super) async fn on_each_host<T, F>(
-    cluster: &Cluster,
-    launching: &Arc<Launching>,
-    act: impl Fn(Host, Arc<Launching>) -> F + Clone + Send + Sync + 'static,
-) -> Vec<Answer<T>>
-where
-    T: Send + 'static,
-    F: Future<Output = Result<T, LaunchError>> + Send,
-{
-    let mut acts: JoinSet<(usize, String, Result<T, LaunchError>)> = JoinSet::new();
-    for (number, host) in cluster.hosts.iter().cloned().enumerate() {
-        let (launching, act) = (Arc::clone(launching), act.clone());
-        acts.spawn(async move {
-            let (name, span) = (host.name.clone(), launching.ssh.start_timeout);
-            let result = until_let_in(span, || act(host.clone(), Arc::clone(&launching))).await;
-            (number, name, result)
-        });
-    }
-    let mut acts = acts.join_all().await;
-    acts.sort_by_key(|(number, ..)| *number);
-    acts.into_iter().map(|(_, name, result)| (name, result)).collect()
-}
-
-/// Repeats `act` while the sshd is busy, at slightly different times, for as long as a start may take.
-async fn until_let_in<T, F>(span: Duration, act: impl Fn() -> F) -> Result<T, LaunchError>
-where
-    F: Future<Output = Result<T, LaunchError>>,
-{
-    let deadline = Deadline::after(span);
-    let mut last = LaunchError::too_slow(span);
-    while let Ok(result) = deadline.run(act()).await {
-        match result {
-            Err(error) if error.kind == LaunchErrorKind::Busy => last = error,
-            result => return result,
-        }
-        tokio::time::sleep(jittered(BUSY_WAIT)).await;
-    }
-    Err(last)
 }
 
 async fn look(host: &Host, launching: &Launching) -> Result<Seen, LaunchError> {

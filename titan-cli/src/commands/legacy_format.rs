@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use clap::Parser;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
-use titan::{Error, ErrorKind};
+use titan::Error;
 use titan_config::pattern::language::Language;
 use titan_config::text::printable;
 use titan_config::values::combine::{Filter, Reading};
@@ -17,7 +17,7 @@ use titan_proto::files::BlobId;
 use titan_spec::batch::job::KernelRun;
 use titan_spec::batch::lists::Earlier as Rules;
 use titan_spec::batch::{Batch, FileMark, Kind, Lists, Origin, Source, SourceKind, Values};
-use titan_spec::batch_file::{KnownHost, RecordedFile, Surroundings};
+use titan_spec::batch_file::{RecordedFile, Surroundings};
 use titan_spec::hosts::Environment;
 use titan_store::intake::Intake;
 use titan_store::specification::{Earlier, Heading, Specification};
@@ -59,7 +59,7 @@ struct Recorded {
 
 pub(crate) fn convert(earlier: &Earlier<'_>) -> Result<Specification, Error> {
     let recorded = Recorded::read(earlier.body)?;
-    let batch = recorded.batch(earlier.directory).map_err(error_of)?;
+    let batch = recorded.batch(earlier.directory)?;
     Ok(Specification { heading: recorded.heading, secret: recorded.secret, batch })
 }
 
@@ -73,7 +73,7 @@ pub(crate) fn convert_hosts(earlier: &Earlier<'_>) -> Result<Specification, Erro
         _ => Err(none()),
     });
     let batch = found.unwrap_or_else(|failure| {
-        crate::tell::to_stderr(&failure.message.unwrap_or_default());
+        crate::tell::to_stderr(&failure.text().unwrap_or_default());
         crate::tell::to_stderr(
             "titan: cannot determine the batch's hosts; any tasks still running will stop when the lease expires",
         );
@@ -131,10 +131,8 @@ impl Recorded {
 
     fn file(&self, args: &BatchArgs) -> Result<Batch, Failure> {
         let batch = self.begun(&args.common, Kind::Command)?;
-        let hosts = KnownHost::all(&batch.cluster);
-        let recorded = self.file.clone();
-        let surroundings = Surroundings { yes: args.yes, hosts, recorded, home: dirs::home_dir() };
-        batch::batch_of(args, &self.folder().join(&args.file), batch, &surroundings)
+        let surroundings = Surroundings { recorded: self.file.clone(), ..Surroundings::of(&batch.cluster) };
+        batch::load(args, &self.folder().join(&args.file), batch, surroundings)
     }
 
     fn map(&self, args: &MapArgs, directory: &Path) -> Result<Batch, Failure> {
@@ -199,16 +197,4 @@ impl Recorded {
 
 fn none() -> Failure {
     Failure::plain(exit::CANNOT_WRITE, "the batch was started by a command that this version of Titan does not support")
-}
-
-/// Turns what a command would say into an error.
-fn error_of(failure: Failure) -> Error {
-    let message = failure.message.unwrap_or_default();
-    let message = message.strip_prefix("error: ").unwrap_or(&message);
-    let (problem, remedy) = match message.split_once("\n  hint: ") {
-        Some((problem, remedy)) => (problem, Some(remedy.to_owned())),
-        None => (message, None),
-    };
-    let kind = if failure.code == exit::USAGE { ErrorKind::Asked } else { ErrorKind::Here };
-    Error { kind, problem: problem.to_owned(), remedy }
 }

@@ -9,7 +9,6 @@
 //! - `reference` (tests only): generates `docs/reference/cli.md`.
 
 mod add;
-pub(crate) mod agent;
 pub(crate) mod attach;
 pub(crate) mod batch;
 mod batches;
@@ -23,6 +22,7 @@ mod dry_run;
 mod explore;
 mod export;
 mod fetch;
+mod frontend;
 mod host;
 mod hosts;
 mod init;
@@ -34,7 +34,6 @@ mod pause;
 #[cfg(test)]
 mod reference;
 mod report;
-mod request;
 mod resume;
 mod retry;
 pub(crate) mod run;
@@ -138,7 +137,7 @@ impl Cli {
         }
         let detached = self.command.as_ref().and_then(Command::detached).filter(|_| !background::is_here());
         if let (Some(_), Some(Command::Batch(args))) = (&detached, &self.command)
-            && let Some(code) = batch::changed::change_running(args)?
+            && let Some(code) = batch::update_services(args)?
         {
             return Ok(code);
         }

@@ -2,7 +2,7 @@
 
 use titan_store::request::Action;
 
-use super::control::{Target, Wording};
+use super::control::Target;
 use crate::exit::Failure;
 
 pub(super) const PAUSE_EXAMPLES: &str = "\
@@ -13,10 +13,14 @@ Examples:
 Services keep running. The batch stays paused if it is resumed or detached.";
 
 pub(super) fn pause(target: &Target) -> Result<u8, Failure> {
-    let done = format!("paused; running tasks will finish; continue with: {}", target.find()?.command("unpause"));
-    target.send(Action::Pause, &Wording { action: "pause", attempt: "pause", done: &done })
+    let batch = target.find()?;
+    batch.send("pause", Action::Pause)?;
+    let message = format!("paused; running tasks will finish; continue with: {}", batch.stored.command("unpause"));
+    target.confirm(&batch, "pause", &message)
 }
 
 pub(super) fn unpause(target: &Target) -> Result<u8, Failure> {
-    target.send(Action::Unpause, &Wording { action: "unpause", attempt: "unpause", done: "continuing" })
+    let batch = target.find()?;
+    batch.send("unpause", Action::Unpause)?;
+    target.confirm(&batch, "unpause", "continuing")
 }

@@ -2,13 +2,9 @@
 
 use clap::Args;
 use titan_config::text::path_list;
-use titan_manager::journal::Past;
-use titan_project::snapshot::Snapshot;
 use titan_store::request::Action;
-use titan_store::{Stored, view};
 
-use super::control::{Target, Wording};
-use super::legacy_format;
+use super::control::Target;
 use crate::exit::Failure;
 use crate::tell;
 
@@ -32,28 +28,18 @@ Tasks that were cancelled because of these failures run too.
 If the batch is not running, use 'titan resume --retry-failed'.";
 
 pub(super) fn run(args: &RetryArgs) -> Result<u8, Failure> {
-    let wording = Wording { action: "retry", attempt: "retry tasks of", done: "retrying failed tasks" };
-    let stored = args.target.find()?;
+    let batch = args.target.find()?;
     // The retry may finish the batch, which deletes its snapshot.
-    let changed = changed_inputs(&stored).unwrap_or_default();
-    let code = args.target.send(Action::Retry(args.tasks.clone()), &wording)?;
+    let changed = batch.changed_inputs().unwrap_or_default();
+    batch.send("retry tasks of", Action::Retry(args.tasks.clone()))?;
+    let code = args.target.confirm(&batch, "retry", "retrying failed tasks")?;
     if !changed.is_empty() {
         tell::to_stderr(&format!(
             "titan: changed since the batch started: {}; the retried tasks get the old version\n  \
              hint: if they fail again, wait for the batch to finish and run: {}",
             path_list(&changed),
-            stored.way_on(" --retry-failed"),
+            batch.stored.way_on(" --retry-failed"),
         ));
     }
     Ok(code)
-}
-
-/// Returns the paths that differ from the batch's snapshot, or `None` if this machine cannot tell.
-fn changed_inputs(stored: &Stored) -> Option<Vec<Vec<u8>>> {
-    let snapshot = Snapshot::read(&stored.path)?;
-    let batch = stored.specification(&legacy_format::convert_hosts).ok()?.batch;
-    let mut past = Past::default();
-    view::read(&stored.path, |entry| past.add(entry, true)).ok()?;
-    let changes = snapshot.changes(&batch, &stored.path, &past).ok()?;
-    Some(changes.modified.into_iter().chain(changes.added).collect())
 }

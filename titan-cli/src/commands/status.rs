@@ -10,17 +10,17 @@ use serde_json::{Value, json};
 use titan_config::text::{columns, counted, printable};
 use titan_config::units::human_duration;
 use titan_control::client::Client;
+use titan_engine::json::line;
 use titan_engine::tally::display_word;
 use titan_store::detached::Detached;
-use titan_store::ended::{BatchState, EndMark};
+use titan_store::ended::BatchState;
 use titan_store::live::{LiveFailure, LiveReplica, LiveTask, LiveWorker};
 use titan_store::view::View;
-use titan_store::{Store, Stored, now_ms};
+use titan_store::{Stored, now_ms};
 use tokio::task::JoinSet;
 
-use crate::client;
+use super::frontend;
 use crate::exit::{self, Failure};
-use crate::json::line;
 use crate::options::StateArgs;
 use crate::signals::Signals;
 use crate::tell::{print, to_stderr};
@@ -64,19 +64,13 @@ const LOOK_SPAN: Duration = Duration::from_secs(1);
 const ASK_SPAN: Duration = Duration::from_secs(5);
 
 pub(super) fn run(args: &StatusArgs) -> Result<u8, Failure> {
-    let store = Store::existing(args.state.batch_dir.as_deref())?;
-    let batch = match &args.batch {
-        Some(word) => store.named(word)?,
-        None => {
-            let newest = store.list().into_iter().next();
-            newest.ok_or_else(|| Failure::plain(exit::USAGE, "no batches found"))?
-        }
-    };
+    let handle = frontend::find(&args.state, args.batch.as_deref())?;
+    let batch = &handle.stored;
     if args.follow {
-        return titan_engine::runtime::block_on(follow(args, &batch));
+        return titan_engine::runtime::block_on(follow(args, batch));
     }
-    let view = titan_engine::runtime::block_on(client::for_queries(&batch).status())?;
-    print(shown(args, &batch, &view))?;
+    let view = handle.status()?;
+    print(shown(args, batch, &view))?;
     Ok(code(args, &view))
 }
 
@@ -89,7 +83,8 @@ pub(super) fn ask_all(batches: &[Stored]) -> Result<(), Failure> {
     }
     titan_engine::runtime::block_on(async {
         let ask = |batch: Stored| async move {
-            let view = client::for_queries(&batch)
+            let view = frontend::handle(batch.clone())
+                .client()
                 .status()
                 .await
                 .ok()
@@ -123,7 +118,7 @@ async fn follow(args: &StatusArgs, batch: &Stored) -> Result<u8, Failure> {
     let mut last = String::new();
     loop {
         // A later notice would shift the lines that are redrawn.
-        let client = if last.is_empty() { client::for_queries(batch) } else { Client::new(batch) };
+        let client = if last.is_empty() { frontend::handle(batch.clone()).client() } else { Client::new(batch) };
         let view = client.status().await?;
         let next = shown(args, batch, &view);
         if next != last {
@@ -161,27 +156,6 @@ pub(super) async fn looks_again(signals: &mut Signals, span: Duration, batch: &S
 /// Tells somebody who leaves a batch that it runs on.
 pub(super) fn tell_that_it_runs(batch: &Stored) {
     to_stderr(&format!("titan: batch {} is still running; cancel it with: {}", batch.id, batch.command("cancel")));
-}
-
-/// Returns a line about a batch that is over.
-pub(super) fn over_line(batch: &Stored, end: &EndMark) -> String {
-    let titan_manager::Verdict { completed, failed, cancelled, .. } = end.verdict;
-    let name = batch.heading.as_ref().map_or("", |heading| heading.name.as_str());
-    let total = counted(completed + failed + cancelled, "task");
-    let mut line = format!("titan: batch {} ({}) has finished: {}", batch.id, printable(name), end.state.word());
-    let _ = write!(line, ", {completed} of {total} COMPLETED");
-    if failed > 0 {
-        let _ = write!(line, ", {failed} FAILED");
-        if end.state != BatchState::Cancelled {
-            let _ = write!(line, " (retry with: {})", batch.way_on(" --retry-failed"));
-        }
-    } else if cancelled > 0 && end.state == BatchState::Failed {
-        let _ = write!(line, " (run the remaining tasks with: {})", batch.way_on(" --retry-failed"));
-    }
-    if batch.has_unprinted_results() {
-        let _ = write!(line, "\n  some of its results were not printed; print them with: {}", batch.command("resume"));
-    }
-    line
 }
 
 fn text(batch: &Stored, view: &View) -> String {

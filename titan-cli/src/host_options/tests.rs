@@ -58,7 +58,7 @@ impl Machine {
             .resolve(&self.environment)
             .map_err(Failure::from)
             .expect_err("refused")
-            .message
+            .text()
             .expect("it says why")
     }
 

@@ -10,11 +10,11 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use titan_config::paths::named;
+use titan_lifecycle::output_files::{PRINTED, SAID};
 use titan_store::cursors::CursorFile;
 
 use super::kernel_stream;
 use super::streams::{REPETITION_WARNING, Stream};
-use crate::output_files::{PRINTED, SAID};
 
 const CURSOR_FILE: &str = "attach";
 const READ_BYTES: usize = 64 << 10;

@@ -1,4 +1,4 @@
-//! Connects the engine to stdout and stderr, and writes `--json`, `--files`, `--results` and `--joblog`.
+//! Connects the engine to stdout and stderr, and writes `--json` and `--files`.
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
@@ -12,16 +12,14 @@ use titan_engine::sinks::Reporter;
 use titan_engine::sinks::backlog::BacklogLimits;
 use titan_engine::sinks::print::Console;
 use titan_engine::sinks::record::TaskRecord;
+use titan_lifecycle::logs::record::json_line;
 use titan_manager::Lifecycle;
 use titan_proto::capture::Channel;
 use titan_spec::batch::{Batch, Kind, Printing};
 use titan_store::dir::BatchDir;
 use titan_store::spool::Spool;
 
-use super::joblog::JobLog;
 use super::kernel_stream::KernelStream;
-use super::record::json_line;
-use super::results::ResultsFolder;
 use super::streams::Streams;
 use crate::progress::examples::Examples;
 use crate::progress::{Progress, Room, Stage};
@@ -38,8 +36,6 @@ pub(crate) struct TaskReporter {
     printing: Printing,
     /// Id of the batch.
     batch: String,
-    results: Option<ResultsFolder>,
-    joblog: Option<JobLog>,
     console: Option<(Streams, BacklogLimits)>,
     directory: PathBuf,
     retries_failed: bool,
@@ -53,7 +49,6 @@ impl TaskReporter {
     pub(crate) fn new(
         batch: &Batch,
         directory: &BatchDir,
-        (results, joblog): (Option<ResultsFolder>, Option<JobLog>),
         progress: &Progress,
         retries_failed: bool,
     ) -> Result<Self, titan_config::Error> {
@@ -65,8 +60,6 @@ impl TaskReporter {
         Ok(Self {
             printing,
             batch: directory.id().to_string(),
-            results,
-            joblog,
             console,
             directory: directory.path().to_owned(),
             retries_failed,
@@ -90,9 +83,6 @@ impl Reporter for TaskReporter {
     fn prepare(&mut self, record: &TaskRecord, spool: &Spool) -> io::Result<Option<Vec<u8>>> {
         let has_run = record.end.state != Lifecycle::Cancelled;
         self.examples.look_at(record, spool)?;
-        if let Some(results) = self.results.as_mut().filter(|_| has_run) {
-            results.put(&self.batch, record, spool)?;
-        }
         if self.printing.json_tasks {
             return Ok(Some((json_line(record, &self.batch, spool)? + "\n").into_bytes()));
         }
@@ -102,9 +92,8 @@ impl Reporter for TaskReporter {
         Ok(Some([path.as_os_str().as_bytes(), b"\n"].concat()))
     }
 
-    fn ended(&mut self, record: &TaskRecord, spool: &Spool) -> io::Result<()> {
-        let joblog = self.joblog.as_mut().filter(|_| record.end.state != Lifecycle::Cancelled);
-        joblog.map_or(Ok(()), |joblog| joblog.put(record, written_bytes(record, spool)?))
+    fn ended(&mut self, _record: &TaskRecord, _spool: &Spool) -> io::Result<()> {
+        Ok(())
     }
 
     fn stdout(&self) -> io::Result<Box<dyn Write + Send>> {
@@ -127,14 +116,4 @@ fn save_stdout(record: &TaskRecord, spool: &Spool, path: &Path) -> io::Result<()
     let _ = fs::remove_file(path);
     let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
     record.each_piece(spool, |channel, bytes| if channel == Channel::Stdout { file.write_all(bytes) } else { Ok(()) })
-}
-
-/// Counts the bytes that a task wrote to stdout and stderr.
-fn written_bytes(record: &TaskRecord, spool: &Spool) -> io::Result<u64> {
-    let mut total = 0;
-    record.each_piece(spool, |_, bytes| {
-        total += bytes.len() as u64;
-        Ok(())
-    })?;
-    Ok(total)
 }

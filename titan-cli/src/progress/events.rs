@@ -2,11 +2,10 @@
 
 use serde_json::json;
 use titan_engine::driver::notification::Notification;
+use titan_engine::json::line;
+use titan_engine::tally::Tally;
 use titan_manager::{HostId, Lifecycle, Report};
 use titan_proto::id::TaskId;
-
-use crate::json::line;
-use titan_engine::tally::Tally;
 
 /// Makes an event of a line for people.
 pub(super) fn message(text: &str) -> String {

@@ -23,21 +23,17 @@ pub(crate) mod summary;
 mod watched;
 
 use std::io::{self, IsTerminal};
-use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use titan_collections::{SortedMap, SortedSet};
-use titan_config::paths::folder_of;
 use titan_config::text::{cut, printable};
 use titan_config::units::{human_duration, human_size};
 use titan_engine::driver::Observer;
 use titan_engine::driver::notification::Notification;
-use titan_engine::run::Ready;
+use titan_lifecycle::Monitor;
 use titan_manager::{Counts, HostId, Lifecycle, Manager, Report, TaskEnd};
 use titan_proto::id::{JobId, TaskId};
-use titan_report::metrics::Metrics;
 use titan_spec::batch::{Batch, Kind, ProgressMode};
-use titan_store::Store;
 use titan_store::ending::Ending;
 
 use crate::background;
@@ -47,7 +43,6 @@ pub(crate) use reports::describe_control;
 pub(crate) use screen::Stage;
 use screen::{Screen, View};
 use titan_engine::tally::live::{describe_gpu_wait, describe_idle_hosts};
-use titan_engine::tally::names::Names;
 use titan_engine::tally::{HostState, Tally};
 pub(crate) use watched::Watched;
 
@@ -62,17 +57,14 @@ const MAX_COMMAND_CHARS: usize = 120;
 const MAX_REASON_CHARS: usize = 500;
 /// Most characters of a session's message that are shown.
 const MAX_SAID_CHARS: usize = 200;
-/// Time between two writes of the batch's state.
-const LIVE_SPAN: Duration = Duration::from_secs(1);
 /// Most reasons for waiting that are shown at once.
 const MAX_SHOWN_WAITS: usize = 3;
 
 pub(crate) struct Progress {
-    pub(crate) tally: Tally,
+    pub(crate) monitor: Monitor,
     pub(crate) examples: Examples,
     /// Handle by which others can write beside what is shown.
     pub(crate) stage: Stage,
-    pub(crate) names: Names,
     is_events: bool,
     quiet: bool,
     verbose: u8,
@@ -82,10 +74,6 @@ pub(crate) struct Progress {
     told: SortedSet<Once>,
     /// The pool of each host that is allocated on demand, by name.
     pools: SortedMap<String, String>,
-    /// Folder to which the batch's state is written, and the time of the next write.
-    directory: PathBuf,
-    next_live: Instant,
-    metrics: Option<Metrics>,
     /// Room for a small picture of what a kernel makes.
     pub(crate) room: Option<Room>,
 }
@@ -119,8 +107,8 @@ enum Once {
 
 impl Progress {
     /// Starts to show a batch in the way that was asked for.
-    pub(crate) fn new(batch: &Batch, ready: &Ready<'_>, directory: &Path) -> Self {
-        let tally = Tally::new(ready.hosts().iter().cloned());
+    pub(crate) fn new(batch: &Batch, monitor: Monitor) -> Self {
+        let hosts = monitor.tally.hosts.len();
         let printing = &batch.printing;
         let mode = match printing.progress {
             // `titan attach` has bars of its own.
@@ -133,17 +121,16 @@ impl Progress {
         };
         let is_picture =
             printing.progress == ProgressMode::Auto && mode == ProgressMode::Bar && batch.kind == Kind::Kernel;
-        let room = is_picture.then(|| bars::room_for_picture(tally.hosts.len())).flatten();
+        let room = is_picture.then(|| bars::room_for_picture(hosts)).flatten();
         let screen: Box<dyn Screen> = match mode {
-            ProgressMode::Bar => Box::new(bars::Bars::new(&batch.name, tally.hosts.len(), room)),
+            ProgressMode::Bar => Box::new(bars::Bars::new(&batch.name, hosts, room)),
             ProgressMode::None | ProgressMode::Json => Box::new(Lines),
             ProgressMode::Plain | ProgressMode::Auto => Box::new(plain::Plain::new(Instant::now())),
         };
         Self {
-            tally,
+            monitor,
             examples: Examples::default(),
             stage: Stage::open(screen),
-            names: Names::of(batch, ready.jobs()),
             is_events: mode == ProgressMode::Json,
             quiet: printing.is_quiet,
             verbose: printing.verbose,
@@ -151,19 +138,13 @@ impl Progress {
             last_failed: None,
             told: SortedSet::new(),
             pools: batch.cluster.hosts.iter().filter_map(|host| Some((host.name.clone(), host.pool()?.name))).collect(),
-            directory: directory.to_owned(),
-            next_live: Instant::now() + LIVE_SPAN,
             room,
-            metrics: printing.metrics.as_ref().and_then(|file| {
-                let stored = Store::at(folder_of(directory)).named(&directory.file_name()?.to_string_lossy()).ok()?;
-                Some(Metrics::of(&stored, batch.folder.join(file)).going_on(&stored))
-            }),
         }
     }
 
     /// Returns a task's command, to be put after a line about the task.
     fn what(&self, task: TaskId) -> String {
-        let Some(command) = self.names.command(task) else { return String::new() };
+        let Some(command) = self.monitor.names.command(task) else { return String::new() };
         format!("; command: {}", cut(&printable(&String::from_utf8_lossy(&command)), MAX_COMMAND_CHARS))
     }
 
@@ -190,16 +171,16 @@ impl Progress {
 
     /// Makes the line that is shown as soon as a note comes; `None` if there is none.
     fn line(&mut self, note: &Notification) -> Option<String> {
-        let name = |host: &titan_manager::HostId| printable(self.tally.name(*host));
+        let name = |host: &titan_manager::HostId| printable(self.monitor.tally.name(*host));
         let with_hint = |hint: &Option<String>| hint.as_ref().map(|hint| format!(" ({hint})")).unwrap_or_default();
         match note {
             Notification::Down { host, error } => {
                 let is_new = |pool: &String| self.told.insert(Once::PoolDown(pool.clone(), error.reason.clone()));
-                let is_shown = self.pools.get(self.tally.name(*host)).is_none_or(is_new);
+                let is_shown = self.pools.get(self.monitor.tally.name(*host)).is_none_or(is_new);
                 is_shown.then(|| format!("{}: {}{}", name(host), error.reason, with_hint(&error.hint)))
             }
             Notification::Lost { host, reason } => {
-                let is_allocated = self.pools.contains_key(self.tally.name(*host));
+                let is_allocated = self.pools.contains_key(self.monitor.tally.name(*host));
                 let next = if is_allocated { "replacing it if tasks need it" } else { "restarting the agent" };
                 Some(format!("{}: worker lost: {}; {next}", name(host), printable(reason)))
             }
@@ -239,7 +220,7 @@ impl Progress {
                 ))
             }
             Notification::CheckpointSaved { task } if self.verbose > 0 => {
-                Some(format!("task {}: checkpoint saved", self.names.label(*task)))
+                Some(format!("task {}: checkpoint saved", self.monitor.names.label(*task)))
             }
             Notification::HostAdded { host, .. } if self.told.insert(Once::Added(*host)) => {
                 Some(format!("{}: added", name(host)))
@@ -249,7 +230,7 @@ impl Progress {
                 "task {} on {} left background processes running, which were killed: {} (make the task wait for them, \
                  or start them outside Titan; you can also start them in --setup to keep them until the batch \
                  finishes)",
-                self.names.label(*task),
+                self.monitor.names.label(*task),
                 name(host),
                 cut(&printable(names), MAX_COMMAND_CHARS)
             )),
@@ -280,14 +261,14 @@ impl Progress {
             return None;
         }
         self.told_failures += 1;
-        let (label, what) = (self.names.label(end.task), self.what(end.task));
+        let (label, what) = (self.monitor.names.label(end.task), self.what(end.task));
         (self.told_failures <= MAX_TOLD_FAILURES).then(|| format!("task {label}: {}{what}", printable(reason)))
     }
 }
 
 impl Observer for Progress {
     fn note(&mut self, note: &Notification) {
-        self.tally.note(note);
+        self.monitor.tally.note(note);
         if let Notification::UpToDate = note {
             self.told.remove(&Once::Managers);
         }
@@ -297,7 +278,7 @@ impl Observer for Progress {
         if let Notification::Stopping(Ending::Interrupt) = note {
             self.stage.act(|screen| screen.interrupted());
         }
-        if let Some(event) = self.is_events.then(|| events::event(note, &self.tally)).flatten() {
+        if let Some(event) = self.is_events.then(|| events::event(note, &self.monitor.tally)).flatten() {
             self.show(event);
         }
         if let Some(line) = self.line(note) {
@@ -320,13 +301,13 @@ impl Observer for Progress {
     }
 
     fn publish(&mut self, manager: &Manager) {
-        self.next_live = Instant::now();
+        self.monitor.expire_status();
         self.tick(manager);
     }
 
     fn tick(&mut self, manager: &Manager) {
-        self.tally.observe(manager.controls());
-        let tally = &self.tally;
+        let blocked = self.monitor.tick(manager);
+        let tally = &self.monitor.tally;
         self.stage.tick(|| {
             let counts = manager.counts();
             let waits: Vec<String> = describe_gpu_wait(tally, manager)
@@ -338,14 +319,7 @@ impl Observer for Progress {
             let whereabouts = whereabouts(tally, &counts) + &waits.collect::<String>();
             View { whereabouts, counts, hosts: tally.hosts.clone() }
         });
-        if Instant::now() >= self.next_live {
-            self.next_live = Instant::now() + LIVE_SPAN;
-            let live = titan_engine::tally::live::live(&self.tally, manager, |task| self.names.label(task));
-            // If this fails, others who ask read the state before.
-            let _ = live.write(&self.directory);
-            self.metrics.iter_mut().for_each(|metrics| metrics.tick(&live));
-            live.blocked.into_iter().for_each(|reason| self.note(&Notification::Blocked { reason }));
-        }
+        blocked.into_iter().for_each(|reason| self.note(&Notification::Blocked { reason }));
     }
 }
 

@@ -1,10 +1,10 @@
 //! Lines for the reports of the manager.
 
+use titan_config::text::{counted, cut, printable};
+use titan_config::units::human_duration;
 use titan_manager::{Control, HostId, Report};
 
 use super::{MAX_REASON_CHARS, MAX_TOLD_FAILURES, MOST_COUNTED_TRIES, Once, Progress};
-use titan_config::text::{counted, cut, printable};
-use titan_config::units::human_duration;
 
 /// Describes a change that the user has made.
 pub(crate) fn describe_control(control: &Control, name: impl Fn(HostId) -> String) -> String {
@@ -28,9 +28,11 @@ impl Progress {
     }
 
     fn host_line(&mut self, report: &Report) -> Option<String> {
-        let name = |host: &titan_manager::HostId| printable(self.tally.name(*host));
+        let name = |host: &titan_manager::HostId| printable(self.monitor.tally.name(*host));
         match report {
-            Report::Control(control) => Some(describe_control(control, |host| self.tally.name(host).to_owned())),
+            Report::Control(control) => {
+                Some(describe_control(control, |host| self.monitor.tally.name(host).to_owned()))
+            }
             Report::Crowded { host, room, slots, reason } if self.told.insert(Once::Crowded(*host)) => {
                 let room = counted((*room).into(), "task");
                 Some(format!("{}: can run only {room} of {slots} tasks at a time: {}", name(host), printable(reason)))
@@ -67,7 +69,7 @@ impl Progress {
             )),
             Report::HealthyAgain { host } => Some(format!("{}: responding again", name(host))),
             Report::TooSmall { host, .. } => {
-                let trouble = self.tally.hosts[host.0 as usize].trouble.as_ref();
+                let trouble = self.monitor.tally.hosts[host.0 as usize].trouble.as_ref();
                 trouble.map(|(reason, _)| format!("{}: not used: {reason}", name(host)))
             }
             Report::Lost { host, given_back } if self.verbose > 1 => {
@@ -78,12 +80,12 @@ impl Progress {
     }
 
     fn task_line(&mut self, report: &Report) -> Option<String> {
-        let name = |host: &titan_manager::HostId| printable(self.tally.name(*host));
+        let name = |host: &titan_manager::HostId| printable(self.monitor.tally.name(*host));
         match report {
             Report::AttemptFailed { task, host, reason, attempt, of, wait, .. } => {
                 self.told_failures += 1;
                 self.last_failed = Some(*task);
-                let (number, host, what) = (self.names.label(*task), name(host), self.what(*task));
+                let (number, host, what) = (self.monitor.names.label(*task), name(host), self.what(*task));
                 let next =
                     if wait.is_zero() { String::new() } else { format!(", retrying in {}", human_duration(*wait)) };
                 // A service may be tried for ever.
@@ -96,43 +98,46 @@ impl Progress {
                 })
             }
             Report::Ready { task, host, endpoint, .. } => {
-                let (label, host) = (self.names.label(*task), name(host));
+                let (label, host) = (self.monitor.names.label(*task), name(host));
                 Some(format!("{} is ready on {host}: {endpoint}", printable(&label)))
             }
             Report::HostLacks { task, host, reason } => {
                 // Without another host this is the task's end, and reported as such.
-                let is_new = self.told.insert(Once::Lacks(*host)) && self.tally.hosts.len() > 1;
-                let number = self.names.label(*task);
+                let is_new = self.told.insert(Once::Lacks(*host)) && self.monitor.tally.hosts.len() > 1;
+                let number = self.monitor.names.label(*task);
                 is_new.then(|| {
                     format!("task {number} cannot run on {}: {}; trying another host", name(host), printable(reason))
                 })
             }
             Report::SetupFailed { task, host, reason } => {
-                let is_new = self.told.insert(Once::Setup(task.job, *host)) && self.tally.hosts.len() > 1;
-                let (host, number) = (name(host), self.names.label(*task));
+                let is_new = self.told.insert(Once::Setup(task.job, *host)) && self.monitor.tally.hosts.len() > 1;
+                let (host, number) = (name(host), self.monitor.names.label(*task));
                 is_new.then(|| {
                     format!("{host}: cannot run task {number} or other tasks of the same job: {}", printable(reason))
                 })
             }
             Report::Requeued { task, host, is_preempted } if *is_preempted || self.verbose > 0 => {
                 let why = if *is_preempted { "the allocation is about to expire" } else { "its GPU was taken" };
-                Some(format!("task {} on {}: requeued, because {why}", self.names.label(*task), name(host)))
+                Some(format!("task {} on {}: requeued, because {why}", self.monitor.names.label(*task), name(host)))
             }
-            Report::Adopted { task, host, .. } if self.verbose > 0 => {
-                Some(format!("task {} is still running on {}{}", self.names.label(*task), name(host), self.what(*task)))
-            }
+            Report::Adopted { task, host, .. } if self.verbose > 0 => Some(format!(
+                "task {} is still running on {}{}",
+                self.monitor.names.label(*task),
+                name(host),
+                self.what(*task)
+            )),
             Report::Started { task, host, .. } if self.verbose > 0 => {
-                Some(format!("task {} started on {}{}", self.names.label(*task), name(host), self.what(*task)))
+                Some(format!("task {} started on {}{}", self.monitor.names.label(*task), name(host), self.what(*task)))
             }
             Report::Completed { task, host, compute, .. } if self.verbose > 0 => Some(format!(
                 "task {} on {}: done in {}",
-                self.names.label(*task),
+                self.monitor.names.label(*task),
                 name(host),
                 human_duration(*compute)
             )),
             Report::Speculated { task, host, span } if self.verbose > 0 => Some(format!(
                 "task {} has been running for {}; starting a speculative attempt on {}",
-                self.names.label(*task),
+                self.monitor.names.label(*task),
                 human_duration(*span),
                 name(host)
             )),

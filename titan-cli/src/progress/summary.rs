@@ -1,18 +1,17 @@
-//! The summary of a batch that has ended, for people and as JSON.
+//! The summary of a batch that has ended, as text.
 
-use std::time::Instant;
+use std::path::PathBuf;
 
-use kernels::SinkReport;
-use serde_json::{Value, json};
-
+use titan_config::text::{counted, cut, printable};
+use titan_config::units::human_duration;
+use titan_engine::summary::Summary;
+use titan_engine::tally::FailureKind;
+use titan_lifecycle::{Monitor, RunMode};
 use titan_manager::Verdict;
+use titan_spec::batch::Kind;
 
 use super::Progress;
 use super::examples::Example;
-use crate::json::line;
-use titan_config::text::{counted, cut, printable};
-use titan_config::units::human_duration;
-use titan_engine::tally::{FailureKind, HostTally};
 
 /// Most tasks that are listed for one kind of failure.
 const MAX_LISTED_TASKS: usize = 10;
@@ -26,32 +25,18 @@ const MAX_EXCERPT_CHARS: usize = 200;
 /// Most outputs that are named to people.
 const MAX_NAMED_OUTPUTS: usize = 3;
 
-/// Everything that a summary is made of.
-pub(crate) struct Summary<'a> {
-    pub(crate) batch: &'a str,
-    pub(crate) name: &'a str,
+pub(crate) struct SummaryText<'a> {
+    pub(crate) summary: &'a Summary<'a>,
     pub(crate) progress: &'a Progress,
-    pub(crate) verdict: Option<Verdict>,
-    pub(crate) written: Option<&'a SinkReport>,
-    pub(crate) outputs: &'a [String],
-    pub(crate) exit_code: u8,
-    /// True if it tells how the time divides.
-    pub(crate) has_phases: bool,
-    /// True if another process has done some of the work, so that its rate is unknown.
-    pub(crate) is_resumed: bool,
-    /// True if the batch ran detached, so that the elapsed time is only that of the download.
-    pub(crate) is_download: bool,
-    /// The JSON of the files that hosts have kept, and of those that were saved under other names.
-    pub(crate) kept_files: Value,
-    pub(crate) conflicts: Value,
-    pub(crate) ended: Instant,
+    pub(crate) kind: &'a Kind,
+    pub(crate) mode: &'a RunMode,
 }
 
-impl Summary<'_> {
+impl SummaryText<'_> {
     pub(crate) fn text(&self) -> String {
         let mut lines = vec![self.headline()];
-        let width = self.progress.tally.present().map(|host| printable(&host.name).chars().count()).max().unwrap_or(0);
-        for host in self.progress.tally.present() {
+        let width = self.summary.tally.present().map(|host| printable(&host.name).chars().count()).max().unwrap_or(0);
+        for host in self.summary.tally.present() {
             let tasks = if host.done == 1 { "task" } else { "tasks" };
             let mut text = format!("  {:width$}  {:5} {tasks}", printable(&host.name), host.done);
             if host.failed_attempts > 0 {
@@ -67,10 +52,10 @@ impl Summary<'_> {
             lines.push(text);
         }
         lines.extend(self.failure_lines());
-        if !self.has_phases {
+        if *self.kind == Kind::Command || matches!(self.mode, RunMode::Download(_)) {
             return lines.join("\n");
         }
-        let parts = self.progress.tally.division(self.ended);
+        let parts = self.summary.tally.division(self.summary.ended_at);
         lines.push(format!(
             "  startup {}, compute {}, transfer {}, encoding {}",
             human_duration(parts.start_up),
@@ -82,37 +67,40 @@ impl Summary<'_> {
     }
 
     fn headline(&self) -> String {
-        let seconds = (self.ended - self.progress.tally.begun).as_secs_f64();
-        let made = match self.outputs {
-            [] => printable(self.name),
+        let seconds = self.summary.seconds();
+        let delivered = self.summary.delivered.as_ref();
+        let made = match delivered.map_or(&[][..], |it| it.outputs) {
+            [] => printable(self.summary.name),
             outputs => outputs_named(outputs),
         };
-        let tasks = match self.verdict {
+        let tasks = match self.summary.verdict {
             Some(Verdict { completed, failed, cancelled, .. }) if failed + cancelled > 0 => {
                 format!("{completed} of {}", counted(completed + failed + cancelled, "task"))
             }
             Some(verdict) => counted(verdict.completed, "task"),
-            None => counted(self.progress.tally.completed, "task"),
+            None => counted(self.summary.tally.completed, "task"),
         };
-        let how = if self.is_download { ", downloaded in" } else { " in" };
+        let how = if matches!(self.mode, RunMode::Download(_)) { ", downloaded in" } else { " in" };
         let mut text = format!("{made}: {tasks}{how} {seconds:.2} s");
-        if let Some(Verdict { end: titan_manager::End::Halted(_), cancelled, .. }) = self.verdict {
+        if let Some(Verdict { end: titan_manager::End::Halted(_), cancelled, .. }) = self.summary.verdict {
             text.push_str(&format!(", halted with {cancelled} cancelled"));
         }
-        if self.progress.tally.kept > 0 {
-            text.push_str(&format!(", {} reused", self.progress.tally.kept));
+        if let Some(reused) = delivered.map(|it| it.reused).filter(|reused| *reused > 0) {
+            text.push_str(&format!(", {reused} reused"));
         }
-        if self.progress.tally.retries > 0 {
-            text.push_str(&format!(", {} retried", self.progress.tally.retries));
+        if self.summary.tally.retries > 0 {
+            text.push_str(&format!(", {} retried", self.summary.tally.retries));
         }
-        for (name, total) in self.written.filter(|_| !self.is_resumed).map(|of| &of.totals[..]).unwrap_or_default() {
+        // If another process has done some of the work, the rate is unknown.
+        let report = delivered.and_then(|it| it.kernel_report).filter(|_| matches!(self.mode, RunMode::New));
+        for (name, total) in report.iter().flat_map(|report| &report.totals) {
             text.push_str(&format!(", {}{name}/s", metric(*total as f64 / seconds.max(1e-9))));
         }
         text
     }
 
     fn failure_lines(&self) -> Vec<String> {
-        let Progress { tally, names, examples, .. } = self.progress;
+        let Progress { monitor: Monitor { tally, names, .. }, examples, .. } = self.progress;
         let kind = |kind: &FailureKind| {
             let mut sorted = kind.tasks.clone();
             sorted.sort_unstable();
@@ -142,78 +130,15 @@ impl Summary<'_> {
         };
         tally.failures.iter().map(kind).collect()
     }
-
-    pub(crate) fn json(&self) -> String {
-        let verdict = self.verdict.unwrap_or(Verdict {
-            end: titan_manager::End::Cancelled,
-            completed: self.progress.tally.completed,
-            failed: 0,
-            cancelled: 0,
-        });
-        let parts = self.progress.tally.division(self.ended);
-        let totals: serde_json::Map<String, Value> = self
-            .written
-            .map(|written| written.totals.iter().map(|(name, total)| ((*name).to_owned(), json!(total))).collect())
-            .unwrap_or_default();
-        line(
-            "summary",
-            json!({
-                "batch": self.batch,
-                "name": self.name,
-                "state": self.state(),
-                "exit_code": self.exit_code,
-                "tasks": {
-                    "completed": verdict.completed, "failed": verdict.failed, "cancelled": verdict.cancelled,
-                },
-                "reused": self.progress.tally.kept,
-                "kept": self.progress.tally.kept,
-                "retries": self.progress.tally.retries,
-                "seconds": (self.ended - self.progress.tally.begun).as_secs_f64(),
-                "phases": {
-                    "start_up": parts.start_up.as_secs_f64(),
-                    "compute": parts.compute.as_secs_f64(),
-                    "transfer": parts.transfer.as_secs_f64(),
-                    "encoding": parts.encoding.as_secs_f64(),
-                },
-                "totals": totals,
-                "hosts": self.progress.tally.present().map(host_json).collect::<Vec<_>>(),
-                "failures": self.progress.tally.failures.iter().map(failure_json).collect::<Vec<_>>(),
-                "outputs": self.outputs,
-                "kept_files": self.kept_files,
-                "conflicts": self.conflicts,
-            }),
-        )
-    }
-
-    fn state(&self) -> &'static str {
-        match self.exit_code {
-            crate::exit::SUCCESS => "COMPLETED",
-            129..=143 => "CANCELLED",
-            _ => "FAILED",
-        }
-    }
 }
 
-fn outputs_named(outputs: &[String]) -> String {
-    let named: Vec<String> = outputs.iter().take(MAX_NAMED_OUTPUTS).map(|path| printable(path)).collect();
+fn outputs_named(outputs: &[PathBuf]) -> String {
+    let named: Vec<String> =
+        outputs.iter().take(MAX_NAMED_OUTPUTS).map(|path| printable(&path.to_string_lossy())).collect();
     match outputs.len() - named.len() {
         0 => named.join(", "),
         more => format!("{} and {}", named.join(", "), counted(more as u64, "more file")),
     }
-}
-
-fn host_json(host: &HostTally) -> Value {
-    let (reason, hint) = host.trouble.clone().map_or((None, None), |(reason, hint)| (Some(reason), hint));
-    json!({
-        "host": host.name, "state": host.word(), "completed": host.done, "faults": host.faults, "sent_bytes": host.sent_bytes,
-        "reason": reason, "hint": hint,
-    })
-}
-
-fn failure_json(kind: &FailureKind) -> Value {
-    let tasks: Vec<u32> = kind.tasks.iter().map(|task| task.index).collect();
-    let jobs: Vec<u32> = kind.tasks.iter().map(|task| task.job.0).collect();
-    json!({ "reason": kind.reason, "state": kind.state(), "jobs": jobs, "tasks": tasks })
 }
 
 /// Formats a number in three digits or so with a metric prefix.

@@ -9,12 +9,14 @@ use titan_config::Error;
 use titan_config::cluster::Cluster;
 use titan_config::pattern::language::Language;
 use titan_config::pattern::{Pattern, ShellLine};
+use titan_engine::run::Options;
 use titan_manager::Rerun;
 use titan_spec::batch::job::{Variable, gpu_thousandths};
-use titan_spec::batch::{Checkpoint, InputSpec, Job, Run, Values, Workdir};
+use titan_spec::batch::{Batch as BatchSpec, Checkpoint, InputSpec, Job, Run, Values, Workdir};
 use titan_spec::paths::Input;
 
-use super::{Tasks, Value, program_name};
+use super::running::{Startable, batch};
+use super::{Batch, BatchError, Tasks, Value, program_name};
 
 /// The replacement strings of a program's commands, whose values aren't known yet.
 const LANGUAGE: Language<'static> =
@@ -222,10 +224,35 @@ impl Command {
     /// Fails if the command is invalid, [`init`](crate::init) has not been called, or the batch directory cannot be
     /// created.
     pub fn map<V: Value + 'static>(
-        mut self,
+        self,
         cluster: &Cluster,
         values: impl IntoIterator<Item = V, IntoIter: Send + 'static>,
     ) -> Result<Tasks, Error> {
+        let store = self.store.clone();
+        Tasks::start(self.into_batch(cluster)?, store.as_deref(), Box::new(values.into_iter().map(Value::into_values)))
+    }
+
+    /// Runs the command once per value as a detached batch, which the hosts manage, so that the program may exit.
+    /// [`Batch::attach`] gets the results. The iterator must be finite.
+    ///
+    /// # Errors
+    /// Fails like [`Command::map`], or if no remote host can be reached.
+    pub fn detach<V: Value + 'static>(
+        self,
+        cluster: &Cluster,
+        values: impl IntoIterator<Item = V, IntoIter: Send + 'static>,
+    ) -> Result<Batch, BatchError> {
+        let store = self.store.clone();
+        let options = Options {
+            given: Some(Box::new(values.into_iter().map(|value| Ok(value.into_values())))),
+            ..Options::default()
+        };
+        Batch::start_detached(
+            Startable::create(self.into_batch(cluster)?, store.as_deref(), options).map_err(BatchError)?,
+        )
+    }
+
+    fn into_batch(mut self, cluster: &Cluster) -> Result<BatchSpec, Error> {
         if let Some(problem) = self.problem {
             return Err(problem);
         }
@@ -237,7 +264,7 @@ impl Command {
             }
             self.job.run = Run::Command(self.words);
         }
-        Tasks::start(self.job, cluster, self.store.as_deref(), Box::new(values.into_iter().map(Value::into_values)))
+        Ok(BatchSpec { jobs: vec![self.job], ..batch(cluster)? })
     }
 
     fn refuse(&mut self, problem: Error) {

@@ -4,14 +4,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use titan_collections::SortedMap;
-use titan_config::text::printable;
-use titan_engine::driver::Observer;
 use titan_engine::driver::notification::Notification;
 use titan_manager::{Health, HostId, Manager, Report};
 use titan_platform::sync::lock;
-
-/// Later warnings about hosts are dropped.
-const MAX_WARNINGS: usize = 1_000;
 
 /// The state of a host in a running batch.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -32,11 +27,10 @@ pub struct HostState {
     pub trouble: Option<String>,
 }
 
-/// Keeps the states of all hosts, and the warnings about them. Clones share both.
+/// The states of all hosts. Clones share them.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Hosts {
     states: Arc<Mutex<SortedMap<HostId, HostState>>>,
-    warnings: Arc<Mutex<Vec<String>>>,
 }
 
 impl Hosts {
@@ -57,24 +51,11 @@ impl Hosts {
         troubles.collect::<Vec<_>>().join("; ")
     }
 
-    pub(super) fn warn(&self, warning: &str) {
-        let mut warnings = lock(&self.warnings);
-        if warnings.len() < MAX_WARNINGS {
-            warnings.push(warning.to_owned());
-        }
-    }
-
-    pub(super) fn warnings(&self) -> Vec<String> {
-        lock(&self.warnings).clone()
-    }
-
     fn change(&self, host: HostId, change: impl FnOnce(&mut HostState)) {
         lock(&self.states).get_mut(&host).map(change);
     }
-}
 
-impl Observer for Hosts {
-    fn note(&mut self, note: &Notification) {
+    pub(super) fn note(&self, note: &Notification) {
         match note {
             Notification::Down { host, error } | Notification::Trouble { host, error } => {
                 self.change(*host, |host| host.trouble = Some(error.reason.clone()));
@@ -85,19 +66,11 @@ impl Observer for Hosts {
                 host.completed += 1;
                 host.computed += *compute;
             }),
-            Notification::Remark { host, remark } => {
-                let name = lock(&self.states).get(host).map(|host| host.name.clone()).unwrap_or_default();
-                self.warn(&format!("{name}: {}", printable(remark)));
-            }
             _ => {}
         }
     }
 
-    fn wants_sessions(&self) -> bool {
-        false
-    }
-
-    fn tick(&mut self, manager: &Manager) {
+    pub(super) fn tick(&self, manager: &Manager) {
         let mut hosts = lock(&self.states);
         hosts.values_mut().for_each(|host| (host.is_up, host.running) = (false, 0));
         for worker in manager.workers() {

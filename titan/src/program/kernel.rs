@@ -9,15 +9,13 @@ use titan_config::cluster::{Cluster, Host};
 use titan_engine::image_format;
 use titan_engine::run::Options;
 use titan_engine::sinks::Reporter;
-use titan_engine::sinks::outputs::target_of;
-use titan_engine::sinks::record::TaskRecord;
+use titan_engine::sinks::deferred::NoReporter;
 use titan_engine::tasks::spec::plan;
 use titan_spec::batch::job::{KernelRun, Target};
 use titan_spec::batch::{Batch, Job, Kind, Run};
-use titan_store::spool::Spool;
 
 use super::Parts;
-use super::running::{Running, batch};
+use super::running::{Startable, batch, to_error};
 
 /// A computation that is built into Titan, such as `mandelbrot`.
 #[derive(Debug, Clone)]
@@ -54,7 +52,7 @@ impl Kernel {
     /// Fails if an option is invalid, no usable host remains, or the output cannot be written.
     pub fn run(mut self, cluster: &Cluster, path: impl AsRef<Path>) -> Result<Vec<PathBuf>, Error> {
         let output = self.output()?;
-        self.run.outputs.insert(output.name.to_owned(), target_of(output.kind, path.as_ref().to_owned()));
+        self.run.outputs.insert(output.name.to_owned(), Target::of(output.kind, path.as_ref().to_owned()));
         self.run.slots = cluster.hosts.iter().map(Host::guessed_slots).fold(0, u32::saturating_add);
         if let Some(Target::File(path)) = self.run.outputs.get(output.name) {
             let plan = plan(&self.run)?;
@@ -65,8 +63,9 @@ impl Kernel {
         let batch = Batch { kind: Kind::Kernel, jobs: vec![job], ..batch(cluster)? };
         let (ended, end) = mpsc::channel();
         let tell = move |end| drop(ended.send(end));
-        let _running = Running::start(batch, self.store.as_deref(), Options::default(), Box::new(Nobody), tell)?;
-        end.recv().unwrap_or_else(|_| Err(Error::here("the thread running the kernel panicked")))
+        let startable = Startable::create(batch, self.store.as_deref(), Options::default()).map_err(to_error)?;
+        let _running = startable.spawn(Box::new(NoReporter), tell)?;
+        end.recv().map_err(|_| Error::here("the thread running the kernel panicked"))?.map_err(to_error)
     }
 
     /// Encodes the options as run parameters for [`Parts::add`].
@@ -94,14 +93,5 @@ impl Kernel {
         let kernel = kernels::find(name).ok_or_else(|| Error::asked(format!("unknown kernel '{name}'")))?;
         let output = kernel.outputs().iter().find(|output| output.default.is_some());
         output.ok_or_else(|| Error::asked(format!("kernel '{name}' has no output file")))
-    }
-}
-
-/// Hears of no task: only the whole counts.
-struct Nobody;
-
-impl Reporter for Nobody {
-    fn ended(&mut self, _task: &TaskRecord, _spool: &Spool) -> std::io::Result<()> {
-        Ok(())
     }
 }

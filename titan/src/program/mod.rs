@@ -1,38 +1,45 @@
-//! Runs tasks for a Rust program: a [`Command`] for many values, or a [`Kernel`]. The rest of the crate is below them.
+//! The Rust API as a front end of the batch lifecycle.
 //!
 //! # Layout
 //! - this file: makes the program its own agent.
-//! - `command`: a command, with its files and what it needs.
-//! - `tasks`: the tasks of a running command, and their results.
-//! - `kernel`: a kernel's run, to a file; `parts`: parts of its runs, whose results come back.
-//! - `hosts`: the hosts as they are at the moment.
-//! - `running`: the thread that runs a batch for a program.
-//! - `value`: what a task can be made of.
+//! - `command`, `kernel`, `batch_file`: the builders of batches. `value`, `task_result`: the input and the result of a task.
+//! - `tasks`, `parts`, `run`: the results of a running batch. `hosts`: the state of its hosts.
+//! - `batch`: a stored batch. `error`: the errors of the operations on it.
+//! - `running`: the thread that runs a batch. `warnings`: the messages that the command line would print.
 
+mod batch;
+mod batch_file;
 mod command;
+mod error;
 mod hosts;
 mod kernel;
 mod parts;
+mod run;
 mod running;
+mod task_result;
 mod tasks;
 mod value;
+mod warnings;
 
 use std::path::PathBuf;
-use std::process;
+use std::process::{self, ExitCode};
 use std::sync::atomic::{AtomicBool, Ordering};
 
+pub use batch::{Batch, BatchState, BatchStatus};
+pub use batch_file::BatchFile;
 pub use command::Command;
+pub use error::BatchError;
 pub use hosts::HostState;
 pub use kernel::Kernel;
 pub use parts::{Part, Parts};
-pub use tasks::{TaskResult, Tasks};
+pub use run::{FinishedTask, Run, TaskStatus};
+pub use task_result::TaskResult;
+pub use tasks::Tasks;
 pub use value::Value;
 
-use titan_agent::serve::is_rendezvous_name;
 use titan_config::Error;
 use titan_config::cluster::Cluster;
-use titan_launch::gateway;
-use titan_launch::local::AGENT_WORD;
+use titan_lifecycle::agent;
 
 static IS_READY: AtomicBool = AtomicBool::new(false);
 
@@ -41,13 +48,8 @@ static IS_READY: AtomicBool = AtomicBool::new(false);
 /// Titan runs a copy of the program as the agent on every host, including the local machine. In those copies, this
 /// function runs tasks and never returns.
 pub fn init() {
-    let mut words = std::env::args().skip(1);
-    if words.next().is_some_and(|word| word == AGENT_WORD) && words.any(|word| is_rendezvous_name(&word)) {
-        match std::env::args().nth(2).is_some_and(|name| name == gateway::NAME) {
-            true => gateway::main(),
-            false => titan_agent::main(),
-        };
-        process::exit(0);
+    if let Some(code) = agent::arguments().and_then(|arguments| agent::run(&arguments)) {
+        process::exit(i32::from(code != ExitCode::SUCCESS));
     }
     IS_READY.store(true, Ordering::Relaxed);
 }

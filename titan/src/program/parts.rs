@@ -13,10 +13,11 @@ use titan_engine::sinks::record::TaskRecord;
 use titan_engine::tasks::parts::{Asker, asking};
 use titan_manager::Lifecycle;
 use titan_platform::sync::lock;
+use titan_store::ending::Ending;
 use titan_store::spool::Spool;
 
 use super::hosts::HostState;
-use super::running::{Files, Running, batch};
+use super::running::{RunResult, Running, Startable, batch, to_error};
 
 /// Results that may wait for the program. Beyond them hosts wait.
 const MAX_WAITING: usize = 64;
@@ -34,7 +35,7 @@ pub struct Parts {
 
 enum News {
     Ended(Part),
-    Over(Files),
+    Over(RunResult),
 }
 
 /// The result of a finished part.
@@ -55,7 +56,9 @@ impl Parts {
         let over = reports.clone();
         let options = Options { asking: Some(asked), ..Options::default() };
         let ended = move |end| drop(over.send(News::Over(end)));
-        let running = Running::start(batch(cluster)?, store, options, Box::new(ToProgram(reports)), ended)?;
+        let running = Startable::create(batch(cluster)?, store, options)
+            .map_err(to_error)?
+            .spawn(Box::new(ToProgram(reports)), ended)?;
         Ok(Self { running, asker, news: Mutex::new(news) })
     }
 
@@ -77,7 +80,7 @@ impl Parts {
     pub fn next(&self) -> Result<Option<Part>, Error> {
         match lock(&self.news).recv() {
             Ok(News::Ended(part)) => Ok(Some(part)),
-            Ok(News::Over(end)) => end.map(|_| None),
+            Ok(News::Over(end)) => end.map(|_| None).map_err(to_error),
             Err(_) => Ok(None),
         }
     }
@@ -89,7 +92,7 @@ impl Parts {
 
     /// Cancels all parts and stops the batch.
     pub fn end(&self) {
-        self.running.cancel();
+        self.running.stop(Ending::Dropped);
     }
 }
 

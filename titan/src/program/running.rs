@@ -6,163 +6,181 @@ use std::thread;
 
 use titan_config::Error;
 use titan_config::cluster::Cluster;
-use titan_engine::driver;
-use titan_engine::run::{Options, Ready};
+use titan_config::text::printable;
+use titan_control::client::Placement;
+use titan_engine::driver::Observer;
+use titan_engine::driver::notification::Notification;
+use titan_engine::outcome::BatchOutcome;
+use titan_engine::run::Options;
+use titan_engine::runtime::block_on;
 use titan_engine::sinks::Reporter;
-use titan_engine::tally::files::FileSummary;
-use titan_manager::End;
-use titan_manager::journal::Past;
-use titan_project::fetch::Fetch;
-use titan_project::snapshot;
-use titan_project::snapshot::Snapshot;
-use titan_spec::batch::Batch;
-use titan_store::dir::{BatchDir, Conclusion};
-use titan_store::ended::BatchState;
+use titan_engine::tally::Tally;
+use titan_lifecycle::{
+    Finished, Frontend, Level, LifecycleError, Monitor, NewBatch, OpenBatch, Presenter, StartOptions, output_files,
+};
+use titan_manager::Manager;
+use titan_spec::batch::Batch as BatchSpec;
 use titan_store::ending::{Ending, Endings};
-use titan_store::specification::{Heading, Specification};
-use titan_store::{Store, Stored, now_ms};
 use tokio::sync::mpsc::UnboundedSender;
 
 use super::hosts::{HostState, Hosts};
+use super::warnings::Warnings;
 use super::{check_ready, program_name};
 
-/// Files that the batch has left as a whole, or why it couldn't go on.
-pub(super) type Files = Result<Vec<PathBuf>, Error>;
+/// The files that the batch as a whole has written, or why it could not continue.
+pub(super) type RunResult = Result<Vec<PathBuf>, LifecycleError>;
 
-/// A batch that runs on a thread of its own.
-#[derive(Debug)]
-pub(super) struct Running {
-    endings: UnboundedSender<Ending>,
-    hosts: Hosts,
-    stored: Stored,
-    specification: Arc<Specification>,
-}
-
-/// Makes a batch without jobs, which begins in the current folder.
-pub(super) fn batch(cluster: &Cluster) -> Result<Batch, Error> {
+/// Returns a batch without jobs, which starts in the current directory.
+pub(super) fn batch(cluster: &Cluster) -> Result<BatchSpec, Error> {
     check_ready(cluster)?;
     let folder = std::env::current_dir()?;
-    Ok(Batch { name: program_name(), root: folder.clone(), folder, cluster: cluster.clone(), ..Batch::default() })
+    Ok(BatchSpec {
+        name: program_name(),
+        root: folder.clone(),
+        folder,
+        cluster: cluster.clone(),
+        ..BatchSpec::default()
+    })
+}
+
+/// A batch that this program has opened.
+pub(super) struct Startable {
+    pub(super) open: OpenBatch,
+    pub(super) warnings: Arc<Warnings>,
+}
+
+impl Startable {
+    /// Creates a batch. The program may change its files as soon as this returns.
+    pub(super) fn create(batch: BatchSpec, batch_dir: Option<&Path>, engine: Options) -> Result<Self, LifecycleError> {
+        let warnings = Arc::new(Warnings::default());
+        let options = StartOptions { batch_dir, shown: program_name(), engine, ..StartOptions::default() };
+        Ok(Self { open: NewBatch::create(batch, options, warnings.clone())?.open()?, warnings })
+    }
+
+    /// Runs the batch on a new thread. `on_end` is called once its directory is unlocked.
+    pub(super) fn spawn(
+        self,
+        reporter: Box<dyn Reporter>,
+        on_end: impl FnOnce(RunResult) + Send + 'static,
+    ) -> Result<Running, Error> {
+        let (stop, endings) = Endings::channel();
+        let hosts = Hosts::default();
+        let running = Running { stop, hosts: hosts.clone() };
+        thread::Builder::new().name("batch".to_owned()).spawn(move || on_end(self.run(reporter, &hosts, endings)))?;
+        Ok(running)
+    }
+
+    fn run(mut self, reporter: Box<dyn Reporter>, hosts: &Hosts, endings: Endings) -> RunResult {
+        let run = self.open.prepare()?;
+        hosts.name(run.ready.hosts());
+        let directory = &run.handle.stored.path;
+        let mut presenter =
+            Silent { monitor: run.monitor(), hosts, warnings: &self.warnings, directory, reporter: Some(reporter) };
+        let Finished { outcome, ended } = block_on(run.execute(&mut presenter, endings))?;
+        match (outcome, ended.feed_error) {
+            (BatchOutcome::NoWorkers, _) => Err(LifecycleError::NoWorkers(hosts.troubles())),
+            (_, Some(reason)) => Err(Error::asked(reason).into()),
+            (_, None) => ended.files.map_err(LifecycleError::Write),
+        }
+    }
+
+    /// Starts the batch on its hosts.
+    pub(super) fn detach(mut self) -> Result<(), LifecycleError> {
+        outside_runtime(move || {
+            let run = self.open.prepare()?;
+            let hosts = &Hosts::default();
+            let directory = &run.handle.stored.path;
+            let presenter =
+                Silent { monitor: run.monitor(), hosts, warnings: &self.warnings, directory, reporter: None };
+            block_on(run.detach(&Placement::Default, &presenter, Endings::channel().1)).map(drop)
+        })
+    }
+}
+
+/// Runs code that starts a runtime on another thread, because the caller's may already belong to one.
+pub(super) fn outside_runtime<T: Send>(work: impl FnOnce() -> T + Send) -> T {
+    thread::scope(|scope| scope.spawn(work).join()).unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+}
+
+/// Converts an error for the functions that return [`Error`].
+pub(super) fn to_error(error: LifecycleError) -> Error {
+    match error {
+        LifecycleError::Write(error) => error.into(),
+        // These kinds are released.
+        LifecycleError::NoWorkers(_) => Error::here(error),
+        LifecycleError::Interrupted { .. } => Error::asked("the batch was cancelled"),
+        error => error.into(),
+    }
+}
+
+/// A batch that runs on its own thread.
+#[derive(Debug)]
+pub(super) struct Running {
+    stop: UnboundedSender<Ending>,
+    hosts: Hosts,
 }
 
 impl Running {
-    /// Starts a batch. `ended` is called at its end.
-    pub(super) fn start(
-        batch: Batch,
-        store: Option<&Path>,
-        options: Options,
-        reporter: Box<dyn Reporter>,
-        ended: impl FnOnce(Files) + Send + 'static,
-    ) -> Result<Self, Error> {
-        let heading = Heading {
-            name: batch.name.clone(),
-            shown: program_name(),
-            version: env!("CARGO_PKG_VERSION").to_owned(),
-            began_ms: now_ms(),
-        };
-        let secret = std::hash::BuildHasher::hash_one(&std::hash::RandomState::new(), heading.began_ms);
-        let specification = Arc::new(Specification { heading, secret, batch });
-        let (store, state) = (Store::find(store)?, specification.batch.cluster.state);
-        let directory = match options.asking {
-            Some(_) => store.create_ephemeral(secret, state)?,
-            None => store.create(&specification, state)?,
-        };
-        let batch = &specification.batch;
-        // The program may change its files as soon as this returns. A missing shared input fails the tasks instead.
-        if let Some(Err(problem)) =
-            Snapshot::is_needed(batch).then(|| snapshot::take(batch, directory.path(), &mut |_, _| ()))
-            && batch.jobs.iter().any(|job| job.sync.is_some() || job.has_venv)
-        {
-            directory.discard();
-            return Err(Error::asked(problem));
-        }
-        let stored = directory.stored();
-        let (endings, asked) = Endings::channel();
-        let hosts = Hosts::default();
-        let seen = hosts.clone();
-        let shared = Arc::clone(&specification);
-        let run = move || ended(run(&shared.batch, directory, options, (reporter, seen), asked));
-        thread::Builder::new().name("batch".to_owned()).spawn(run)?;
-        Ok(Self { endings, hosts, stored, specification })
-    }
-
-    /// Returns the hosts as they are at the moment.
     pub(super) fn hosts(&self) -> Vec<HostState> {
         self.hosts.states()
     }
 
-    /// Downloads the files that hosts have kept, and returns their directories.
-    pub(super) fn fetch(&self, destination: &Path) -> Result<Vec<PathBuf>, Error> {
-        let Specification { secret, batch: Batch { cluster, jobs, .. }, .. } = &*self.specification;
-        let batch = &self.stored;
-        let fetch = Fetch { batch, journal: &batch.path, secret: *secret, cluster, jobs, tasks: None, destination };
-        // The caller's thread may belong to an async runtime.
-        let outcome = thread::scope(|scope| scope.spawn(|| titan_engine::runtime::block_on(fetch.run())).join());
-        let outcome = outcome.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
-        match outcome.problems.is_empty() {
-            true => Ok(outcome.fetched.into_iter().map(|task| task.directory).collect()),
-            false => Err(Error::of_hosts(outcome.problems.join("; "))),
-        }
-    }
-
-    /// Returns the messages about hosts and files that the command line would print. See [`FileSummary::read`] for `is_idle`.
-    pub(super) fn warnings(&self, is_idle: bool) -> Result<Vec<String>, Error> {
-        let batch = &self.specification.batch;
-        let files = FileSummary::read(&self.stored.path, batch, is_idle)?;
-        let conflicts = files.conflicts(&batch.kind, &|task| (u64::from(task.index) + 1).to_string());
-        Ok([self.hosts.warnings(), conflicts, files.warnings(&self.stored.command("fetch"))].concat())
-    }
-
-    /// Ends the batch for good.
-    pub(super) fn cancel(&self) {
-        // Sending fails only if the batch is over.
-        let _ = self.endings.send(Ending::Dropped);
+    pub(super) fn stop(&self, ending: Ending) {
+        // Sending fails only if the batch has stopped already.
+        let _ = self.stop.send(ending);
     }
 }
 
-fn run(
-    batch: &Batch,
-    directory: BatchDir,
-    options: Options,
-    (reporter, mut hosts): (Box<dyn Reporter>, Hosts),
-    mut endings: Endings,
-) -> Files {
-    let leaves_trace = options.asking.is_none();
-    let ready = Ready::new(batch, &directory, Past::default(), options)?;
-    hosts.name(ready.hosts());
-    let ended = titan_engine::runtime::block_on(async {
-        let warn = |warning: &str| hosts.warn(warning);
-        let installed = tokio::select! {
-            biased;
-            installed = ready.install_venv(&|_| (), &warn) => installed,
-            _ = endings.next() => Err(Error::asked("the batch was cancelled")),
-        };
-        installed.inspect_err(|_| directory.discard())?;
-        ready.run(&mut hosts, reporter, &mut endings).await
-    })?;
-    if leaves_trace {
-        conclude(&directory, &ended)?;
+/// A presenter that prints nothing.
+struct Silent<'a> {
+    monitor: Monitor,
+    hosts: &'a Hosts,
+    warnings: &'a Warnings,
+    directory: &'a Path,
+    reporter: Option<Box<dyn Reporter>>,
+}
+
+impl Presenter for Silent<'_> {
+    fn observer(&mut self) -> &mut dyn Observer {
+        self
     }
-    // Whoever hears of the end finds what is left in its place.
-    drop(directory);
-    match ended {
-        driver::Ended { write_error: Some(error), .. } => Err(error.into()),
-        driver::Ended { verdict: Some(verdict), .. } if verdict.end == End::NoWorkers => {
-            Err(Error::here(format!("no usable workers: {}", hosts.troubles())))
+
+    fn tally(&self) -> &Tally {
+        &self.monitor.tally
+    }
+
+    fn show(&self, level: Level, message: &str) {
+        if level != Level::Info {
+            self.warnings.warn(message);
         }
-        driver::Ended { feed_error: Some(reason), .. } => Err(Error::asked(reason)),
-        driver::Ended { files, .. } => Ok(files?),
+    }
+
+    fn reporter(&mut self) -> Result<Box<dyn Reporter>, Error> {
+        output_files::mark_direct_delivery(self.directory)?;
+        Ok(self.reporter.take().expect("a run takes its reporter once"))
     }
 }
 
-/// Records how the batch has ended.
-fn conclude(directory: &BatchDir, ended: &driver::Ended) -> Result<(), Error> {
-    let (Some(verdict), None) = (ended.verdict, &ended.write_error) else { return Ok(()) };
-    let (state, exit_code) = match verdict {
-        _ if ended.ending.is_some() => (BatchState::Cancelled, 1),
-        verdict if verdict.failed + verdict.cancelled > 0 => (BatchState::Failed, 1),
-        _ => (BatchState::Completed, 0),
-    };
-    let is_final = verdict.end != End::NoWorkers;
-    Ok(directory.conclude(Conclusion { verdict, exit_code, is_final, state, ended_at_ms: None })?)
+impl Observer for Silent<'_> {
+    fn note(&mut self, notification: &Notification) {
+        self.monitor.tally.note(notification);
+        self.hosts.note(notification);
+        if let Notification::Remark { host, remark } = notification {
+            self.warnings.warn(&format!("{}: {}", self.monitor.tally.name(*host), printable(remark)));
+        }
+    }
+
+    fn wants_sessions(&self) -> bool {
+        false
+    }
+
+    fn publish(&mut self, manager: &Manager) {
+        self.monitor.expire_status();
+        self.tick(manager);
+    }
+
+    fn tick(&mut self, manager: &Manager) {
+        self.monitor.tick(manager);
+        self.hosts.tick(manager);
+    }
 }

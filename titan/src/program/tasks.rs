@@ -1,26 +1,23 @@
 //! The tasks of a running command, and their results.
 
-use std::borrow::Cow;
-use std::ffi::OsString;
 use std::io;
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{self, Receiver, SyncSender};
-use std::time::Duration;
 
 use titan_config::Error;
-use titan_config::cluster::Cluster;
 use titan_config::values::combine::{Rows, Values};
 use titan_engine::run::Options;
 use titan_engine::sinks::Reporter;
 use titan_engine::sinks::record::TaskRecord;
-use titan_manager::Lifecycle;
-use titan_proto::capture::Channel;
-use titan_spec::batch::{Batch, Job};
+use titan_spec::batch::Batch as BatchSpec;
+use titan_store::ending::Ending;
 use titan_store::spool::Spool;
 
 use super::Value;
-use super::running::{Files, Running, batch};
+use super::batch::Batch;
+use super::running::{RunResult, Running, Startable, to_error};
+use super::task_result::TaskResult;
 
 /// Results that may wait for the program. Beyond them tasks wait.
 const MAX_WAITING: usize = 64;
@@ -31,6 +28,7 @@ const MAX_WAITING: usize = 64;
 /// until they have stopped.
 #[derive(Debug)]
 pub struct Tasks {
+    batch: Batch,
     running: Running,
     /// Takes the values of further tasks.
     more: Option<mpsc::Sender<Values>>,
@@ -48,54 +46,15 @@ enum News {
     /// There are no more such values.
     AllTaken,
     Done(Box<TaskResult>),
-    Ended(Files),
-}
-
-/// The result of a finished task, whether it succeeded or failed.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TaskResult {
-    /// The task's input values.
-    pub values: Vec<OsString>,
-    /// Whether the task succeeded.
-    pub is_completed: bool,
-    /// The exit code, if the process exited normally.
-    pub exit: Option<i32>,
-    /// The signal that killed the process, if any.
-    pub signal: Option<i32>,
-    /// The reason for the failure, if the task failed.
-    pub reason: Option<String>,
-    /// Everything the task wrote to stdout.
-    pub stdout: Vec<u8>,
-    /// Everything the task wrote to stderr.
-    pub stderr: Vec<u8>,
-    /// The downloaded output files, relative to the program's working directory when the batch started.
-    pub files: Vec<PathBuf>,
-    /// The name of the host that ran the task.
-    pub host: Option<String>,
-    /// The wall-clock run time of the process.
-    pub wall: Option<Duration>,
-}
-
-impl TaskResult {
-    /// Returns the task's first input value as a string.
-    pub fn value(&self) -> Cow<'_, str> {
-        self.values.first().map_or(Cow::Borrowed(""), |value| value.to_string_lossy())
-    }
-
-    /// Returns the task's stdout as a string, without leading and trailing whitespace.
-    pub fn text(&self) -> Cow<'_, str> {
-        String::from_utf8_lossy(self.stdout.trim_ascii())
-    }
+    Ended(RunResult),
 }
 
 impl Tasks {
     pub(super) fn start(
-        job: Job,
-        cluster: &Cluster,
+        batch: BatchSpec,
         store: Option<&Path>,
         values: Box<dyn Iterator<Item = Values> + Send>,
     ) -> Result<Self, Error> {
-        let batch = Batch { jobs: vec![job], ..batch(cluster)? };
         let (reports, news) = mpsc::sync_channel(MAX_WAITING);
         let (more, added) = mpsc::channel();
         let (taken, all_taken, ended) = (reports.clone(), reports.clone(), reports.clone());
@@ -104,8 +63,10 @@ impl Tasks {
         let given: Rows = Box::new(values.chain(last).chain(added).map(Ok));
         let reporter = Box::new(ToProgram(reports));
         let options = Options { given: Some(given), ..Options::default() };
-        let running = Running::start(batch, store, options, reporter, move |end| drop(ended.send(News::Ended(end))))?;
-        Ok(Self { running, more: Some(more), news, open: 0, is_growing: true })
+        let startable = Startable::create(batch, store, options).map_err(to_error)?;
+        let batch = Batch::of(&startable);
+        let running = startable.spawn(reporter, move |end| drop(ended.send(News::Ended(end))))?;
+        Ok(Self { batch, running, more: Some(more), news, open: 0, is_growing: true })
     }
 
     /// Submits a task. An array or a vector creates a single task with multiple values.
@@ -124,7 +85,7 @@ impl Tasks {
     /// # Errors
     /// Fails if a host cannot be reached or a file cannot be written. The other files are still downloaded.
     pub fn fetch(&self, directory: impl AsRef<Path>) -> Result<Vec<PathBuf>, Error> {
-        self.running.fetch(directory.as_ref())
+        self.batch.fetch(directory.as_ref())
     }
 
     /// Describes how the results so far differ from those of a local run, as `titan map` does: conflicts, outputs that
@@ -136,7 +97,7 @@ impl Tasks {
     /// # Errors
     /// Fails if the batch directory cannot be read.
     pub fn warnings(&self) -> Result<Vec<String>, Error> {
-        self.running.warnings(self.open == 0 && !self.is_growing)
+        self.batch.all_warnings(self.open == 0 && !self.is_growing)
     }
 }
 
@@ -158,7 +119,7 @@ impl Iterator for Tasks {
                 }
                 News::Ended(ended) => {
                     (self.open, self.is_growing, self.more) = (0, false, None);
-                    return ended.err().map(Err);
+                    return ended.err().map(|error| Err(to_error(error)));
                 }
             }
         }
@@ -170,7 +131,7 @@ impl Drop for Tasks {
     fn drop(&mut self) {
         self.more = None;
         if self.open > 0 || self.is_growing {
-            self.running.cancel();
+            self.running.stop(Ending::Dropped);
         }
         // Takes the news that still comes, so that nobody waits for room.
         while !matches!(self.news.recv(), Err(_) | Ok(News::Ended(_))) {}
@@ -186,25 +147,7 @@ impl Reporter for ToProgram {
     }
 
     fn ended(&mut self, record: &TaskRecord, spool: &Spool) -> io::Result<()> {
-        let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
-        record.each_piece(spool, |channel, bytes| {
-            let stream = if channel == Channel::Stdout { &mut stdout } else { &mut stderr };
-            stream.extend_from_slice(bytes);
-            Ok(())
-        })?;
-        let process = record.end.process.unwrap_or_default();
-        let done = TaskResult {
-            values: record.asked.values.iter().cloned().map(OsString::from_vec).collect(),
-            is_completed: record.end.state == Lifecycle::Completed,
-            exit: process.exit,
-            signal: process.signal,
-            reason: record.end.reason.clone(),
-            stdout,
-            stderr,
-            files: record.committed.clone(),
-            host: record.host.clone(),
-            wall: record.wall(),
-        };
+        let done = TaskResult::read(record, spool)?;
         // Sending fails only if the program has dropped its tasks.
         let _ = self.0.send(News::Done(Box::new(done)));
         Ok(())

@@ -17,7 +17,6 @@ use titan_manager::journal::{Entry, Past};
 use titan_proto::id::AttemptId;
 use titan_store::arrivals::{SpoolError, Writer};
 use titan_store::detached::Detached;
-use titan_store::dir::BatchDir;
 use titan_store::ending::Endings;
 use titan_store::spool::Spool;
 use titan_store::{checkpoints, disk};
@@ -40,12 +39,12 @@ impl Client {
     pub async fn download(
         &self,
         detached: &Detached,
-        (ready, directory): (Ready<'_>, &BatchDir),
+        ready: Ready<'_>,
         observer: &mut dyn Observer,
         reporter: Box<dyn Reporter>,
         endings: &mut Endings,
     ) -> Result<Ended, Error> {
-        let (replicas, spool) = (self.replicas(detached)?, directory.spool());
+        let (replicas, spool) = (self.replicas(detached)?, ready.directory().spool());
         spool.prepare()?;
         // The log has all bytes of unfinished results, including those that this machine received before the handover.
         spool.remove_parts();

@@ -81,8 +81,7 @@ impl Client {
             }
             reopen_pipe(&specification, &directory)?;
             let ready = Ready::new(&specification.batch, &directory, past, Options::default())?;
-            let handover =
-                self.prepare_stopped(lock, specification.clone(), (ready, &directory), placement, report).await?;
+            let handover = self.prepare_stopped(lock, specification.clone(), ready, placement, report).await?;
             return Ok(Handover { _directory: Some(directory), ..handover });
         }
         let mut handover =
@@ -114,22 +113,23 @@ impl Client {
     pub async fn prepare_start(
         &self,
         convert: Convert<'_>,
-        opened: (Ready<'_>, &BatchDir),
+        ready: Ready<'_>,
         placement: &Placement,
         report: Report<'_>,
     ) -> Result<Handover, Error> {
-        self.prepare_stopped(self.lock_handover()?, self.batch.specification(convert)?, opened, placement, report).await
+        self.prepare_stopped(self.lock_handover()?, self.batch.specification(convert)?, ready, placement, report).await
     }
 
     async fn prepare_stopped(
         &self,
         lock: lock::Handover,
         specification: Specification,
-        (ready, directory): (Ready<'_>, &BatchDir),
+        ready: Ready<'_>,
         placement: &Placement,
         report: Report<'_>,
     ) -> Result<Handover, Error> {
         let hosts = ready.hosts().clone();
+        let directory = ready.directory();
         ready.complete_log().await?;
         let mut handover = self.start_daemons(lock, specification, placement, report).await?;
         let uploaded = match handover.upload_state(report).await {

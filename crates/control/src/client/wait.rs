@@ -2,7 +2,7 @@
 
 use std::io;
 use std::pin::Pin;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The user on whose behalf a client waits.
 #[derive(Clone)]
 pub struct User {
-    pub notify: fn(&str),
+    pub notify: Arc<dyn Fn(&str) + Send + Sync>,
     /// When this becomes true, requests fail with an error that states their outcome.
     pub is_interrupted: watch::Receiver<bool>,
 }
@@ -212,7 +212,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn silence_is_reported_within_two_seconds_and_an_unsent_request_is_withdrawn() {
         static NOTICES: Mutex<Vec<Instant>> = Mutex::new(Vec::new());
-        let user = User { notify: |_| lock(&NOTICES).push(Instant::now()), is_interrupted: watch::channel(false).1 };
+        let user =
+            User { notify: Arc::new(|_| lock(&NOTICES).push(Instant::now())), is_interrupted: watch::channel(false).1 };
         let deadline = Instant::now() + Duration::from_secs(2);
         let (problem, seconds) = failure(Some(user), async |wait| wait.record_cause("no quorum".to_owned())).await;
         assert!(problem.ends_with("for 20 s: no quorum; the request was withdrawn"), "{problem}");

@@ -8,13 +8,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde_json::json;
 use titan_collections::SortedMap;
 use titan_config::paths::FILES_OF_OTHERS;
 use titan_config::{Error, ErrorKind};
 use titan_engine::driver::Observer;
 use titan_engine::driver::notification::Notification;
+use titan_engine::outcome::BatchOutcome;
 use titan_engine::run::{Options, Ready};
+use titan_engine::summary::Summary;
 use titan_engine::tally::live::live;
 use titan_engine::tally::names::Names;
 use titan_engine::tally::{HostState, Tally};
@@ -25,7 +26,7 @@ use titan_proto::codec;
 use titan_proto::id::TaskId;
 use titan_raft::{Leadership, Raft};
 use titan_store::journal::Journal;
-use titan_store::live::{Live, LiveWorker};
+use titan_store::live::Live;
 use titan_store::request::{Action, Call, Refusal, Request, Requester};
 use titan_store::system::boxed;
 use titan_store::view::History;
@@ -121,14 +122,23 @@ async fn lead(
     let mut on_finish = None;
     if let Some(mut recovered) = recovery::recover(daemon, raft, &journal, work).await? {
         // A viewer removes the batch as soon as it sees the end. Like a download, the command delays that.
-        let (command, name) = (recovered.batch.printing.on_finish.take(), recovered.batch.name.clone());
-        on_finish = command.map(|command| (command, name, daemon.downloads.subscribe()));
-        let verdict = manage(daemon, leadership, recovered, requests).await?;
-        let exit_code = match verdict.end {
-            End::NoWorkers => 3,
-            End::Halted(true) => 0,
-            _ => u8::from(verdict.end == End::Cancelled || verdict.failed + verdict.cancelled > 0),
-        };
+        let command = recovered.batch.printing.on_finish.take().map(|command| (command, daemon.downloads.subscribe()));
+        let name = recovered.batch.name.clone();
+        let (verdict, tally) = manage(daemon, leadership, recovered, requests).await?;
+        let outcome = BatchOutcome::of_verdict(verdict);
+        if let Some((command, in_use)) = command {
+            let summary = Summary {
+                batch: &daemon.membership()?.batch,
+                name: &name,
+                outcome,
+                verdict: Some(verdict),
+                tally: &tally,
+                ended_at: std::time::Instant::now(),
+                delivered: None,
+            };
+            on_finish = Some((command, summary.json(), in_use));
+        }
+        let exit_code = outcome.exit_code();
         journal.append([Entry::Ended { verdict, exit_code, is_final: true, at_ms: now_ms() }], None);
         journal.commit().await?;
         let Verdict { completed, failed, cancelled, .. } = verdict;
@@ -145,8 +155,7 @@ async fn lead(
         leading.live = Some(status.clone());
     }
     // Only the leader that has committed the end runs this, so it runs at most once.
-    if let Some((command, name, in_use)) = on_finish {
-        let summary = summary(&daemon.membership()?.batch, &name, &status);
+    if let Some((command, summary, in_use)) = on_finish {
         // A task of its own, because the leadership ends when the other replicas are removed.
         tokio::spawn(boxed(async move {
             let home = dirs::home_dir().unwrap_or_else(|| "/".into());
@@ -160,33 +169,21 @@ async fn lead(
     daemon.remove_all().await.map(drop)
 }
 
-/// Returns the keys of the JSON summary that do not depend on a download.
-fn summary(batch: &str, name: &str, status: &Live) -> String {
-    let Live { completed, failed, cancelled, retries, seconds, .. } = *status;
-    let exit_code = status.end.as_ref().map(|end| end.exit_code);
-    let host = |it: &LiveWorker| json!({ "host": it.host, "completed": it.completed, "faults": it.faults });
-    let summary = json!({
-        "titan": 1, "type": "summary", "batch": batch, "name": name, "exit_code": exit_code,
-        "state": if exit_code == Some(0) { "COMPLETED" } else { "FAILED" },
-        "tasks": { "completed": completed, "failed": failed, "cancelled": cancelled },
-        "retries": retries, "seconds": seconds, "hosts": status.workers.iter().map(host).collect::<Vec<_>>(),
-    });
-    summary.to_string()
-}
-
 async fn manage(
     daemon: &Arc<Daemon>,
     leadership: &Leadership,
     Recovered { batch, directory, past }: Recovered,
     requests: mpsc::Receiver<Call>,
-) -> io::Result<Verdict> {
+) -> io::Result<(Verdict, Tally)> {
     let transport = Arc::new(ThroughDaemons::new(daemon, leadership.clone(), &batch.cluster));
     let Counts { total, completed, failed, .. } = past.counts();
     // No other replica would fare better. Finishing lets the user download the results and resume the batch locally.
     let give_up = |error: Error| match error.kind {
         ErrorKind::Usage => {
             tracing::error!(%error, "the batch cannot run on its hosts");
-            Ok(Verdict { end: End::NoWorkers, completed, failed, cancelled: total.saturating_sub(completed + failed) })
+            let cancelled = total.saturating_sub(completed + failed);
+            let tally = Tally::new(batch.cluster.names().map(str::to_owned));
+            Ok((Verdict { end: End::NoWorkers, completed, failed, cancelled }, tally))
         }
         _ => Err(io::Error::other(error)),
     };
@@ -194,9 +191,7 @@ async fn manage(
         Ok(ready) => ready,
         Err(error) => return give_up(error),
     };
-    let mut tally = Tally::new(ready.hosts().iter().cloned());
-    tally.leave_out(|name| batch.cluster.find_host(name).is_none());
-    tally.restore(ready.past());
+    let mut tally = Tally::restored(&batch, ready.hosts(), ready.past());
     let elapsed = Duration::from_millis(now_ms().saturating_sub(ready.past().resumed_ms));
     tally.begun = tally.begun.checked_sub(elapsed).unwrap_or(tally.begun);
     let names = Names::of(&batch, ready.jobs());
@@ -214,7 +209,8 @@ async fn manage(
     };
     match (ended.write_error, ended.verdict) {
         (Some(error), _) => Err(error),
-        (None, verdict) => verdict.ok_or_else(|| io::Error::other("the manager stopped without a result")),
+        (None, Some(verdict)) => Ok((verdict, publisher.tally)),
+        (None, None) => Err(io::Error::other("the manager stopped without a result")),
     }
 }
 

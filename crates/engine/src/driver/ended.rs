@@ -1,4 +1,4 @@
-//! The outcome of a batch, as its driver reports it.
+//! The facts about the end of a run, as its driver reports them.
 
 use std::io;
 use std::path::PathBuf;
@@ -8,7 +8,20 @@ use titan_manager::Verdict;
 use titan_project::files::OutputReport;
 use titan_store::ending::Ending;
 
-/// How a batch ended, and why.
+/// What has become of a batch, apart from the results of its tasks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Disposition {
+    /// It is on the local machine, and may be resumed unless it has finished.
+    Local,
+    /// It was cancelled permanently.
+    Cancelled,
+    /// It continues on its hosts: it was detached, or its download was interrupted.
+    Detached,
+    /// A download found that the hosts no longer have it.
+    Lost,
+}
+
+/// How a run ended, and why. `BatchOutcome` interprets it.
 #[derive(Debug)]
 pub struct Ended {
     /// The manager's verdict, or `None` if the batch did not finish.
@@ -17,12 +30,7 @@ pub struct Ended {
     pub at_ms: Option<u64>,
     /// The signal or internal error that ended the batch.
     pub ending: Option<Ending>,
-    /// True if the batch was cancelled permanently.
-    pub is_cancelled: bool,
-    /// True if a download found that the hosts no longer have the batch.
-    pub is_lost: bool,
-    /// True if the batch keeps running on its hosts: it was detached, or the download was interrupted.
-    pub is_left: bool,
+    pub disposition: Disposition,
     /// Local write error that ended the batch, or left a result to the next process.
     pub write_error: Option<io::Error>,
     /// Local write error that failed a task.
@@ -44,15 +52,31 @@ pub struct Ended {
     pub files: io::Result<Vec<PathBuf>>,
 }
 
+impl Ended {
+    /// Returns the local write error that ended the batch or prevented the commit of its outputs.
+    pub fn local_error(&self) -> Option<&io::Error> {
+        self.write_error.as_ref().or(self.files.as_ref().err())
+    }
+
+    pub fn take_local_error(&mut self) -> Option<io::Error> {
+        self.write_error
+            .take()
+            .or_else(|| self.files.is_err().then(|| std::mem::replace(&mut self.files, Ok(Vec::new())))?.err())
+    }
+
+    /// Returns true if the batch cannot be resumed, because its user or its program has cancelled it.
+    pub fn is_cancelled(&self) -> bool {
+        self.disposition == Disposition::Cancelled || self.ending == Some(Ending::Dropped)
+    }
+}
+
 impl Default for Ended {
     fn default() -> Self {
         Self {
             verdict: None,
             at_ms: None,
             ending: None,
-            is_cancelled: false,
-            is_left: false,
-            is_lost: false,
+            disposition: Disposition::Local,
             write_error: None,
             unwritten: None,
             is_output_torn: false,

@@ -16,7 +16,7 @@ use tokio::time::{MissedTickBehavior, interval};
 
 use super::notification::Notification;
 use super::recorder::Recorder;
-use super::{Ended, REFRESH_INTERVAL};
+use super::{Disposition, Ended, REFRESH_INTERVAL};
 use crate::sinks::is_disk_unwritable;
 use crate::tasks::JobTasks;
 
@@ -88,7 +88,7 @@ impl<'a> Follower<'a> {
                     Some(Downloaded::Entries { entries, cursor }) => self.replay(entries, cursor).await,
                     Some(Downloaded::Notification(notification)) => self.forward(&notification),
                     Some(Downloaded::Failed(error)) => self.recorder.fail(error),
-                    Some(Downloaded::Lost) | None => self.recorder.ended.is_lost = true,
+                    Some(Downloaded::Lost) | None => self.recorder.ended.disposition = Disposition::Lost,
                 },
                 progress = self.recorder.progress() => {
                     self.recorder.on_progress(progress);
@@ -113,7 +113,7 @@ impl<'a> Follower<'a> {
         let ended = &self.recorder.ended;
         (ended.verdict.is_some() && self.has_leader_finished)
             || ended.write_error.is_some()
-            || ended.is_lost
+            || ended.disposition == Disposition::Lost
             || self.is_stuck()
     }
 
@@ -149,7 +149,9 @@ impl<'a> Follower<'a> {
                 Entry::Ended { verdict, at_ms, .. } => {
                     self.recorder.ended.at_ms = Some(at_ms);
                     self.has_leader_finished = true;
-                    self.recorder.ended.is_cancelled |= verdict.end == End::Cancelled;
+                    if verdict.end == End::Cancelled {
+                        self.recorder.ended.disposition = Disposition::Cancelled;
+                    }
                     self.handle(Event::Followed(verdict.end));
                 }
                 Entry::Aside { ref aside, .. } => {

@@ -60,7 +60,7 @@ use crate::tasks::JobTasks;
 use crate::tasks::feed::Fed;
 use additions::Additions;
 use allocations::Allocations;
-pub use ended::Ended;
+pub use ended::{Disposition, Ended};
 use handover::Handover;
 use host::{Common, HostTask};
 use messages::{HostEvent, WorkerCommand};
@@ -333,7 +333,10 @@ impl<'a> Driver<'a> {
             };
         }
         self.recorder.stop_sinks().await;
-        if self.recorder.ended.is_cancelled && self.recorder.ended.written.is_none() && self.recorder.sink.prints() {
+        if self.recorder.ended.disposition == Disposition::Cancelled
+            && self.recorder.ended.written.is_none()
+            && self.recorder.sink.prints()
+        {
             self.directory.keep_unprinted().unwrap_or_else(|error| self.recorder.fail(error));
         }
         self.wait_for_disconnect(tasks, deadline, is_aborted, endings).await;

@@ -23,7 +23,7 @@ use tokio::time::interval;
 
 use super::clock::Clock;
 use super::notification::Notification;
-use super::{Ended, Observer, REFRESH_INTERVAL};
+use super::{Disposition, Ended, Observer, REFRESH_INTERVAL};
 use crate::sinks::{Announcement, Finish, SinkEvent, SinkThread, is_disk_unwritable};
 
 /// The result of a shorter computation is not synced: after a power failure it is cheaper to compute it again.
@@ -266,7 +266,8 @@ impl<'a> Recorder<'a> {
         }
         let end = self.ended.verdict.map(|verdict| verdict.end);
         let is_interrupted = self.ended.ending.is_some() || !matches!(end, Some(End::Done | End::Halted(_)));
-        let is_resumable = self.undelivered.is_some() || (is_interrupted && !self.ended.is_cancelled);
+        let is_resumable =
+            self.undelivered.is_some() || (is_interrupted && self.ended.disposition != Disposition::Cancelled);
         self.sink.announce(Announcement::Finish(Finish { is_complete: end == Some(End::Done), is_resumable }));
         self.sink.send_out();
         let mut refreshes = interval(REFRESH_INTERVAL);
@@ -297,7 +298,7 @@ impl<'a> Recorder<'a> {
 
     /// Stops without finishing, because the batch keeps running on its hosts.
     pub(super) async fn leave(mut self) -> Ended {
-        self.ended.is_left = true;
+        self.ended.disposition = Disposition::Detached;
         self.sink.close().await;
         self.journal.flush();
         self.ended

@@ -5,8 +5,8 @@ use titan_manager::journal::Entry;
 use titan_store::request::{Call, Request, Response};
 use tokio::sync::oneshot;
 
-use super::Driver;
 use super::notification::Notification;
+use super::{Disposition, Driver};
 
 /// A request that was applied, and is acknowledged when the log is committed up to `position`.
 pub(super) struct Uncommitted {
@@ -48,7 +48,7 @@ impl Driver<'_> {
 
     /// Cancels the batch permanently. The request is in the log.
     pub(super) fn cancel(&mut self) {
-        if !std::mem::replace(&mut self.recorder.ended.is_cancelled, true) {
+        if std::mem::replace(&mut self.recorder.ended.disposition, Disposition::Cancelled) != Disposition::Cancelled {
             self.notify(&Notification::Cancelling);
             self.request_stop();
         }

@@ -188,6 +188,10 @@ impl<'a> Ready<'a> {
         self.batch
     }
 
+    pub fn directory(&self) -> &'a BatchDir {
+        self.directory
+    }
+
     pub fn jobs(&self) -> &[ReadyJob] {
         &self.jobs
     }

@@ -43,7 +43,7 @@ impl JobSink for Deferred {
 }
 
 /// The reporter that goes with [`Deferred`] sinks, which never call it.
-pub(crate) struct NoReporter;
+pub struct NoReporter;
 
 impl Reporter for NoReporter {
     fn can_deliver_later(&self) -> bool {

@@ -13,7 +13,7 @@
 
 pub mod backlog;
 pub(crate) mod command;
-pub(crate) mod deferred;
+pub mod deferred;
 mod delivery;
 pub(crate) mod kernel;
 pub mod outputs;

@@ -8,7 +8,6 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use kernels::OutputKind;
 use rustix::fs::OFlags;
 use rustix::io::Errno;
 use titan_collections::SortedMap;
@@ -23,7 +22,6 @@ use titan_spec::paths::bytes_of;
 use titan_store::steady::Steady;
 use titan_store::temporaries::Temporaries;
 
-use super::video;
 use super::video::Encoder;
 use crate::image_format::Format;
 
@@ -31,15 +29,6 @@ use crate::image_format::Format;
 const BUFFER_BYTES: usize = 256 << 10;
 /// Time between two looks whether a pipe is read.
 const READER_SPAN: Duration = Duration::from_millis(20);
-
-/// Returns the target for a kernel's output of that kind.
-pub fn target_of(kind: OutputKind, path: PathBuf) -> Target {
-    match kind {
-        OutputKind::Folder => Target::Folder(path),
-        OutputKind::Film { .. } if !video::is_raw(&path) => Target::Film(path),
-        OutputKind::File | OutputKind::Film { .. } => Target::File(path),
-    }
-}
 
 /// The outputs of a batch. Clones share the same outputs.
 #[derive(Clone)]

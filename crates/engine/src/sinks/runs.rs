@@ -22,7 +22,6 @@ use titan_store::temporaries::Temporaries;
 use super::command::Outlet;
 use super::outputs::Outputs;
 use super::{JobSink, Reporter};
-use crate::sinks::outputs::target_of;
 use crate::tasks::kernels::KernelRuns;
 
 /// The sinks of all runs that are under way. A run writes its output when all of its tasks have completed, and nothing otherwise.
@@ -100,7 +99,7 @@ impl RunsSink {
         let target = match output.kind {
             OutputKind::File | OutputKind::Film { .. } => {
                 std::fs::create_dir_all(folder_of(&at(&self.root, &path))).map_err(|error| named(&path, &error))?;
-                target_of(output.kind, path)
+                Target::of(output.kind, path)
             }
             OutputKind::Folder => Target::Folder(path),
         };

@@ -13,11 +13,10 @@ use std::time::Duration;
 
 use titan_config::pattern::shell::for_paste;
 use titan_platform::sync::lock;
+use titan_spec::batch::job::RAW_VIDEO;
 
 /// The program that encodes films.
 pub const ENCODER: &str = "ffmpeg";
-/// End of the name of a film that needs no encoder.
-const RAW: &str = "y4m";
 /// Ends of the names of films, and the formats that the encoder has for them.
 const FORMATS: [(&str, &str); 5] =
     [("mp4", "mp4"), ("m4v", "mp4"), ("mkv", "matroska"), ("webm", "webm"), ("mov", "mov")];
@@ -39,17 +38,14 @@ const MAX_SAID_BYTES: u64 = 1 << 10;
 /// Time in which an encoder that takes no more frames says why.
 const SAYING_SPAN: Duration = Duration::from_secs(5);
 
-/// True if the file's name says that it is a film without an encoding.
-pub fn is_raw(path: &Path) -> bool {
-    path.extension().is_some_and(|end| end.eq_ignore_ascii_case(RAW))
-}
-
 /// Returns the encoder's format for a file, or the names that it may have.
 pub fn format_of(path: &Path) -> Result<&'static str, String> {
     let end = path.extension().unwrap_or_default();
     let known = FORMATS.iter().find(|(name, _)| end.eq_ignore_ascii_case(name));
     let names = || FORMATS.map(|(name, _)| format!(".{name}")).join(", ");
-    known.map(|(_, format)| *format).ok_or_else(|| format!("the video file extension must be {} or .{RAW}", names()))
+    known
+        .map(|(_, format)| *format)
+        .ok_or_else(|| format!("the video file extension must be {} or .{RAW_VIDEO}", names()))
 }
 
 /// Returns the command line that makes a film of the pictures in a folder, which are named 00001.png and so on. Later ones than `frames` are
@@ -148,7 +144,7 @@ fn failure(said: &Said) -> io::Error {
     let lines: Vec<&str> = said.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
     let reason = if lines.is_empty() { "no error message".to_owned() } else { lines.join("; ") };
     io::Error::other(format!(
-        "{ENCODER} failed: {reason} (if {ENCODER} does not support this video format, try .webm; the .{RAW} format \
+        "{ENCODER} failed: {reason} (if {ENCODER} does not support this video format, try .webm; the .{RAW_VIDEO} format \
          does not need {ENCODER})"
     ))
 }
@@ -175,6 +171,9 @@ impl Write for Frames {
 
 #[cfg(test)]
 mod tests {
+    use kernels::OutputKind;
+    use titan_spec::batch::job::Target;
+
     use super::*;
 
     #[test]
@@ -182,7 +181,8 @@ mod tests {
         assert_eq!(format_of(Path::new("a/b.MP4")), Ok("mp4"));
         assert_eq!(format_of(Path::new("b.mkv")), Ok("matroska"));
         assert!(format_of(Path::new("b.avi")).unwrap_err().contains(".mp4, .m4v, .mkv, .webm, .mov or .y4m"));
-        assert!(is_raw(Path::new("b.y4m")) && !is_raw(Path::new("y4m")));
+        let target = |path: &str| Target::of(OutputKind::Film { frames: "frames" }, path.into());
+        assert!(matches!((target("b.y4m"), target("y4m")), (Target::File(_), Target::Film(_))));
     }
 
     #[test]

@@ -25,7 +25,7 @@ use super::outdated::outdated_jobs;
 const MAX_LISTED: usize = 5;
 
 /// The source of a batch's messages about its files. The messages have no `titan:` prefix.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct FileSummary {
     kept: LeftoverTotals,
     /// Files that are deleted with their pods.

@@ -18,6 +18,7 @@ use titan_launch::LaunchErrorKind;
 use titan_manager::journal::Past;
 use titan_manager::{Controls, HostId, Lifecycle, Report, TaskEnd};
 use titan_proto::id::{AttemptId, TaskId};
+use titan_spec::batch::Batch;
 
 use crate::driver::notification::Notification;
 pub use host::{HostState, HostTally, display_word};
@@ -59,8 +60,6 @@ pub struct Tally {
     /// Attempts that failed or were lost while they ran, and were followed by another.
     pub retries: u64,
     pub completed: u64,
-    /// Tasks that weren't run, since an earlier batch had made the same outputs.
-    pub kept: u64,
     pub failures: Vec<FailureKind>,
     /// The place of each kind in `failures`, by whether it is CANCELLED and by the text that its reasons have in
     /// common.
@@ -84,7 +83,6 @@ impl Tally {
             turnaround: Duration::ZERO,
             retries: 0,
             completed: 0,
-            kept: 0,
             failures: Vec::new(),
             kinds: HashMap::new(),
             is_stopping: false,
@@ -92,20 +90,22 @@ impl Tally {
         }
     }
 
-    /// Counts what has happened under earlier managers.
-    pub fn restore(&mut self, past: &Past) {
+    /// Starts to count for a batch, from what has happened under its earlier managers.
+    pub fn restored(batch: &Batch, hosts: &[String], past: &Past) -> Self {
+        let mut tally = Self::new(hosts.iter().cloned());
+        for host in tally.hosts.iter_mut().filter(|host| batch.cluster.find_host(&host.name).is_none()) {
+            host.state = HostState::LeftOut;
+        }
+        tally.restore(past);
+        tally
+    }
+
+    fn restore(&mut self, past: &Past) {
         past.failed().for_each(|end| self.add_missed(end));
         self.retries = past.retries();
         for (host, id) in self.hosts.iter_mut().zip((0..).map(HostId)) {
             let counts = past.host_counts(id);
             (host.done, host.failed_attempts, host.faults) = (counts.completed, counts.failed_attempts, counts.faults);
-        }
-    }
-
-    /// Marks hosts that the batch had before, and has no more.
-    pub fn leave_out(&mut self, is_gone: impl Fn(&str) -> bool) {
-        for host in self.hosts.iter_mut().filter(|host| is_gone(&host.name)) {
-            host.state = HostState::LeftOut;
         }
     }
 

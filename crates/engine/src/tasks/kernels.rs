@@ -18,7 +18,6 @@ use titan_spec::paths::Output;
 
 use super::{JobTasks, identity_of};
 use crate::image_format;
-use crate::sinks::outputs::target_of;
 use crate::tasks::spec::timeout_ms;
 
 /// Option that splits a run into tasks, and its default: a frame of a film is one task unless more is asked for.
@@ -136,7 +135,7 @@ impl KernelRuns {
     pub fn plan(&self, run: u32) -> Result<Box<dyn Plan>, Error> {
         let outputs = BTreeSet::from([self.output().name.to_owned()]);
         let (mut options, path) = (self.options(run), self.target(run));
-        if let Target::Film(_) = target_of(self.output().kind, path.clone()) {
+        if let Target::Film(_) = Target::of(self.output().kind, path.clone()) {
             options.insert(Request::ENCODED.to_owned(), String::new());
         }
         let is_migrated = options.contains_key(FORMAT_2);

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use kernels::OutputKind;
 use serde::{Deserialize, Serialize};
 use titan_collections::SortedMap;
 use titan_config::as_text;
@@ -204,7 +205,20 @@ pub enum Target {
     Folder(#[serde(with = "as_text")] PathBuf),
 }
 
+/// The extension of a video that needs no encoder.
+pub const RAW_VIDEO: &str = "y4m";
+
 impl Target {
+    /// Returns the target for a kernel's output of that kind.
+    pub fn of(kind: OutputKind, path: PathBuf) -> Self {
+        let is_raw = path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case(RAW_VIDEO));
+        match kind {
+            OutputKind::Folder => Self::Folder(path),
+            OutputKind::Film { .. } if !is_raw => Self::Film(path),
+            OutputKind::File | OutputKind::Film { .. } => Self::File(path),
+        }
+    }
+
     pub fn path(&self) -> Option<&Path> {
         match self {
             Self::Stdout => None,

@@ -4,6 +4,7 @@
 //! # Layout
 //! - this file: the content of a batch file.
 //! - [`axis`]: arrays and their values; [`split`]: an axis over the chunks of a file.
+//! - [`only`]: selects one job or task.
 //! - [`template`]: `{axis}` in texts.
 //! - [`service`]: one `[[service]]`; [`job`]: one `[[job]]`; [`run`]: what it runs; [`settings`]: the keys that it has in common with `[defaults]`;
 //!   [`project`]: those for `sync`, `venv`, `gpus` and checkpoints.
@@ -12,6 +13,7 @@
 mod axis;
 mod check;
 mod job;
+pub mod only;
 mod project;
 mod requests;
 mod run;
@@ -28,6 +30,7 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use titan_collections::SortedMap;
+use titan_config::cluster::Cluster;
 use titan_config::text::printable;
 use titan_config::toml_file::anchor::Anchor;
 use titan_config::toml_file::{ConfigError, Problems, Rules, Section, parse_long_document, read_long_text};
@@ -151,6 +154,12 @@ pub struct Surroundings {
     pub recorded: Option<RecordedFile>,
     /// The user's home, for `~/`.
     pub home: Option<PathBuf>,
+}
+
+impl Surroundings {
+    pub fn of(cluster: &Cluster) -> Self {
+        Self { hosts: KnownHost::all(cluster), home: dirs::home_dir(), ..Self::default() }
+    }
 }
 
 /// A batch file as titan 0.1.0 has recorded it.

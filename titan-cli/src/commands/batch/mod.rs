@@ -1,35 +1,23 @@
 //! `titan batch FILE.toml`: runs jobs of commands and kernels that wait for each other.
-//!
-//! # Layout
-//! - this file: from a batch file to a batch.
-//! - [`changed`]: services that run already and are to run otherwise.
-//! - [`earlier`]: results of earlier batches of the file.
-//! - [`dry_run`]: prints the tasks instead of running them.
 
-pub(super) mod changed;
 mod dry_run;
-pub(super) mod earlier;
 
-use std::fs;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use titan_collections::SortedSet;
-use titan_config::text::{counted, printable};
-use titan_config::toml_file::Problems;
+use titan_config::text::counted;
 use titan_engine::tasks::kernels::KernelRuns;
-use titan_proto::id::JobId;
-use titan_spec::batch::job::task_order;
-use titan_spec::batch::{Batch, InputSpec, Job, Kind, Printing, Run, Values};
-use titan_spec::batch_file;
-use titan_spec::batch_file::{BatchFile, Entry, KnownHost, Surroundings};
-use titan_spec::order::Extent;
+use titan_lifecycle::batch_file::{self, FileRequest};
+use titan_lifecycle::{BatchHandle, NewBatch, StartOptions};
+use titan_spec::batch::{Batch, Job, Kind, Run, Values};
+use titan_spec::batch_file::Surroundings;
+use titan_store::{Store, lock};
 
+use super::frontend;
 use crate::background;
-use crate::batch::Running;
-use crate::batch::begin::begin;
 use crate::exit::{self, Failure};
 use crate::options::CommonOptions;
+use crate::tell::{print, to_stderr};
 
 /// Run the jobs in a batch file: commands, kernels and services with dependencies
 #[derive(Debug, Args)]
@@ -93,7 +81,7 @@ pub(crate) fn run(args: &BatchArgs) -> Result<u8, Failure> {
             0 => String::new(),
             services => format!("{}, ", counted(services as u64, "service")),
         };
-        crate::tell::to_stderr(&format!("{}: {beside}{there}, {tasks}, no errors", args.file.display()));
+        to_stderr(&format!("{}: {beside}{there}, {tasks}, no errors", args.file.display()));
         return Ok(exit::SUCCESS);
     }
     if args.dry_run {
@@ -107,49 +95,56 @@ pub(crate) fn run(args: &BatchArgs) -> Result<u8, Failure> {
             hint,
         ));
     }
-    let batch_dir = args.common.state.batch_dir.as_deref();
-    earlier::warn(&batch, batch_dir, None)?;
-    let reuse = earlier::reuse(&batch, batch_dir, !args.fresh)?;
-    let (batch, directory) = begin(batch, batch_dir)?;
-    Running { reuse, ..Running::new(&batch, &directory, batch_dir) }.run()
+    let options = StartOptions { suggests_reuse: !args.fresh, ..frontend::start_options(&args.common.state) };
+    Ok(crate::batch::run(NewBatch::create(batch, options, frontend::terminal())?.open()?)?)
 }
 
-/// Returns the batch that was asked for.
+/// Updates the services of the file, if a batch is running them. Returns the exit code if so.
+pub(super) fn update_services(args: &BatchArgs) -> Result<Option<u8>, Failure> {
+    if args.check || args.dry_run || args.only.is_some() {
+        return Ok(None);
+    }
+    let batch = batch_to_run(args)?;
+    let store = Store::find(args.common.state.batch_dir.as_deref())?;
+    let Some(running) = BatchHandle::update_services(&batch, &store, &frontend::terminal())? else { return Ok(None) };
+    let running = running.stored;
+    print(format!("{}\n", running.id))?;
+    if !batch.printing.is_quiet {
+        to_stderr(&format!(
+            "titan: batch {} is already running these services; updating the changed services one replica at a time\n  \
+             follow the progress:  {}",
+            running.id,
+            running.command("status -f")
+        ));
+        if let Some(holder) = lock::holder(&running.path).filter(|_| !background::is_detached(&running)) {
+            let cancel = running.command("cancel");
+            to_stderr(&format!(
+                "  the services were started without --detach, so they will stop when {holder} exits; to start over, \
+                 run: {cancel}"
+            ));
+        }
+    }
+    Ok(Some(exit::SUCCESS))
+}
+
 fn batch_to_run(args: &BatchArgs) -> Result<Batch, Failure> {
     let batch = args.common.new_batch("", Kind::Command)?;
-    let hosts = KnownHost::all(&batch.cluster);
-    let surroundings = Surroundings { yes: args.yes, hosts, recorded: None, home: dirs::home_dir() };
-    batch_of(args, &args.file, batch, &surroundings)
+    let surroundings = Surroundings::of(&batch.cluster);
+    load(args, &args.file, batch, surroundings)
 }
 
 /// Fills a batch with the jobs of the file at this path.
-pub(crate) fn batch_of(
+pub(super) fn load(
     args: &BatchArgs,
     path: &Path,
-    batch: Batch,
-    surroundings: &Surroundings,
+    mut batch: Batch,
+    surroundings: Surroundings,
 ) -> Result<Batch, Failure> {
-    let file = batch_file::read(path, surroundings)?;
-    let mark = file.mark(path, &args.file);
-    let mut file = only(file, args.only.as_deref())?;
-    let root = fs::canonicalize(&file.base).map_err(|error| {
-        Failure::plain(exit::USAGE, format!("cannot access directory {}: {error}", file.base.display()))
-    })?;
-    let (mut jobs, mut problems) = (Vec::new(), Problems::default());
-    for Entry { job, places, .. } in std::mem::take(&mut file.entries) {
-        if let Run::Kernels { .. } = &job.run
-            && let Err(error) = KernelRuns::new(&job)
-        {
-            problems.add(places.of("params"), error.problem, error.remedy.unwrap_or_default());
-        }
-        jobs.push(job);
-    }
-    let file = file.unless_any(problems)?;
-    let mut rules = batch.rules;
-    rules.reuses = args.reuse;
+    batch.rules.reuses = args.reuse;
     // With JSON, stdout has nothing but the summary.
-    let printing = Printing { is_mute: batch.printing.json, ..batch.printing };
-    Ok(Batch { name: file.name, kind: Kind::File(mark), root, jobs, rules, printing, ..batch })
+    batch.printing.is_mute = batch.printing.json;
+    let surroundings = Surroundings { yes: args.yes, ..surroundings };
+    Ok(batch_file::load(batch, &FileRequest { path, shown: &args.file, only: args.only.as_deref(), surroundings })?)
 }
 
 fn tasks_of(job: &Job) -> Result<u64, titan_config::Error> {
@@ -158,73 +153,4 @@ fn tasks_of(job: &Job) -> Result<u64, titan_config::Error> {
         (_, Values::Array(array)) => Ok(array.count()),
         _ => Ok(1),
     }
-}
-
-/// Keeps only the job, or the task of its array, that `--only` names, and the services that it needs. It waits for no other job, so its
-/// inputs have to be there.
-fn only(mut file: BatchFile, name: Option<&str>) -> Result<BatchFile, Failure> {
-    let Some(name) = name else { return Ok(file) };
-    let (name, number) = name.split_once(':').map_or((name, None), |(name, number)| (name, Some(number)));
-    let Some(place) = file.entries.iter().position(|entry| entry.job.name == name) else {
-        let names = file.entries.iter().map(|entry| entry.job.name.as_str());
-        let hint = match titan_config::suggest::nearest(name, names.clone()) {
-            Some(near) => format!("did you mean '{near}'?"),
-            None => format!("available jobs: {}", names.collect::<Vec<_>>().join(", ")),
-        };
-        return Err(Failure::hinted(exit::USAGE, format!("--only: unknown job '{}'", printable(name)), hint));
-    };
-    // Outputs of other jobs are named one by one, since they have to be there.
-    let outputs_of = |other: &Entry| -> Vec<InputSpec> {
-        let of_task = |index: u32| {
-            let (values, number) = other.task(index);
-            other.job.outputs.iter().map(move |output| InputSpec::Path(output.fixed(&values, number)))
-        };
-        (0..other.array().count() as u32).flat_map(of_task).collect()
-    };
-    let (job, order) = (&file.entries[place].job, task_order(file.entries.iter().map(|entry| (&entry.job, 1))));
-    let given = order.ancestors(JobId(place as u32)).iter().filter(|(other, extent)| {
-        (job.sync.is_some() && **extent == Extent::All) || job.inputs.contains(&InputSpec::OfJob(**other))
-    });
-    let named: Vec<InputSpec> = given.flat_map(|(other, _)| outputs_of(&file.entries[other.0 as usize])).collect();
-    let services = needed_services(&file.entries, place);
-    let mut entries: Vec<Option<Entry>> = std::mem::take(&mut file.entries).into_iter().map(Some).collect();
-    let mut take = |place: usize| entries[place].take().expect("each is there once");
-    let mut entry = take(place);
-    if let Some(number) = number {
-        let count = entry.array().whole_count();
-        let index = number.parse::<u64>().ok().filter(|number| (1..=count).contains(number));
-        let index = index.and_then(|number| u32::try_from(number - 1).ok());
-        let index = index.ok_or_else(|| {
-            let problem = format!("--only: job '{name}' has no task {}", printable(number));
-            let hint = if count == 0 {
-                "the job's array is empty".to_owned()
-            } else {
-                format!("use a task number from 1 to {count}")
-            };
-            Failure::hinted(exit::USAGE, problem, hint)
-        })?;
-        if let Values::Array(array) = &mut entry.job.values {
-            array.only = Some(index);
-        }
-    }
-    entry.job.inputs.retain(|input| !matches!(input, InputSpec::OfJob(_)));
-    entry.job.inputs.extend(named);
-    file.entries = services.iter().copied().map(take).chain([entry]).collect();
-    for entry in &mut file.entries {
-        entry.job.after.retain_mut(|after| {
-            let place = services.iter().position(|service| *service == after.job.0 as usize);
-            place.map(|place| after.job = JobId(place as u32)).is_some()
-        });
-    }
-    Ok(file)
-}
-
-/// Returns the positions of the services that a job needs, directly or through others, in order.
-fn needed_services(entries: &[Entry], job: usize) -> Vec<usize> {
-    let (mut found, mut next) = (SortedSet::new(), vec![job]);
-    while let Some(at) = next.pop() {
-        let after = entries[at].job.after.iter().map(|after| after.job.0 as usize);
-        next.extend(after.filter(|other| entries[*other].job.service.is_some() && found.insert(*other)));
-    }
-    found.into_iter().collect()
 }

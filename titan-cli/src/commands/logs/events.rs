@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use titan_collections::SortedMap;
 use titan_config::text::printable;
 use titan_config::units::human_duration;
+use titan_engine::json::line;
 use titan_manager::journal::{Boot, Entry, JobName};
 use titan_manager::{Lifecycle, Record, TaskEnd};
 use titan_proto::id::{AttemptId, TaskId};
@@ -17,7 +18,6 @@ use titan_store::view::label;
 use super::{LogsArgs, Source};
 use crate::commands::status::time;
 use crate::exit::{self, Failure};
-use crate::json::line;
 use crate::progress::describe_control;
 use crate::signals::Signals;
 

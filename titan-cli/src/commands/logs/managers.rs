@@ -2,11 +2,11 @@
 
 use serde_json::json;
 use titan_config::text::printable;
+use titan_engine::json::line;
 use titan_store::Stored;
 use titan_store::detached::Detached;
 
 use crate::exit::{self, Failure};
-use crate::json::line;
 use crate::tell::{print, to_stderr};
 
 /// Fails only if no replica's log can be fetched.
@@ -18,7 +18,7 @@ pub(super) async fn show(batch: &Stored, as_json: bool) -> Result<u8, Failure> {
         Failure::hinted(exit::USAGE, problem, hint)
     })?;
     let mut code = exit::NO_WORKERS;
-    for (host, log) in crate::client::for_queries(batch).diagnostics(&detached).await? {
+    for (host, log) in crate::commands::frontend::handle(batch.clone()).client().diagnostics(&detached).await? {
         let log = log.map(|log| String::from_utf8_lossy(&log).into_owned());
         code = if log.is_ok() { exit::SUCCESS } else { code };
         match &log {

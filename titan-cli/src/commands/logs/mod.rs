@@ -26,12 +26,11 @@ use titan_store::view::label;
 use titan_store::{Store, Stored, kept, view};
 
 use self::services::Logs;
+use super::frontend;
 use super::status::looks_again;
 use crate::exit::{self, Failure};
-use crate::json;
 use crate::options::StateArgs;
 use crate::signals::Signals;
-use crate::snapshot::{seen_in, snapshot_of};
 
 /// Show the event log of a batch, or the stdout and stderr of a task or service
 #[derive(Debug, Args)]
@@ -101,13 +100,14 @@ struct Source {
 
 impl Source {
     fn of(batch: Stored) -> Result<Self, Failure> {
-        let snapshot = snapshot_of(&batch)?;
+        let snapshot = frontend::handle(batch.clone()).current_state()?.copy;
         Ok(Self { batch, snapshot })
     }
 
     /// Returns the batch with the directory that tells of it.
     fn seen(&self) -> Stored {
-        seen_in(self.batch.clone(), self.snapshot.as_ref())
+        let path = self.snapshot.as_ref().map_or(&self.batch.path, |snapshot| &snapshot.path);
+        Stored { path: path.clone(), ..self.batch.clone() }
     }
 
     fn is_running(&self) -> bool {
@@ -280,9 +280,9 @@ impl Tail {
 /// Prints a piece of stdout (0) or of stderr (1).
 fn tell_piece(stream: usize, bytes: &[u8], json: bool, task: TaskId) -> Result<(), Failure> {
     if json {
-        let (stream, text) = (["stdout", "stderr"][stream], crate::output::record::text(bytes));
+        let (stream, text) = (["stdout", "stderr"][stream], titan_lifecycle::logs::record::text(bytes));
         let object = json!({ "job": task.job.0, "task": task.index, "stream": stream, "text": text });
-        return json::print("output", object).map(drop);
+        return crate::tell::print_json("output", object).map(drop);
     }
     if stream == 1 {
         let _ = io::stderr().write_all(bytes);

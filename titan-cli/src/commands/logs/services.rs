@@ -13,7 +13,6 @@ use titan_store::logs::files;
 
 use super::{READ_BYTES, cannot_read};
 use crate::exit::Failure;
-use crate::json;
 use crate::tell::print;
 
 /// The logs of a service's replicas.
@@ -127,9 +126,9 @@ impl Log {
 
     fn print(&self, lines: &[u8], json: bool) -> Result<(), Failure> {
         if json && !lines.is_empty() {
-            let text = crate::output::record::text(lines);
+            let text = titan_lifecycle::logs::record::text(lines);
             let object = json!({ "job": self.task.job.0, "task": self.task.index, "stream": "log", "text": text });
-            return json::print("output", object).map(drop);
+            return crate::tell::print_json("output", object).map(drop);
         }
         if self.prefix.is_empty() {
             return print(lines).map(drop);

@@ -7,6 +7,7 @@ use titan_config::cluster::{Cluster, Reach};
 use titan_config::text::{counted, printable};
 use titan_config::units::human_size;
 use titan_launch::child::is_program;
+use titan_lifecycle::logs::results;
 use titan_proto::command::WHOLE_GPU;
 use titan_spec::batch::job::Variable;
 use titan_spec::batch::{Batch, Job};
@@ -14,7 +15,6 @@ use titan_spec::batch::{Batch, Job};
 use super::args::MapArgs;
 use super::gnu;
 use crate::exit::{self, Failure};
-use crate::output::results;
 
 /// Checks whether the options go together.
 pub(super) fn check(args: &MapArgs) -> Result<(), Failure> {

@@ -6,6 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use rustix::fs::FileType;
+use titan_config::Error;
 use titan_config::pattern::language::{Language, NoSuchValue};
 use titan_config::pattern::{Hole, Part, Pattern, ShellLine, Which};
 use titan_config::text::printable;
@@ -268,12 +269,7 @@ fn is_program(path: &Path) -> bool {
 }
 
 fn no_such_value(word: &str, error: &NoSuchValue) -> Failure {
-    let mut failure = with_caret(word, error.at, &error.problem);
-    if let (Some(message), Some(hint)) = (&mut failure.message, &error.hint) {
-        message.push_str("\n  hint: ");
-        message.push_str(hint);
-    }
-    failure
+    Error { remedy: error.hint.clone(), ..with_caret(word, error.at, &error.problem).into() }.into()
 }
 
 /// Returns an error that shows the line, with a caret under the wrong place.
@@ -282,5 +278,5 @@ fn with_caret(text: &str, at: usize, problem: &str) -> Failure {
     let begin = text[..at].rfind('\n').map_or(0, |newline| newline + 1);
     let line = text[begin..].lines().next().unwrap_or_default();
     let column = titan_config::text::columns(&printable(&text[begin..at]));
-    Failure::complete(exit::USAGE, format!("error: {problem}\n  {}\n  {}^", printable(line), " ".repeat(column)))
+    Failure::plain(exit::USAGE, format!("{problem}\n  {}\n  {}^", printable(line), " ".repeat(column)))
 }

@@ -4,6 +4,7 @@
 use titan_collections::SortedMap;
 use titan_config::text::{counted, cut, printable};
 use titan_engine::tasks::command::command_line;
+use titan_lifecycle::logs::joblog;
 use titan_manager::journal::{Entry, Past};
 use titan_manager::{Lifecycle, Record, TaskEnd};
 use titan_proto::id::{JobId, TaskId};
@@ -14,7 +15,6 @@ use titan_store::{now_ms, values};
 use super::args::PrintingOptions;
 use super::unlogged::Unlogged;
 use crate::exit::{self, Failure};
-use crate::output::joblog;
 use crate::tell::warnings;
 
 /// The only job of a map.

@@ -33,15 +33,14 @@ use titan_config::values::combine::Tasks;
 use titan_config::values::header::Header;
 use titan_engine::tasks::command::words;
 use titan_engine::tasks::spec::workdir;
-use titan_manager::journal::Past;
+use titan_lifecycle::{NewBatch, OpenBatch, StartOptions};
 use titan_proto::command::{Word, Workdir};
 use titan_spec::batch::{Batch, Job, Kind, Lists, Printing, Rules, Source, SourceKind, Stdin, Values};
 use titan_spec::batch_file::KnownHost;
 use titan_store::dir::BatchDir;
 use titan_store::values;
 
-use crate::batch::Running;
-use crate::batch::begin::begin;
+use super::frontend;
 use crate::exit::{self, Failure};
 use crate::tell::warnings;
 use args::MapArgs;
@@ -97,19 +96,20 @@ pub(crate) fn run(args: &MapArgs) -> Result<u8, Failure> {
     let batch_dir = args.common.state.batch_dir.as_deref();
     let adds_to_logs = args.printing.resume || args.printing.resume_failed;
     let unlogged = adds_to_logs.then(|| Unlogged::find(&batch, batch_dir, args.printing.resume_failed)).flatten();
-    let (batch, directory) = begin(batch, batch_dir)?;
+    let options = StartOptions { appends_to_logs: adds_to_logs, ..frontend::start_options(&args.common.state) };
+    let mut new = NewBatch::create(batch, options, frontend::terminal())?;
+    let OpenBatch { batch, directory, past, .. } = &mut new.0;
     if let Some(intake) = intake {
         let cannot =
             |error| Failure::plain(exit::CANNOT_WRITE, format!("cannot save the values read from the pipe: {error}"));
         directory.take_in(intake).map_err(cannot)?;
     }
     if batch.jobs.iter().any(|job| job.stdin == Stdin::Kept) {
-        keep_stdin(&directory)?;
+        keep_stdin(directory)?;
     }
-    let mut past = Past::default();
-    logged::leave_out(&done, unlogged.as_ref(), &batch, &directory, &mut past)?;
+    logged::leave_out(&done, unlogged.as_ref(), batch, directory, past)?;
     drop(unlogged);
-    Running { past, adds_to_logs, ..Running::new(&batch, &directory, batch_dir) }.run()
+    Ok(crate::batch::run(new.open()?)?)
 }
 
 /// Adds what `titan map` alone has options for.

@@ -1,16 +1,12 @@
-//! Checks of options, outputs and memory before any host is contacted.
+//! Checks of options and outputs before any host is contacted.
 
 use std::io::{self, IsTerminal};
-use std::path::{Path, PathBuf};
 
 use kernels::{OutputKind, OutputSpec, Plan};
-use titan_collections::SortedMap;
-use titan_config::cluster::{Cluster, Host, Reach};
-use titan_config::units::human_size;
 use titan_engine::image_format;
-use titan_engine::sinks::{outputs, video};
+use titan_engine::sinks::video;
+use titan_lifecycle::kernel::plan;
 use titan_platform::INSTALL_COMMAND;
-use titan_proto::codec::MAX_MESSAGE_BYTES;
 use titan_spec::batch::job::{KernelRun, Target};
 
 use crate::exit::{self, Failure};
@@ -33,17 +29,6 @@ pub(super) fn stdout(run: &KernelRun, json: bool) -> Result<(), Failure> {
         1 => Ok(()),
         _ => Err(Failure::plain(exit::USAGE, "only one output can be written to stdout")),
     }
-}
-
-/// Makes the kernel's plan.
-pub(super) fn plan(run: &KernelRun) -> Result<Box<dyn Plan>, Failure> {
-    let plan = titan_engine::tasks::spec::plan(run)?;
-    let bytes = plan.params().len();
-    if bytes > MAX_MESSAGE_BYTES / 2 {
-        let problem = format!("the kernel parameters are too large to send ({bytes} bytes)");
-        return Err(Failure::plain(exit::USAGE, problem));
-    }
-    Ok(plan)
 }
 
 /// Checks whether films can be encoded here. Without an encoder their frames go to a folder.
@@ -102,35 +87,4 @@ pub(super) fn formats(plan: &dyn Plan, run: &KernelRun) -> Result<(), Failure> {
         }
     }
     Ok(())
-}
-
-/// Checks whether every output can be written. Its path is relative to `folder`.
-pub(super) fn targets_writable(run: &KernelRun, folder: &Path) -> Result<(), Failure> {
-    let mut places: SortedMap<PathBuf, &str> = SortedMap::new();
-    for (name, target) in &run.outputs {
-        let Some(path) = target.path() else { continue };
-        if let Some(other) = places.insert(outputs::place_of(&folder.join(path)), name) {
-            let problem = format!("--{other} and --{name} both write to {}", path.display());
-            return Err(Failure::hinted(exit::USAGE, problem, "use a different path for each output"));
-        }
-        outputs::check(target, folder).map_err(|reason| Failure::plain(exit::USAGE, format!("--{name}: {reason}")))?;
-    }
-    Ok(())
-}
-
-/// Refuses tasks that need more memory than any slot has, if all hosts are this machine. This is known before any agent runs.
-pub(super) fn local_memory(plan: &dyn Plan, cluster: &Cluster) -> Result<(), Failure> {
-    let (needed, share) = (plan.task_memory_bytes(), cluster.local_share_bytes());
-    let fits = |host: &Host| match host.reach {
-        Reach::Local => {
-            let slots = u64::from(host.slots.resolve(titan_platform::machine::cores()));
-            host.memory.unwrap_or(u64::MAX).min(share) / slots >= needed
-        }
-        _ => true,
-    };
-    if cluster.hosts.iter().any(fits) {
-        return Ok(());
-    }
-    let problem = format!("a task needs {} of memory, but no local slot has that much", human_size(needed));
-    Err(Failure::hinted(exit::USAGE, problem, plan.smaller_tasks_hint()))
 }

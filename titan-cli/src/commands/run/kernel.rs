@@ -9,7 +9,6 @@ use kernels::{KERNELS, Kernel, OptionSpec, OutputKind};
 use titan_config::suggest::nearest;
 use titan_config::text::shorten;
 use titan_config::toml_file::anchor::Anchor;
-use titan_engine::sinks::outputs::target_of;
 use titan_spec::batch::job::{KernelRun, Target};
 use titan_spec::named_file;
 
@@ -55,7 +54,7 @@ impl FromArgMatches for KernelChoice {
             let value = typed(spec.name).or_else(|| spec.default.map(str::to_owned))?;
             let target = match spec.kind {
                 OutputKind::File | OutputKind::Film { .. } if value == "-" => Target::Stdout,
-                kind => target_of(kind, value.into()),
+                kind => Target::of(kind, value.into()),
             };
             Some((spec.name.to_owned(), target))
         });

@@ -2,15 +2,13 @@
 //!
 //! # Layout
 //! - [`kernel`]: the options of each kernel; this file: from them to a batch.
-//! - [`checks`]: options, outputs and memory; [`space`]: disk space.
+//! - [`checks`]: options and outputs.
 //! - [`precomputed`]: passes what planning has computed to local agents.
 
 mod checks;
 mod kernel;
 mod precomputed;
-mod space;
 
-use std::path::Path;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 use std::time::Duration;
@@ -20,11 +18,11 @@ use kernels::Plan;
 use titan_config::cluster::Host;
 use titan_config::text::counted;
 use titan_config::units::human_size;
+use titan_lifecycle::{NewBatch, kernel as kernel_checks};
 use titan_spec::batch::job::KernelRun;
 use titan_spec::batch::{Batch, Job, Kind, Run};
 
-use crate::batch::Running;
-use crate::batch::begin::begin;
+use super::frontend;
 use crate::exit::{self, Failure};
 use crate::options::CommonOptions;
 use crate::tell::{print, to_stderr};
@@ -79,14 +77,14 @@ pub(super) fn run(args: &RunArgs) -> Result<u8, Failure> {
     if args.dry_run {
         return dry_run(&*plan, &batch);
     }
-    checks::targets_writable(&run, &batch.folder)?;
-    checks::local_memory(&*plan, &batch.cluster)?;
+    kernel_checks::targets_writable(&run, &batch.folder)?;
+    kernel_checks::local_memory(&*plan, &batch.cluster)?;
     batch.jobs = vec![job(run.clone())];
-    let batch_dir = args.common.state.batch_dir.as_deref();
-    let (mut batch, directory) = begin(batch, batch_dir)?;
-    space::check(&*plan, directory.path(), &run, &batch.folder)?;
-    let _precomputed = Precomputed::share(plan, directory.path(), &mut batch.cluster);
-    Running::new(&batch, &directory, batch_dir).run()
+    let mut open =
+        NewBatch::create(batch, frontend::start_options(&args.common.state), frontend::terminal())?.open()?;
+    kernel_checks::space::check(&*plan, open.directory.path(), &run, &open.batch.folder)?;
+    let _precomputed = Precomputed::share(plan, open.directory.path(), &mut open.batch.cluster);
+    Ok(crate::batch::run(open)?)
 }
 
 /// Makes the kernel's plan, and says what takes so long if it does.
@@ -98,22 +96,17 @@ fn plan(run: &KernelRun, is_quiet: bool) -> Result<Box<dyn Plan>, Failure> {
             to_stderr(&format!("titan: {} {}", kernel.name(), kernel.planning()));
         }
     });
-    let plan = checks::plan(run);
+    let plan = kernel_checks::plan(run);
     drop(made);
-    plan
+    Ok(plan?)
 }
 
-/// Checks a batch that is resumed: its outputs have to go where they were to go.
-pub(super) fn check(batch: &Batch, directory: &Path) -> Result<(), Failure> {
-    let kernels = batch.jobs.iter().filter_map(|job| if let Run::Kernel(run) = &job.run { Some(run) } else { None });
-    for run in kernels {
-        checks::stdout(run, batch.printing.json)?;
-        let plan = checks::plan(run)?;
-        checks::targets_writable(run, &batch.folder)?;
-        checks::local_memory(&*plan, &batch.cluster)?;
-        space::check(&*plan, directory, run, &batch.folder)?;
-    }
-    Ok(())
+/// Checks the outputs of a resumed batch that go to stdout.
+pub(super) fn check_stdout(batch: &Batch) -> Result<(), Failure> {
+    batch.jobs.iter().try_for_each(|job| match &job.run {
+        Run::Kernel(run) => checks::stdout(run, batch.printing.json),
+        _ => Ok(()),
+    })
 }
 
 pub(crate) fn job(run: KernelRun) -> Job {

@@ -2,13 +2,11 @@
 
 use serde_json::{Map, Value};
 
-use crate::exit::Failure;
-
 /// Version of the schema in docs/reference/json.md. Keys are only ever added within it.
 const VERSION: u32 = 1;
 
 /// Writes one object on one line, its version and type first.
-pub(crate) fn line(kind: &str, body: Value) -> String {
+pub fn line(kind: &str, body: Value) -> String {
     let mut object = Map::new();
     object.insert("titan".to_owned(), VERSION.into());
     object.insert("type".to_owned(), kind.into());
@@ -16,10 +14,6 @@ pub(crate) fn line(kind: &str, body: Value) -> String {
         object.extend(body);
     }
     Value::Object(object).to_string()
-}
-
-pub(crate) fn print(kind: &str, body: Value) -> Result<u8, Failure> {
-    crate::tell::print(&(line(kind, body) + "\n"))
 }
 
 #[cfg(test)]

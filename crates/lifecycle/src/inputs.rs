@@ -1,6 +1,6 @@
 //! Takes the snapshot of a batch's inputs, and reports what it contains and what has changed since.
 
-use clap::ValueEnum;
+use titan_config::Error;
 use titan_config::text::{counted, path_list, printable};
 use titan_config::units::human_size;
 use titan_manager::journal::Past;
@@ -12,13 +12,15 @@ use titan_project::snapshot::{InputChanges, Snapshot};
 use titan_proto::files::parents;
 use titan_spec::batch::{Batch, Job, Kind};
 use titan_store::dir::BatchDir;
+use titan_store::view;
 
-use crate::exit::{self, Failure};
-use crate::progress::announce;
+use crate::error::LifecycleError;
+use crate::frontend::Frontend;
+use crate::handle::BatchHandle;
 
 /// Which version of the shared inputs a resumed batch uses.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Version {
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum InputVersion {
     /// The files as they were when the batch started
     Old,
     /// The files as they are now
@@ -26,25 +28,23 @@ pub(crate) enum Version {
 }
 
 /// Takes the snapshot of a new batch. If that fails, the batch is discarded.
-pub(super) fn take_first(batch: &Batch, directory: &BatchDir) -> Result<(), Failure> {
+pub(crate) fn take_first(batch: &Batch, directory: &BatchDir, frontend: &dyn Frontend) -> Result<(), LifecycleError> {
     // A missing --base file fails the tasks instead, as in every release.
     let is_required =
         matches!(batch.kind, Kind::File(_)) || batch.jobs.iter().any(|job| job.sync.is_some() || job.has_venv);
-    match Snapshot::is_needed(batch).then(|| take(batch, directory)) {
-        Some(Err(failure)) if is_required => {
+    match Snapshot::is_needed(batch).then(|| take(batch, directory, frontend)) {
+        Some(Err(error)) if is_required => {
             directory.discard();
-            Err(failure)
+            Err(error)
         }
         _ => Ok(()),
     }
 }
 
-fn take(batch: &Batch, directory: &BatchDir) -> Result<(), Failure> {
+fn take(batch: &Batch, directory: &BatchDir, frontend: &dyn Frontend) -> Result<(), LifecycleError> {
     let mut report =
-        |job: &Job, shared: &SharedFiles| describe(job, shared).iter().for_each(|line| announce(batch, line));
-    snapshot::take(batch, directory.path(), &mut report)
-        .map(drop)
-        .map_err(|problem| Failure::plain(exit::USAGE, problem))
+        |job: &Job, shared: &SharedFiles| describe(job, shared).iter().for_each(|line| frontend.notice(batch, line));
+    snapshot::take(batch, directory.path(), &mut report).map(drop).map_err(|problem| Error::asked(problem).into())
 }
 
 fn describe(job: &Job, SharedFiles { files, left_out, git_problem }: &SharedFiles) -> Vec<String> {
@@ -78,11 +78,17 @@ fn describe(job: &Job, SharedFiles { files, left_out, git_problem }: &SharedFile
 }
 
 /// Reports the inputs that have changed since a batch started, and makes the batch use one version of them.
-pub(crate) fn choose(batch: &Batch, directory: &BatchDir, past: &Past, version: Version) -> Result<(), Failure> {
+pub(crate) fn choose(
+    batch: &Batch,
+    directory: &BatchDir,
+    past: &Past,
+    version: InputVersion,
+    frontend: &dyn Frontend,
+) -> Result<(), LifecycleError> {
     let of_tasks = snapshot::modified_task_inputs(batch, past);
     if !of_tasks.is_empty() {
         let paths = path_list(&of_tasks);
-        announce(
+        frontend.notice(
             batch,
             &format!(
                 "changed since the batch started: {paths}; the remaining tasks get the new version of per-task inputs"
@@ -92,9 +98,9 @@ pub(crate) fn choose(batch: &Batch, directory: &BatchDir, past: &Past, version: 
     let Some(snapshot) = Snapshot::read(directory.path()) else { return Ok(()) };
     let changes = match (snapshot.changes(batch, directory.path(), past), version) {
         (Ok(changes), _) => changes,
-        (Err(problem), Version::New) => return Err(Failure::plain(exit::USAGE, problem)),
-        (Err(problem), Version::Old) => {
-            announce(batch, &format!("{problem}; using the inputs as they were when the batch started"));
+        (Err(problem), InputVersion::New) => return Err(Error::asked(problem).into()),
+        (Err(problem), InputVersion::Old) => {
+            frontend.notice(batch, &format!("{problem}; using the inputs as they were when the batch started"));
             return Ok(());
         }
     };
@@ -103,20 +109,21 @@ pub(crate) fn choose(batch: &Batch, directory: &BatchDir, past: &Past, version: 
         return Ok(());
     }
     let changed = format!("changed since the batch started: {}", path_list(modified.iter().chain(added)));
-    if version == Version::New {
-        announce(
+    if version == InputVersion::New {
+        frontend.notice(
             batch,
             &format!("{changed}; the remaining tasks get the new version (for the old one, use --inputs old)"),
         );
-        changes
-            .accept_edited_outputs(directory.path())
-            .map_err(|error| Failure::plain(exit::USAGE, format!("cannot use the new inputs: {error}")))?;
-        return take(batch, directory);
+        changes.accept_edited_outputs(directory.path()).map_err(LifecycleError::NewInputs)?;
+        return take(batch, directory, frontend);
     }
-    announce(batch, &format!("{changed}; the remaining tasks get the old version (for the new one, use --inputs new)"));
+    frontend.notice(
+        batch,
+        &format!("{changed}; the remaining tasks get the old version (for the new one, use --inputs new)"),
+    );
     if !unavailable.is_empty() {
         let paths = path_list(unavailable);
-        announce(
+        frontend.notice(
             batch,
             &format!(
                 "the old version of {paths} was too large to store; tasks fail on hosts that do not have it cached"
@@ -124,4 +131,17 @@ pub(crate) fn choose(batch: &Batch, directory: &BatchDir, past: &Past, version: 
         );
     }
     Ok(())
+}
+
+impl BatchHandle {
+    /// Returns the paths that differ from the batch's snapshot, or `None` if this machine cannot tell.
+    pub fn changed_inputs(&self) -> Option<Vec<Vec<u8>>> {
+        let stored = &self.stored;
+        let snapshot = Snapshot::read(&stored.path)?;
+        let batch = self.partial_specification().ok()?.batch;
+        let mut past = Past::default();
+        view::read(&stored.path, |entry| past.add(entry, true)).ok()?;
+        let changes = snapshot.changes(&batch, &stored.path, &past).ok()?;
+        Some(changes.modified.into_iter().chain(changes.added).collect())
+    }
 }

@@ -7,18 +7,17 @@ use std::time::{Duration, UNIX_EPOCH};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
+use titan_engine::json::line;
 use titan_engine::sinks::record::TaskRecord;
 use titan_manager::{Lifecycle, TaskEnd};
 use titan_proto::capture::Channel;
 use titan_store::spool::Spool;
 
-use crate::json::line;
-
 /// Most bytes of each stream in a JSON object.
 const MAX_SHOWN_BYTES: usize = 1 << 20;
 
 /// Returns the line of JSON for a task of that batch, with the task's output.
-pub(crate) fn json_line(record: &TaskRecord, batch: &str, spool: &Spool) -> io::Result<String> {
+pub fn json_line(record: &TaskRecord, batch: &str, spool: &Spool) -> io::Result<String> {
     let (mut stdout, mut stderr, mut is_truncated) = (Vec::new(), Vec::new(), false);
     record.each_piece(spool, |channel, bytes| {
         let stream = if channel == Channel::Stdout { &mut stdout } else { &mut stderr };
@@ -37,7 +36,7 @@ pub(crate) fn json_line(record: &TaskRecord, batch: &str, spool: &Spool) -> io::
 }
 
 /// Returns the JSON object for a task, without its output.
-pub(crate) fn object(record: &TaskRecord, batch: &str) -> Value {
+pub fn object(record: &TaskRecord, batch: &str) -> Value {
     let TaskEnd { task, attempt, attempts, process, reason, .. } = &record.end;
     let time = |at: Duration| humantime::format_rfc3339_millis(UNIX_EPOCH + at).to_string();
     let seconds = |us: u64| us as f64 / 1e6;
@@ -68,7 +67,7 @@ pub(crate) fn object(record: &TaskRecord, batch: &str) -> Value {
 }
 
 /// Converts bytes to JSON: to a string if they are UTF-8, and to base64 otherwise.
-pub(crate) fn text(bytes: &[u8]) -> Value {
+pub fn text(bytes: &[u8]) -> Value {
     match std::str::from_utf8(bytes) {
         Ok(text) => json!(text),
         // The text was cut within a character. The part of that character is dropped, since it isn't worth base64.

@@ -5,14 +5,13 @@ use std::path::{Path, PathBuf};
 
 use kernels::Plan;
 use titan_collections::SortedMap;
+use titan_config::Error;
 use titan_config::paths::folder_of;
 use titan_config::units::human_size;
 use titan_spec::batch::job::{KernelRun, Target};
 
-use crate::exit::{self, Failure};
-
 /// Compares the space that the spool and the outputs will take with the free space, for each file system.
-pub(super) fn check(plan: &dyn Plan, batch: &Path, run: &KernelRun, folder: &Path) -> Result<(), Failure> {
+pub fn check(plan: &dyn Plan, batch: &Path, run: &KernelRun, folder: &Path) -> Result<(), Error> {
     let spool: u64 = (0..plan.tasks()).map(|task| plan.result_bytes(task)).fold(0, u64::saturating_add);
     let mut needs: SortedMap<u64, (PathBuf, u64)> = SortedMap::new();
     add(&mut needs, batch, spool);
@@ -41,7 +40,7 @@ pub(super) fn check(plan: &dyn Plan, batch: &Path, run: &KernelRun, folder: &Pat
                 plan.smaller_batch_hint(),
                 outputs.join(" and "),
             );
-            return Err(Failure::hinted(exit::CANNOT_WRITE, problem, hint));
+            return Err(Error::here(problem).with_remedy(hint));
         }
     }
     Ok(())

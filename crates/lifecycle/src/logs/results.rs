@@ -21,14 +21,14 @@ const HEADER: &str = "seq,state,host,exit,signal,started,seconds,attempts,comman
 const UNKNOWN_DIGITS: usize = 7;
 
 /// The open results folder of a batch.
-pub(crate) struct ResultsFolder {
+pub struct ResultsFolder {
     path: PathBuf,
     table: File,
     digits: usize,
 }
 
 /// Checks whether a folder can be used: it must be new or empty, except for a table that nobody has finished.
-pub(crate) fn check(path: &Path) -> Result<(), String> {
+pub fn check(path: &Path) -> Result<(), String> {
     let is_begun = |entry: io::Result<fs::DirEntry>| entry.is_ok_and(|entry| entry.file_name() == NEW_TABLE);
     match fs::read_dir(path).map(|mut entries| entries.all(is_begun)) {
         Ok(true) => Ok(()),
@@ -40,7 +40,7 @@ pub(crate) fn check(path: &Path) -> Result<(), String> {
 
 impl ResultsFolder {
     /// Makes the folder. The number of tasks, if it is known, decides how long the names in it are.
-    pub(crate) fn create(path: &Path, tasks: Option<u64>) -> io::Result<Self> {
+    pub fn create(path: &Path, tasks: Option<u64>) -> io::Result<Self> {
         fs::create_dir_all(path).map_err(|error| named(path, &error))?;
         let table = begin_table(path)?;
         // If two titan processes find the folder empty, only one gets the lock. The lock stays with the table when that is renamed.
@@ -55,7 +55,7 @@ impl ResultsFolder {
     }
 
     /// Opens the folder of a resumed batch. The rows of the tasks in `told` stay.
-    pub(crate) fn resume(path: &Path, tasks: Option<u64>, told: &SortedSet<u32>) -> io::Result<Self> {
+    pub fn resume(path: &Path, tasks: Option<u64>, told: &SortedSet<u32>) -> io::Result<Self> {
         fs::create_dir_all(path).map_err(|error| named(path, &error))?;
         let before = fs::read(path.join(TABLE)).unwrap_or_default();
         let mut rows: SortedMap<u32, &[u8]> = SortedMap::new();
@@ -82,7 +82,7 @@ impl ResultsFolder {
     }
 
     /// Writes the output and the row of a task that ran. They are on the disk when this returns.
-    pub(crate) fn put(&mut self, batch: &str, record: &TaskRecord, spool: &Spool) -> io::Result<()> {
+    pub fn put(&mut self, batch: &str, record: &TaskRecord, spool: &Spool) -> io::Result<()> {
         let folder = self.path.join(format!("{:0digits$}", record.sequence(), digits = self.digits));
         if let Err(error) = fs::remove_dir_all(&folder)
             && error.kind() != io::ErrorKind::NotFound
@@ -98,7 +98,7 @@ impl ResultsFolder {
                 _ => stderr.write_all(bytes),
             })
             .map_err(|error| named(&folder, &error))?;
-        let object = crate::json::line("task", object(record, batch));
+        let object = titan_engine::json::line("task", object(record, batch));
         let path = folder.join("task.json");
         fs::write(&path, object + "\n").map_err(|error| named(&path, &error))?;
         let table = self.path.join(TABLE);
@@ -152,7 +152,7 @@ fn row(record: &TaskRecord) -> Vec<u8> {
 }
 
 /// Makes a row of a table as in RFC 4180.
-pub(crate) fn table_row(fields: &[Vec<u8>]) -> Vec<u8> {
+pub fn table_row(fields: &[Vec<u8>]) -> Vec<u8> {
     let mut row = fields.iter().map(|field| quoted(field)).collect::<Vec<_>>().join(&b',');
     row.push(b'\n');
     row

@@ -19,7 +19,7 @@ const SIGNAL: usize = 7;
 const TAIL_BYTES: u64 = 256 << 10;
 const HEADER: &str = "Seq\tHost\tStarttime\tJobRuntime\tSend\tReceive\tExitval\tSignal\tCommand\n";
 
-pub(crate) struct JobLog {
+pub struct JobLog {
     path: PathBuf,
     /// The open file. A pipe is opened when there is something to write, since opening it waits for its reader; until then this is `None`.
     file: Option<File>,
@@ -29,14 +29,14 @@ pub(crate) struct JobLog {
 
 impl JobLog {
     /// Begins a new log, and replaces what was there.
-    pub(crate) fn create(path: &Path) -> io::Result<Self> {
+    pub fn create(path: &Path) -> io::Result<Self> {
         let is_pipe = fs::metadata(path).is_ok_and(|data| data.file_type().is_fifo());
         let file = if is_pipe { None } else { Some(begin(path).map_err(|error| named(path, &error))?) };
         Ok(Self { path: path.to_owned(), file, last: None })
     }
 
     /// Continues a log. Its lines stay, except for a last one that wasn't written to its end.
-    pub(crate) fn resume(path: &Path) -> io::Result<Self> {
+    pub fn resume(path: &Path) -> io::Result<Self> {
         let is_file = fs::metadata(path).is_ok_and(|data| data.is_file());
         if !is_file {
             return Self::create(path);
@@ -50,14 +50,14 @@ impl JobLog {
     }
 
     /// Continues the log of another batch, whose last line can't be of the same task.
-    pub(crate) fn add_to(path: &Path) -> io::Result<Self> {
+    pub fn add_to(path: &Path) -> io::Result<Self> {
         let is_begun = fs::metadata(path).is_ok_and(|data| data.len() > 0);
         let log = if is_begun { Self::resume(path)? } else { Self::create(path)? };
         Ok(Self { last: None, ..log })
     }
 
     /// Writes the line of a task that ran, with the number of bytes that it wrote.
-    pub(crate) fn put(&mut self, record: &TaskRecord, received_bytes: u64) -> io::Result<()> {
+    pub fn put(&mut self, record: &TaskRecord, received_bytes: u64) -> io::Result<()> {
         let process = record.end.process.unwrap_or_default();
         // The log calls this machine `:`, as GNU parallel does.
         let host = record.host.as_deref().filter(|host| *host != LOCALHOST).unwrap_or(":");
@@ -94,15 +94,15 @@ impl JobLog {
 
 /// A task, as a line of the log tells it.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Line {
-    pub(crate) sequence: u64,
-    pub(crate) ran_well: bool,
-    pub(crate) command: Vec<u8>,
+pub struct Line {
+    pub sequence: u64,
+    pub ran_well: bool,
+    pub command: Vec<u8>,
 }
 
 /// Reads all complete lines of a log by titan or GNU parallel, which have the same form. A log that doesn't exist has
 /// no lines; a file of another kind is refused.
-pub(crate) fn read(path: &Path) -> io::Result<Vec<Line>> {
+pub fn read(path: &Path) -> io::Result<Vec<Line>> {
     let text = match fs::read(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         text => text.map_err(|error| named(path, &error))?,

@@ -1,37 +1,21 @@
-//! Gives a new batch its directory, with the record of what was asked for.
+//! The command line that is stored with a new batch.
 
 use std::ffi::OsString;
-use std::hash::BuildHasher;
 use std::os::unix::ffi::OsStringExt;
-use std::path::Path;
 
 use titan_config::pattern::shell;
 use titan_config::text::{cut, printable};
-use titan_spec::batch::Batch;
-use titan_store::Store;
-use titan_store::dir::BatchDir;
-use titan_store::specification::{Heading, Specification};
 
 use crate::background;
-use crate::exit::Failure;
 
 /// Most characters of the typed command that lists show.
 const MAX_SHOWN_CHARS: usize = 500;
 
-/// Makes the directory of a batch, in the folder that was chosen for batches. Returns the batch as it is recorded.
-pub(crate) fn begin(batch: Batch, batch_dir: Option<&Path>) -> Result<(Batch, BatchDir), Failure> {
-    let words: Vec<Vec<u8>> = background::words().skip(1).map(OsString::into_vec).collect();
-    let line = shell::for_paste(&[&[b"titan".to_vec()], &without_values(&words)[..]].concat());
-    let heading = Heading {
-        name: batch.name.clone(),
-        shown: cut(&printable(&String::from_utf8_lossy(&line)), MAX_SHOWN_CHARS),
-        version: env!("CARGO_PKG_VERSION").to_owned(),
-        began_ms: titan_store::now_ms(),
-    };
-    let secret = std::hash::RandomState::new().hash_one(heading.began_ms);
-    let specification = Specification { heading, secret, batch };
-    let directory = Store::find(batch_dir)?.create(&specification, specification.batch.cluster.state)?;
-    Ok((specification.batch, directory))
+/// Returns the command line of this process as lists of batches show it.
+pub(crate) fn shown() -> String {
+    let arguments: Vec<Vec<u8>> = background::words().skip(1).map(OsString::into_vec).collect();
+    let line = shell::for_paste(&[&[b"titan".to_vec()], &without_values(&arguments)[..]].concat());
+    cut(&printable(&String::from_utf8_lossy(&line)), MAX_SHOWN_CHARS)
 }
 
 /// Returns the typed words for people: without the values of variables, which may be passwords.

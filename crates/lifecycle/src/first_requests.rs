@@ -12,8 +12,8 @@ use titan_store::detached::Detached;
 use titan_store::live::{Live, LiveWorker};
 use tokio::time::timeout;
 
-use crate::exit::{self, Failure};
-use crate::tell;
+use crate::error::LifecycleError;
+use crate::frontend::Frontend;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -21,7 +21,12 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 type PoolNames<'c> = SortedMap<&'c str, String>;
 
 /// Reports each pool that Slurm has refused. Fails if no other host is left.
-pub(super) async fn check(client: &Client, detached: &Detached, cluster: &Cluster) -> Result<(), Failure> {
+pub(super) async fn check(
+    client: &Client,
+    detached: &Detached,
+    cluster: &Cluster,
+    frontend: &dyn Frontend,
+) -> Result<(), LifecycleError> {
     let names: PoolNames<'_> =
         cluster.hosts.iter().filter_map(|host| Some((host.name.as_str(), host.pool()?.name))).collect();
     if names.is_empty() {
@@ -35,9 +40,9 @@ pub(super) async fn check(client: &Client, detached: &Detached, cluster: &Cluste
         .filter_map(|(pool, workers)| Some(printable(&format!("{pool}: {}", workers[0].reason.as_ref()?))))
         .collect();
     if is_given_up(&live, &live.workers) && live.end.as_ref().is_none_or(|end| end.verdict.end == End::NoWorkers) {
-        return Err(Failure::plain(exit::NO_WORKERS, format!("no usable workers:\n  {}", refusals.join("\n  "))));
+        return Err(LifecycleError::PoolsRefused(refusals));
     }
-    refusals.iter().for_each(|refusal| tell::to_stderr(&format!("titan: {refusal}")));
+    refusals.iter().for_each(|refusal| frontend.warn(refusal));
     Ok(())
 }
 

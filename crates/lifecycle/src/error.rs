@@ -1,0 +1,162 @@
+//! The errors of the lifecycle, with their hints and exit codes.
+
+use std::io;
+use std::path::PathBuf;
+
+use titan_config::toml_file::ConfigError;
+use titan_config::{Diagnostic, Error, ErrorKind};
+use titan_engine::exit_code;
+use titan_proto::id::BatchId;
+use titan_spec::hosts::HostError;
+use titan_store::Stored;
+use titan_store::ending::Ending;
+
+#[derive(Debug, thiserror::Error)]
+pub enum LifecycleError {
+    /// An error of a lower layer, which has its own kind and hint.
+    #[error("{}", .0.problem)]
+    Engine(Error),
+    #[error(transparent)]
+    File(#[from] ConfigError),
+    #[error(transparent)]
+    Hosts(HostError),
+    #[error("no batches found")]
+    NoBatches,
+    #[error("cannot access directory {}: {source}", path.display())]
+    BaseMissing { path: PathBuf, source: io::Error },
+    /// `command` is the one that continues the batch.
+    #[error("cannot access the batch's working directory {}: {source}", path.display())]
+    ProjectMissing { batch: Box<Stored>, command: &'static str, path: PathBuf, source: io::Error },
+    #[error("cannot resume batch {}: it is detached and managed by its hosts", .0.id)]
+    ResumeDetached(Box<Stored>),
+    #[error("cannot add values to batch {0}: -a only applies to a batch that was interrupted while reading a pipe")]
+    NoPipe(BatchId),
+    #[error("cannot use the new inputs: {0}")]
+    NewInputs(#[source] io::Error),
+    /// Contains the description of the finished batch.
+    #[error("{0}")]
+    DetachFinished(String),
+    #[error("cannot detach batch {}: all of its hosts depend on the local machine", .0.id)]
+    DetachLocal(Box<Stored>),
+    #[error("--managers: '{host}' is not a host that can manage batch {batch}")]
+    UnknownManager { batch: BatchId, host: String, candidates: Vec<String> },
+    /// Contains the problems of the hosts.
+    #[error("no usable workers: {0}")]
+    NoWorkers(String),
+    /// Contains Slurm's refusal of each pool.
+    #[error("no usable workers:\n  {}", .0.join("\n  "))]
+    PoolsRefused(Vec<String>),
+    #[error("the batch no longer exists on its hosts")]
+    Lost { batch: Box<Stored>, is_adopted: bool },
+    #[error("cannot write: {0}")]
+    Write(#[source] io::Error),
+    #[error("cannot write: {source}")]
+    Download { batch: Box<Stored>, source: io::Error },
+    #[error("cannot write to stdout: {0}")]
+    Stdout(#[source] io::Error),
+    #[error("cannot cancel batch {batch}: {source}")]
+    Cancel { batch: BatchId, source: io::Error },
+    /// `attempt` completes "cannot … batch". `ending` is the signal that interrupted the request.
+    #[error("cannot {attempt} batch {batch}: {}", source.problem)]
+    Request { attempt: &'static str, batch: BatchId, source: Error, ending: Option<Ending> },
+    #[error("{}", step.interruption(batch))]
+    Interrupted { batch: Box<Stored>, step: Step, ending: Ending },
+}
+
+/// A step outside the driver that a signal can interrupt.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Step {
+    InstallVenv,
+    StartDetached,
+    Detach,
+}
+
+impl Step {
+    fn interruption(self, batch: &Stored) -> String {
+        match self {
+            Self::InstallVenv => "interrupted while installing the Python environment".to_owned(),
+            Self::StartDetached => {
+                format!("interrupted before any task started; start the batch with: {}", batch.command("resume"))
+            }
+            Self::Detach => format!("interrupted; batch {} was not detached", batch.id),
+        }
+    }
+}
+
+impl LifecycleError {
+    pub fn exit_code(&self) -> u8 {
+        match self {
+            Self::Write(error) | Self::Stdout(error) if error.kind() == io::ErrorKind::BrokenPipe => {
+                exit_code::BROKEN_PIPE
+            }
+            Self::Interrupted { ending, .. } | Self::Request { ending: Some(ending), .. } => {
+                exit_code::of_ending(*ending)
+            }
+            _ => exit_code::of_error(self.kind()),
+        }
+    }
+}
+
+impl Diagnostic for LifecycleError {
+    fn kind(&self) -> ErrorKind {
+        match self {
+            Self::Engine(error) | Self::Request { source: error, .. } => error.kind,
+            Self::NoWorkers(_) | Self::PoolsRefused(_) | Self::Lost { .. } => ErrorKind::Hosts,
+            Self::Write(_) | Self::Download { .. } | Self::Stdout(_) | Self::Cancel { .. } => ErrorKind::Local,
+            _ => ErrorKind::Usage,
+        }
+    }
+
+    fn hint(&self) -> Option<String> {
+        use io::ErrorKind::{NotFound, QuotaExceeded, StorageFull};
+        Some(match self {
+            Self::Engine(error) | Self::Request { source: error, .. } => error.remedy.clone()?,
+            Self::Hosts(error) => error.hint()?,
+            Self::ProjectMissing { batch, command, .. } => format!(
+                "restore the directory, or make that path a symlink to its new location, then run: {}; or cancel the batch: {}",
+                batch.command(command),
+                batch.command("cancel")
+            ),
+            Self::ResumeDetached(batch) => format!("attach to download its results: {}", batch.command("attach")),
+            Self::NoPipe(_) => "omit -a, or run the values as a new batch with 'titan map'".to_owned(),
+            Self::DetachLocal(batch) => {
+                format!("to run the batch in the background on the local machine, use: {}", batch.way_on(" --detach"))
+            }
+            Self::UnknownManager { candidates, .. } => format!("choose from: {}", candidates.join(", ")),
+            Self::Lost { is_adopted: true, .. } => {
+                "the machine that started the batch may already have downloaded the results; check that machine"
+                    .to_owned()
+            }
+            Self::Lost { batch, .. } => format!("resume from the local state: {}", batch.command("resume")),
+            Self::Write(error) => match error.kind() {
+                StorageFull | QuotaExceeded => "free up disk space, or write to another location".to_owned(),
+                NotFound => "check whether the directory was moved or deleted".to_owned(),
+                _ => return None,
+            },
+            Self::Download { batch, source } => {
+                let fix = match source.kind() {
+                    StorageFull | QuotaExceeded => "free up local disk space",
+                    NotFound => "restore the directory if it was moved or deleted",
+                    _ => "fix the problem",
+                };
+                format!("the results are still on the hosts; {fix}, then run: {}", batch.command("attach"))
+            }
+            _ => return None,
+        })
+    }
+}
+
+impl From<Error> for LifecycleError {
+    fn from(error: Error) -> Self {
+        Self::Engine(error)
+    }
+}
+
+impl From<HostError> for LifecycleError {
+    fn from(error: HostError) -> Self {
+        match error {
+            HostError::File(error) => Self::File(error),
+            error => Self::Hosts(error),
+        }
+    }
+}

@@ -1,0 +1,61 @@
+//! Runs a batch file, and continues it in a later run of the program.
+//!
+//! ```sh
+//! cargo run --example pipeline -- run examples/etl.toml            # on the local machine
+//! cargo run --example pipeline -- detach examples/etl.toml render1 # on hosts; prints an ID and exits
+//! cargo run --example pipeline -- finish ID                        # attaches, resumes or retries
+//! ```
+
+use std::process::ExitCode;
+
+use titan::{Batch, BatchFile, BatchState, Cluster, Error, Run, TaskStatus};
+
+fn main() -> ExitCode {
+    titan::init();
+    let arguments: Vec<String> = std::env::args().skip(1).collect();
+    dispatch(&arguments).unwrap_or_else(|error| {
+        eprintln!("pipeline: {error}");
+        ExitCode::from(2)
+    })
+}
+
+fn dispatch(arguments: &[String]) -> Result<ExitCode, Error> {
+    match arguments {
+        [verb, file, hosts @ ..] if verb == "run" => follow(BatchFile::new(file).start(&cluster(hosts)?)?),
+        [verb, file, hosts @ ..] if verb == "detach" => {
+            println!("{}", BatchFile::new(file).detach(&cluster(hosts)?)?.id());
+            Ok(ExitCode::SUCCESS)
+        }
+        [verb, id] if verb == "finish" => {
+            let batch = Batch::open(id)?;
+            let status = batch.status()?;
+            follow(match status.state {
+                _ if status.is_detached => batch.attach()?,
+                BatchState::Failed => batch.retry_failed()?,
+                _ => batch.resume()?,
+            })
+        }
+        _ => Err(Error::asked("usage: pipeline run|detach FILE [HOST...], or pipeline finish ID")),
+    }
+}
+
+fn cluster(hosts: &[String]) -> Result<Cluster, Error> {
+    if hosts.is_empty() { Ok(Cluster::local()) } else { Cluster::from_hosts(hosts) }
+}
+
+/// Prints each task as it finishes, and then the state of the batch.
+fn follow(mut run: Run) -> Result<ExitCode, Error> {
+    let id = run.batch().id().to_owned();
+    eprintln!("batch {id}");
+    for task in &mut run {
+        let task = task?;
+        let detail = match task.status {
+            TaskStatus::Completed => task.result.text().into_owned(),
+            _ => task.result.reason.unwrap_or_default(),
+        };
+        println!("{} {}: {:?} {detail}", task.job, task.index + 1, task.status);
+    }
+    let status = run.wait()?;
+    println!("{:?}: {} of {} tasks completed", status.state, status.completed, status.total);
+    Ok(ExitCode::from(status.exit_code.unwrap_or(1)))
+}
