@@ -1,4 +1,6 @@
 //! Runs kernels on threads of their own, one for each slot. A kernel that panics is a failed task; the agent lives on.
+//!
+//! These threads are not those of rayon: with short tasks, its idle threads caused half of all context switches.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -12,10 +14,9 @@ use titan_proto::message::Outcome;
 
 use crate::core::Computed;
 use crate::crew::Crew;
-use crate::faults;
-use crate::panics;
-use crate::process::{AttemptNews, Listener, timed_out};
+use crate::executor::{AttemptEvent, Listener, UNKNOWN_JOB, timed_out};
 use crate::suspension::Stopwatch;
+use crate::{faults, panics};
 
 /// Number of ended computations that are reported together while others wait for threads.
 const HEARD_TOGETHER: usize = 128;
@@ -27,10 +28,24 @@ const LOADED_RUNS: usize = 2;
 /// Stack of a thread, in bytes: as much as std's threads have.
 const STACK_BYTES: usize = 2 << 20;
 
+/// Environment variable that names a file with what planning has computed on this machine.
+pub const PRECOMPUTED_VARIABLE: &str = "TITAN_PRECOMPUTED";
+
+/// Reason why a task has no kernel.
+#[derive(Debug, Clone, thiserror::Error)]
+enum LoadError {
+    #[error("{}", UNKNOWN_JOB)]
+    UnknownJob,
+    #[error("the agent does not include kernel '{name}'")]
+    UnknownKernel { name: String },
+    #[error(transparent)]
+    Params(#[from] ComputeError),
+}
+
 /// A job's kernel: its name, the kernel loaded with the job's parameters, and the time limit of a task.
 struct Loaded {
     name: String,
-    of_job: Result<Arc<dyn Compute>, String>,
+    of_job: Result<Arc<dyn Compute>, LoadError>,
     timeout_ms: u64,
 }
 
@@ -74,7 +89,7 @@ impl Pool {
         let timeout_ms = self.jobs.get(&job).map_or(0, |loaded| loaded.timeout_ms);
         let kernel = match params {
             Some(params) => self.of_run(job, params),
-            None => self.jobs.get(&job).map_or_else(undescribed, |loaded| loaded.of_job.clone()),
+            None => self.jobs.get(&job).map_or(Err(LoadError::UnknownJob), |loaded| loaded.of_job.clone()),
         };
         let running = Arc::new(Running { timeout_ms, ..Running::default() });
         if let Some(stopped) = self.running.insert(attempt, Arc::clone(&running))
@@ -88,21 +103,20 @@ impl Pool {
         self.crew.give_quietly(attempt, move |_| {
             let end = match kernel {
                 Ok(kernel) => compute(&*kernel, index, &running),
-                Err(reason) => Computed::Failed { reason },
+                Err(error) => Computed::Failed { reason: error.to_string() },
             };
             let left = unended.fetch_sub(1, Ordering::Relaxed) - 1;
-            listener.hear(attempt, AttemptNews::Ended(end), !left.is_multiple_of(HEARD_TOGETHER));
+            listener.hear(attempt, AttemptEvent::Ended(end), !left.is_multiple_of(HEARD_TOGETHER));
         });
     }
 
     /// Returns the kernel of a run, which may still be loaded.
-    fn of_run(&mut self, job: JobId, params: &[u8]) -> Result<Arc<dyn Compute>, String> {
+    fn of_run(&mut self, job: JobId, params: &[u8]) -> Result<Arc<dyn Compute>, LoadError> {
         let is_it = |(of, loaded, _): &(JobId, Vec<u8>, _)| *of == job && loaded == params;
         if let Some((.., kernel)) = self.runs.iter().find(|run| is_it(run)) {
             return Ok(Arc::clone(kernel));
         }
-        let name = self.jobs.get(&job).map(|loaded| loaded.name.as_str());
-        let kernel = name.map_or_else(undescribed, |name| load(name, params))?;
+        let kernel = load(&self.jobs.get(&job).ok_or(LoadError::UnknownJob)?.name, params)?;
         self.runs.truncate(LOADED_RUNS - 1);
         self.runs.push_front((job, params.to_vec(), Arc::clone(&kernel)));
         Ok(kernel)
@@ -138,17 +152,13 @@ impl Pool {
     }
 }
 
-fn undescribed() -> Result<Arc<dyn Compute>, String> {
-    Err("the agent did not receive the job specification".to_owned())
-}
-
-fn load(name: &str, params: &[u8]) -> Result<Arc<dyn Compute>, String> {
-    match kernels::find(name) {
-        Some(kernel) => {
-            kernel.load(params).inspect(|compute| preload(&**compute)).map(Arc::from).map_err(|error| error.to_string())
-        }
-        None => Err(format!("the agent does not include kernel '{name}'")),
+fn load(name: &str, params: &[u8]) -> Result<Arc<dyn Compute>, LoadError> {
+    let kernel = kernels::find(name).ok_or_else(|| LoadError::UnknownKernel { name: name.to_owned() })?;
+    let compute = kernel.load(params)?;
+    if let Some(data) = std::env::var_os(PRECOMPUTED_VARIABLE).and_then(|path| std::fs::read(path).ok()) {
+        compute.preload(&data);
     }
+    Ok(compute.into())
 }
 
 fn compute(kernel: &dyn Compute, task: u32, running: &Running) -> Computed {
@@ -170,15 +180,6 @@ fn compute(kernel: &dyn Compute, task: u32, running: &Running) -> Computed {
         }
         Ok(Err(ComputeError::Cancelled)) => Computed::Cancelled,
         Ok(Err(error)) => Computed::Failed { reason: error.to_string() },
-        Err(text) => Computed::Failed { reason: format!("the kernel panicked: {text}") },
-    }
-}
-
-/// Environment variable that names a file with what planning has computed on this machine.
-pub const PRECOMPUTED_VARIABLE: &str = "TITAN_PRECOMPUTED";
-
-fn preload(compute: &dyn Compute) {
-    if let Some(data) = std::env::var_os(PRECOMPUTED_VARIABLE).and_then(|path| std::fs::read(path).ok()) {
-        compute.preload(&data);
+        Err(panic) => Computed::Failed { reason: format!("the kernel panicked: {panic}") },
     }
 }

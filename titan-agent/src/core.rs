@@ -13,10 +13,7 @@ use titan_proto::message::{Configure, HeldState, MAX_SLOTS, Outcome, Part, Resul
 use titan_proto::service::Endpoint;
 use titan_proto::time::Timestamp;
 
-pub use event::{Computed, Effect, Event, Exit};
-
-use crate::process::lease;
-use starts::{QUICK, SHORT};
+pub use event::{Computed, Effect, Event, Exit, ProtocolError};
 
 /// Most bytes of results that the manager hasn't acknowledged. Beyond that nothing new starts, so that a slow link doesn't fill the memory.
 pub const MAX_UNACKNOWLEDGED_BYTES: u64 = 64 << 20;
@@ -26,6 +23,12 @@ const MAX_QUEUED: usize = 1 << 20;
 const PLENTY: usize = 8;
 /// Longest regular time between two ticks. After a gap of more than twice as much the agent assumes that it slept.
 pub const MAX_TICK: Duration = Duration::from_secs(1);
+/// The lease until a manager sets one.
+pub(crate) const INITIAL_LEASE: Duration = Duration::from_secs(60);
+/// Longest time of a quick computation.
+const QUICK: Duration = Duration::from_micros(100);
+/// Longest time of a short command.
+const SHORT: Duration = Duration::from_millis(20);
 
 /// An outcome that the manager hasn't acknowledged.
 #[derive(Debug)]
@@ -113,7 +116,14 @@ pub struct Agent {
 impl Agent {
     /// Makes an agent that has just said hello.
     pub fn new(now: Timestamp) -> Self {
-        Self { lease: lease::FIRST, compute: QUICK, command: SHORT, last_heard: now, last_tick: now, ..Self::default() }
+        Self {
+            lease: INITIAL_LEASE,
+            compute: QUICK,
+            command: SHORT,
+            last_heard: now,
+            last_tick: now,
+            ..Self::default()
+        }
     }
 
     /// Handles an event and appends the effects that follow from it. After [`Effect::Exit`] nothing changes.
@@ -282,11 +292,11 @@ impl Agent {
 
     fn on_start(&mut self, mut queued: Queued, effects: &mut Vec<Effect>) {
         let reason = if self.slots == 0 {
-            "protocol error: received a task before the configuration"
+            ProtocolError::NotConfigured
         } else if !self.jobs.contains(&queued.task.job) {
-            "protocol error: received a task for an unknown job"
+            ProtocolError::UnknownJob
         } else if self.queue.len() >= MAX_QUEUED {
-            "protocol error: too many queued tasks"
+            ProtocolError::QueueFull
         } else {
             if let Part::Command(command) = &queued.part
                 && !command.inputs.is_empty()
@@ -298,7 +308,7 @@ impl Agent {
             self.queue.push_back(queued);
             return;
         };
-        self.exit(Exit::Protocol { reason: reason.to_owned() }, effects);
+        self.exit(Exit::Protocol { reason }, effects);
     }
 
     fn on_staged(&mut self, attempt: AttemptId, failure: Option<Outcome>, effects: &mut Vec<Effect>) {
@@ -444,7 +454,7 @@ impl Agent {
 
     /// Returns the number of running attempts that take a slot.
     pub fn running(&self) -> usize {
-        self.in_slots()
+        self.running.len() - self.kinds[Kind::Replica as usize]
     }
 
     /// Returns the number of outcomes that the manager hasn't acknowledged.
@@ -460,14 +470,6 @@ fn needs_adoption(notice: &ToManager) -> bool {
 
 fn answer_to_recall(attempt: AttemptId, had_waited: bool) -> Effect {
     Effect::Send(if had_waited { ToManager::Recalled { attempt } } else { ToManager::AlreadyStarted { attempt } })
-}
-
-fn kind_of(part: &Part, tried: u32) -> Kind {
-    match part {
-        Part::Command(_) => Kind::Command,
-        Part::OfJob | Part::Run { .. } if tried > 1 => Kind::Suspect,
-        Part::OfJob | Part::Run { .. } => Kind::Computation,
-    }
 }
 
 #[cfg(test)]

@@ -14,7 +14,7 @@ use titan_platform::sync::lock;
 use titan_proto::id::AttemptId;
 use titan_proto::message::Outcome;
 
-use crate::room;
+use crate::room::{self, Shortage};
 
 /// Time after which a thread that may not begin anything looks again.
 const LOOK_SPAN: Duration = Duration::from_millis(100);
@@ -68,13 +68,9 @@ struct State {
     is_over: bool,
 }
 
-/// A shortage of threads, processes or files that kept something from beginning.
-#[derive(Debug, Clone)]
-pub(crate) struct Short {
-    /// Number of attempts that were at work then.
-    pub(crate) at_work: u32,
-    /// The reason in the system's words.
-    pub(crate) reason: String,
+/// The latest shortage.
+struct Short {
+    shortage: Shortage,
     /// Time since which nothing is at work.
     since: Option<Instant>,
     is_told: bool,
@@ -84,11 +80,6 @@ impl Short {
     /// Returns true if nothing has been at work for so long that nothing more is waited for.
     fn is_over(&self) -> bool {
         self.since.is_some_and(|since| since.elapsed() >= ROOM_SPAN)
-    }
-
-    #[cfg(test)]
-    pub(crate) fn new(at_work: u32, reason: &str) -> Self {
-        Self { at_work, reason: reason.to_owned(), since: None, is_told: false }
     }
 }
 
@@ -140,11 +131,11 @@ impl Crew {
 
     /// Returns the shortage, if anything has found no room since the last call. It is told only once: there may be room again while
     /// everything that was at work then still is.
-    pub(crate) fn short(&self) -> Option<Short> {
+    pub(crate) fn short(&self) -> Option<Shortage> {
         let mut state = lock(&self.shared.state);
         let short = state.short.as_mut()?;
         let is_told = std::mem::replace(&mut short.is_told, true);
-        (!is_told).then(|| short.clone())
+        (!is_told).then(|| short.shortage.clone())
     }
 
     /// Gives up attempts that have waited for too long on that host for something that nobody gives back, and returns their
@@ -153,7 +144,7 @@ impl Crew {
         let mut state = lock(&self.shared.state);
         let is_at_work = state.numbers.len() > state.waiting;
         let short = state.short.as_ref().filter(|short| !is_at_work && short.is_over());
-        let Some(outcome) = short.map(|short| room::none(host, &short.reason)) else { return Vec::new() };
+        let Some(outcome) = short.map(|short| room::none(host, &short.shortage.reason)) else { return Vec::new() };
         let never_begun = std::mem::take(&mut state.given);
         drop(state);
         never_begun.into_iter().map(|(attempt, _)| (attempt, outcome.clone())).collect()
@@ -234,10 +225,10 @@ impl Backlog {
 
 impl State {
     fn note_short(&mut self, reason: &io::Error) {
-        let at_work = self.numbers.len().saturating_sub(self.waiting) as u32;
+        let running = self.numbers.len().saturating_sub(self.waiting) as u32;
         let before = self.short.take().and_then(|short| short.since);
-        let since = (at_work == 0).then(|| before.unwrap_or_else(Instant::now));
-        self.short = Some(Short { at_work, reason: reason.to_string(), since, is_told: false });
+        let since = (running == 0).then(|| before.unwrap_or_else(Instant::now));
+        self.short = Some(Short { shortage: Shortage { running, reason: reason.to_string() }, since, is_told: false });
     }
 }
 
@@ -407,7 +398,7 @@ mod tests {
             thread::yield_now();
             crew.short()
         });
-        assert_eq!(short.flatten().next().unwrap().at_work, 1);
+        assert_eq!(short.flatten().next().unwrap().running, 1);
         assert!(crew.short().is_none(), "it is told once: there may be room again before anything ends");
         crew.set_max_threads(1);
         crew.give(attempt(3), move |_| later.send(3).unwrap());

@@ -1,9 +1,9 @@
 //! The agent's executable in the cache of a host, and those of other builds that lie beside it.
 
 use std::ffi::OsStr;
-use std::fs::{self, File, Metadata, TryLockError};
+use std::fs::{self, File, TryLockError};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use titan_platform::{bundle, directories, executable};
 
@@ -19,7 +19,6 @@ const KEPT: usize = 5;
 const ARRIVAL_SPAN: Duration = Duration::from_hours(1);
 
 /// Removes agents of builds that are long gone and remains of copying, if this process was started from a host's cache.
-#[expect(clippy::disallowed_methods, reason = "files that are old")]
 pub(crate) fn prune_cache() {
     let Ok(own) = executable::path() else { return };
     if let (Some(folder), Some(name)) = (own.parent(), own.file_name())
@@ -28,7 +27,7 @@ pub(crate) fn prune_cache() {
         // After a reboot, a host daemon of Titan 0.2.0 can only be restarted from its cached executable.
         && legacy_daemon_roots().flat_map(fs::read_dir).flatten().next().is_none()
     {
-        prune(folder, name, SystemTime::now());
+        prune(folder, name);
     }
 }
 
@@ -46,14 +45,13 @@ pub fn legacy_daemon_roots() -> impl Iterator<Item = PathBuf> {
     preferred.filter(|root| root.is_dir()).into_iter().chain(fallback)
 }
 
-fn prune(folder: &Path, own: &OsStr, now: SystemTime) {
-    let age = |data: &Metadata| data.modified().ok().and_then(|at| now.duration_since(at).ok()).unwrap_or_default();
+fn prune(folder: &Path, own: &OsStr) {
     let mut agents = Vec::new();
     for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
         let (name, Ok(data)) = (entry.file_name(), entry.metadata()) else { continue };
         if is_agent(&name) && name != own {
-            agents.push((age(&data), entry.path()));
-        } else if name.as_encoded_bytes().starts_with(ARRIVING.as_bytes()) && age(&data) > ARRIVAL_SPAN {
+            agents.push((cache::age(&data), entry.path()));
+        } else if name.as_encoded_bytes().starts_with(ARRIVING.as_bytes()) && cache::age(&data) > ARRIVAL_SPAN {
             let _ = fs::remove_file(entry.path());
         }
     }
@@ -76,15 +74,12 @@ fn is_agent(name: &OsStr) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::fs::File;
-
     use super::*;
 
     #[test]
-    #[expect(clippy::disallowed_methods, reason = "files that are old")]
     fn the_newest_agents_stay_and_what_never_arrived_goes() {
         let folder = tempfile::tempdir().unwrap();
-        let now = SystemTime::now();
+        let now = cache::wall_clock();
         let put = |name: &str, age: Duration| {
             let file = File::create(folder.path().join(name)).unwrap();
             file.set_modified(now - age).unwrap();
@@ -97,7 +92,7 @@ mod tests {
         put(".agent-host-1", minute * 59);
         put(".agent-host-2", minute * 61);
         put("agent-of-somebody", minute * 1000);
-        prune(folder.path(), OsStr::new(&agent(0)), now);
+        prune(folder.path(), OsStr::new(&agent(0)));
         let mut left: Vec<String> = fs::read_dir(folder.path())
             .unwrap()
             .map(|entry| entry.unwrap().file_name().into_string().unwrap())

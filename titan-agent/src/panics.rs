@@ -14,12 +14,17 @@ thread_local! {
     static IS_CAUGHT: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Runs `work`. If it panics, the error is the panic's message.
-pub(crate) fn caught<T>(work: impl FnOnce() -> T) -> Result<T, String> {
+/// The payload of a caught panic.
+#[derive(Debug, thiserror::Error)]
+#[error("{}", text(self.0.as_ref()))]
+pub(crate) struct Panic(Box<dyn Any + Send>);
+
+/// Runs `work`, and catches its panic.
+pub(crate) fn caught<T>(work: impl FnOnce() -> T) -> Result<T, Panic> {
     let before = IS_CAUGHT.replace(true);
     let done = panic::catch_unwind(AssertUnwindSafe(work));
     IS_CAUGHT.set(before);
-    done.map_err(|payload| text(&*payload).to_owned())
+    done.map_err(Panic)
 }
 
 /// Makes each panic that isn't caught end this process. A caught one prints nothing, since on stderr it would look
@@ -48,9 +53,9 @@ mod tests {
 
     #[test]
     fn a_panic_comes_to_what_it_said() {
-        assert_eq!(caught(|| 7), Ok(7));
-        assert_eq!(caught(|| panic!("no {}", "way")), Err::<(), _>("no way".to_owned()));
-        assert_eq!(caught(|| caught(|| panic!("inside")).is_err() && IS_CAUGHT.get()), Ok(true));
+        assert_eq!(caught(|| 7).unwrap(), 7);
+        assert_eq!(caught::<()>(|| panic!("no {}", "way")).unwrap_err().to_string(), "no way");
+        assert!(caught(|| caught(|| panic!("inside")).is_err() && IS_CAUGHT.get()).unwrap());
         assert!(!IS_CAUGHT.get());
     }
 }

@@ -7,7 +7,6 @@ use rustix::io::Errno;
 use titan_platform::machine::spare_processes;
 use titan_proto::message::Outcome;
 
-use crate::crew::Short;
 use crate::descriptors;
 
 /// Open files that an agent needs beside those of its tasks, where only few are allowed.
@@ -35,6 +34,15 @@ struct Limits {
     shared_processes: Option<u64>,
 }
 
+/// A lack of threads, processes or files that kept an attempt from starting.
+#[derive(Debug, Clone)]
+pub(crate) struct Shortage {
+    /// Number of attempts that were running then.
+    pub(crate) running: u32,
+    /// The operating system's message, which is reported to the manager.
+    pub(crate) reason: String,
+}
+
 /// Findings that are kept from one look to the next.
 #[derive(Debug, Default)]
 pub(crate) struct Room {
@@ -50,9 +58,9 @@ impl Room {
         slots: u32,
         files_each: Option<u64>,
         at_work: u32,
-        short: Option<&Short>,
+        shortage: Option<Shortage>,
     ) -> (u32, String) {
-        self.learn(slots, short);
+        self.learn(slots, shortage);
         let fitting = files_each.map(|files_each| fitting(Limits::now(slots), files_each, at_work));
         let (tasks, reason) = fitting.unwrap_or((slots, String::new()));
         match &self.tried {
@@ -62,9 +70,9 @@ impl Room {
         }
     }
 
-    fn learn(&mut self, slots: u32, short: Option<&Short>) {
-        if let Some(short) = short {
-            self.tried = Some((short.at_work.max(1), short.reason.clone(), 0));
+    fn learn(&mut self, slots: u32, shortage: Option<Shortage>) {
+        if let Some(Shortage { running, reason }) = shortage {
+            self.tried = Some((running.max(1), reason, 0));
         } else if let Some((most, _, looks)) = &mut self.tried {
             *looks += 1;
             if looks.is_multiple_of(LOOKS_TO_GROW) {
@@ -144,16 +152,16 @@ mod tests {
     fn who_finds_no_room_makes_the_others_fewer_until_there_is_some_again() {
         let mut room = Room::default();
         let bound = |room: &Room| room.tried.as_ref().map(|(most, ..)| *most);
-        let short = |at_work| Short::new(at_work, "Resource temporarily unavailable");
-        room.learn(8, Some(&short(6)));
+        let short = |running| Shortage { running, reason: "Resource temporarily unavailable".to_owned() };
+        room.learn(8, Some(short(6)));
         assert_eq!(bound(&room), Some(6));
-        room.learn(8, Some(&short(0)));
+        room.learn(8, Some(short(0)));
         assert_eq!(bound(&room), Some(1));
         (0..LOOKS_TO_GROW).for_each(|_| room.learn(8, None));
         assert_eq!(bound(&room), Some(2));
         (0..LOOKS_TO_GROW * 6).for_each(|_| room.learn(8, None));
         assert_eq!(bound(&room), None);
-        room.learn(256, Some(&short(3)));
+        room.learn(256, Some(short(3)));
         (0..LOOKS_TO_GROW * 22).for_each(|_| room.learn(256, None));
         assert_eq!(bound(&room), None, "a host with many slots doesn't idle for long");
     }

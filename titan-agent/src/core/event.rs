@@ -160,5 +160,16 @@ pub enum Exit {
     /// Nothing was heard from the manager for the length of the lease.
     LeaseOver,
     /// The manager has broken the protocol.
-    Protocol { reason: String },
+    Protocol { reason: ProtocolError },
+}
+
+/// A task that the manager must not have sent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum ProtocolError {
+    #[error("protocol error: received a task before the configuration")]
+    NotConfigured,
+    #[error("protocol error: received a task for an unknown job")]
+    UnknownJob,
+    #[error("protocol error: too many queued tasks")]
+    QueueFull,
 }

@@ -1,22 +1,17 @@
 //! Decides which attempts begin.
 
 use std::collections::VecDeque;
-use std::time::Duration;
 
 use titan_proto::id::{AttemptId, TaskId};
 use titan_proto::message::{Part, ToManager};
 use titan_proto::time::Timestamp;
 
-use super::{Agent, Effect, Kind, MAX_UNACKNOWLEDGED_BYTES, Queued, Run, kind_of};
+use super::{Agent, Effect, Kind, MAX_UNACKNOWLEDGED_BYTES, QUICK, Queued, Run, SHORT};
 
-/// Longest time of a quick computation.
-pub(super) const QUICK: Duration = Duration::from_micros(100);
 /// Most quick computations that are begun together for each slot.
 pub(super) const TOGETHER: usize = 128;
 /// Most quick computations that are begun together in all: if the agent goes down, the cause is one of them.
 const MOST_TOGETHER: usize = 1_024;
-/// Longest time of a short command.
-pub(super) const SHORT: Duration = Duration::from_millis(20);
 /// Number of short commands that wait for each slot, so that it takes the next one by itself.
 pub(super) const AHEAD: usize = 16;
 
@@ -31,7 +26,7 @@ impl Agent {
         while !self.exited && self.unacknowledged_bytes < MAX_UNACKNOWLEDGED_BYTES {
             let Some(next) = self.next_in_queue() else { return };
             // Commands that already wait for slots come first.
-            let has_place = self.ahead.is_empty() && self.in_slots() < self.places_for(&self.queue[next], together);
+            let has_place = self.ahead.is_empty() && self.running() < self.places_for(&self.queue[next], together);
             if !has_place && !self.may_wait_for_slot(&self.queue[next]) {
                 return;
             }
@@ -78,12 +73,7 @@ impl Agent {
     }
 
     fn runs_only(&self, kind: Kind) -> bool {
-        self.kinds[kind as usize] == self.in_slots()
-    }
-
-    /// Returns the number of running attempts that take a slot.
-    pub(super) fn in_slots(&self) -> usize {
-        self.running.len() - self.kinds[Kind::Replica as usize]
+        self.kinds[kind as usize] == self.running()
     }
 
     /// Returns true if an attempt is handed over before a slot is free for it. That is done with short commands when many of them
@@ -103,7 +93,7 @@ impl Agent {
     /// rest can still be asked back if the computations turn out to be slow.
     fn together(&self) -> usize {
         let most = (self.queue.len() / 2).min(self.room as usize * TOGETHER).min(MOST_TOGETHER);
-        if self.compute < QUICK && self.in_slots() <= most / 2 { most } else { 0 }
+        if self.compute < QUICK && self.running() <= most / 2 { most } else { 0 }
     }
 
     /// Returns the number of running attempts below which this one may begin: the slots, or more for quick computations.
@@ -111,5 +101,13 @@ impl Agent {
         let is_free = kind_of(&next.part, next.tried) == Kind::Computation && self.runs_only(Kind::Computation);
         let slots = self.room as usize;
         if is_free { slots.max(together) } else { slots }
+    }
+}
+
+fn kind_of(part: &Part, tried: u32) -> Kind {
+    match part {
+        Part::Command(_) => Kind::Command,
+        Part::OfJob | Part::Run { .. } if tried > 1 => Kind::Suspect,
+        Part::OfJob | Part::Run { .. } => Kind::Computation,
     }
 }

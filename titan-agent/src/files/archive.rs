@@ -85,17 +85,25 @@ pub fn inner_target(root: &Path, place: &[u8], target: &Path) -> Option<Vec<u8>>
     Some(relative_target(place, below.as_os_str().as_bytes()))
 }
 
-/// Returns why a path cannot be packed: it is a symlink that points outside `root`, or a special file.
-pub(crate) fn obstacle(root: &Path, place: &[u8]) -> Option<String> {
+/// Reason why a path cannot be packed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Obstacle {
+    #[error("it is not a regular file, a directory or a symlink")]
+    SpecialFile,
+    #[error("it is a symlink to {target}, outside the task directory")]
+    OutsideLink { target: PathBuf },
+    #[error(transparent)]
+    Unreadable(io::Error),
+}
+
+/// Finds the obstacles that a path's metadata shows.
+pub(crate) fn obstacle(root: &Path, place: &[u8]) -> Option<Obstacle> {
     let kind = fs::symlink_metadata(root.join(path(place))).ok()?.file_type();
     if !kind.is_symlink() {
-        return (!kind.is_dir() && !kind.is_file())
-            .then(|| "it is not a regular file, a directory or a symlink".to_owned());
+        return (!kind.is_dir() && !kind.is_file()).then_some(Obstacle::SpecialFile);
     }
     let target = fs::read_link(root.join(path(place))).ok()?;
-    inner_target(root, place, &target)
-        .is_none()
-        .then(|| format!("it is a symlink to {}, outside the task directory", target.display()))
+    inner_target(root, place, &target).is_none().then_some(Obstacle::OutsideLink { target })
 }
 
 /// Packs one path, without what is below it. Symlinks become relative; a path with an obstacle is left out.

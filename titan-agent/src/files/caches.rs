@@ -1,14 +1,14 @@
 //! Sends what a task has changed in caches such as `target/` or `node_modules/`, for its successors.
 
 use std::fs::File;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::{fmt, io};
 
 use titan_collections::SortedMap;
 use titan_proto::files::{Content, Entry};
 
-use super::archive::{self, Records};
+use super::archive::{self, Obstacle, Records};
 use super::changes::{Change, Role};
 use super::kept::MIN_BYTES;
 use super::place::path;
@@ -25,21 +25,12 @@ pub(crate) struct CacheChanges<'c> {
 }
 
 /// Reason why the changes in a cache cannot be sent.
+#[derive(Debug, thiserror::Error)]
 enum SendError {
-    File { path: PathBuf, obstacle: String },
+    #[error("cannot send {path}: {source}")]
+    File { path: PathBuf, source: Obstacle },
+    #[error("a host sends at most {} GiB of caches; name the files that they need in 'outputs'", MAX_BYTES >> 30)]
     TooLarge,
-}
-
-impl fmt::Display for SendError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let gib = MAX_BYTES >> 30;
-        match self {
-            Self::File { path, obstacle } => write!(f, "cannot send {}: {obstacle}", path.display()),
-            Self::TooLarge => {
-                write!(f, "a host sends at most {gib} GiB of caches; name the files that they need in 'outputs'")
-            }
-        }
-    }
 }
 
 /// Returns the changes that can be sent, by cache, and adds their size to `sent_bytes`.
@@ -72,9 +63,9 @@ impl CacheChanges<'_> {
     fn reserve(&self, root: &Path, sent_bytes: &AtomicU64) -> Result<(), SendError> {
         for change in &self.written {
             let file = root.join(path(&change.place));
-            let unreadable = || (!file.is_symlink()).then(|| File::open(&file))?.err().map(|error| error.to_string());
-            if let Some(obstacle) = archive::obstacle(root, &change.place).or_else(unreadable) {
-                return Err(SendError::File { path: path(&change.place).to_owned(), obstacle });
+            let unreadable = || (!file.is_symlink()).then(|| File::open(&file))?.err().map(Obstacle::Unreadable);
+            if let Some(source) = archive::obstacle(root, &change.place).or_else(unreadable) {
+                return Err(SendError::File { path: path(&change.place).to_owned(), source });
             }
         }
         let bytes: u64 = self.written.iter().map(|change| change.bytes.max(MIN_BYTES)).sum();

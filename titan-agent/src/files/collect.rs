@@ -1,20 +1,34 @@
 //! Finds the outputs that a task declared in its directory.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use titan_collections::SortedSet;
 use titan_proto::files::{OutputPattern, has_glob, without_escapes};
 
-use super::archive::{children, list, obstacle};
+use super::archive::{Obstacle, children, list, obstacle};
 use super::place::{is_within, path};
+
+/// Reason why an output is not sent.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum OutputError {
+    #[error("the task did not create output {pattern}")]
+    Missing { pattern: PathBuf },
+    #[error("output {directory}: the directory is a symlink that points outside the task directory")]
+    OutsideDirectory { directory: PathBuf },
+    #[error("skipped output {path}: {source}")]
+    Skipped { path: PathBuf, source: Obstacle },
+    /// The cause starts with the path.
+    #[error("output {0}")]
+    Io(#[from] io::Error),
+}
 
 /// The paths that a task's outputs cover.
 #[derive(Debug, Default)]
 pub(crate) struct Found {
     pub(crate) places: SortedSet<Vec<u8>>,
     /// Warnings about paths that cannot be sent.
-    pub(crate) skipped: Vec<String>,
+    pub(crate) skipped: Vec<OutputError>,
 }
 
 impl Found {
@@ -22,8 +36,8 @@ impl Found {
     pub(crate) fn of(root: &Path, mut places: SortedSet<Vec<u8>>) -> Self {
         let mut skipped = Vec::new();
         places.retain(|place| {
-            let Some(obstacle) = obstacle(root, place) else { return true };
-            skipped.push(format!("skipped output {}: {obstacle}", path(place).display()));
+            let Some(source) = obstacle(root, place) else { return true };
+            skipped.push(OutputError::Skipped { path: path(place).to_owned(), source });
             false
         });
         Self { places, skipped }
@@ -31,18 +45,16 @@ impl Found {
 }
 
 /// Finds all declared outputs. The error is the reason why the task has failed.
-pub(crate) fn find(root: &Path, outputs: &[OutputPattern]) -> Result<Found, String> {
+pub(crate) fn find(root: &Path, outputs: &[OutputPattern]) -> Result<Found, OutputError> {
     let mut all = Found::default();
     for output in outputs {
         let known = output.known_folder();
         if !is_within(root, &root.join(path(&known))) {
-            let known = path(&known).display();
-            return Err(format!("output {known}: the directory is a symlink that points outside the task directory"));
+            return Err(OutputError::OutsideDirectory { directory: path(&known).to_owned() });
         }
-        let Found { places, skipped } =
-            Found::of(root, matches(root, output).map_err(|error| format!("output {error}"))?);
+        let Found { places, skipped } = Found::of(root, matches(root, output)?);
         if places.is_empty() {
-            let missing = || format!("the task did not create output {}", path(&named(output)).display());
+            let missing = || OutputError::Missing { pattern: path(&named(output)).to_owned() };
             return Err(skipped.into_iter().next().unwrap_or_else(missing));
         }
         all.places.extend(places);

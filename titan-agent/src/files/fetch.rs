@@ -14,8 +14,8 @@ use titan_proto::id::AttemptId;
 use titan_proto::message::Outcome;
 
 use super::blobs::{Incoming, Store};
-use super::place::path;
-use super::{Order, Staged, Told};
+use super::messages::{Order, Staged, Told};
+use super::place::{PlaceError, path};
 use crate::{cache, room};
 
 /// Most bytes that are asked for and haven't come.
@@ -281,7 +281,7 @@ impl Fetcher {
                     self.waiting_for(set).into_iter().for_each(|attempt| self.report_if_staged(attempt));
                 }
             }
-            Ok(false) => self.give_up(blob, &Outcome::inputs_moved(self.describe_change(blob))),
+            Ok(false) => self.give_up(blob, &self.modified_input(blob).into_outcome(&self.host)),
             Err(error) => self.move_on(blob, &error),
         }
     }
@@ -298,10 +298,10 @@ impl Fetcher {
     }
 
     /// Names the input whose content did not match its hash.
-    fn describe_change(&self, blob: BlobId) -> String {
+    fn modified_input(&self, blob: BlobId) -> PlaceError {
         let mut entries = self.sets.values().flat_map(|set| set.entries.iter());
         let changed = entries.find(|entry| content(entry).is_some_and(|(of_entry, _)| of_entry == blob));
-        super::place::changed(changed.map_or(&[], |entry| &entry.place))
+        PlaceError::Modified { place: changed.map(|entry| entry.place.clone()).unwrap_or_default() }
     }
 
     fn release(&mut self, attempt: AttemptId) {

@@ -3,12 +3,12 @@
 //! They are in the host cache, in `kept/BATCH_KEY/TASK_ATTEMPT`.
 
 use std::fs::{self, DirBuilder, File, Permissions};
-use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::Duration;
+use std::{fmt, io};
 
 use titan_platform::sync::lock;
 use titan_proto::files::parents;
@@ -45,25 +45,34 @@ struct Usage {
     others: Vec<(PathBuf, u64)>,
 }
 
-/// Returns the name of an attempt's directory.
-pub(crate) fn name(task: TaskId, attempt: AttemptId) -> String {
-    format!("{task}_{attempt}")
+/// An attempt and its task. As text, it names the directories with the attempt's files.
+#[derive(Clone, Copy)]
+pub(crate) struct AttemptKey {
+    pub(crate) task: TaskId,
+    pub(crate) attempt: AttemptId,
 }
 
-pub(crate) fn parse_name(name: &str) -> Option<(TaskId, AttemptId)> {
-    let (task, attempt) = name.split_once('_')?;
-    TaskId::parse(task).zip(AttemptId::parse(attempt))
+impl AttemptKey {
+    pub(crate) fn parse(name: &str) -> Option<Self> {
+        let (task, attempt) = name.split_once('_')?;
+        Some(Self { task: TaskId::parse(task)?, attempt: AttemptId::parse(attempt)? })
+    }
 }
 
-/// Lists the attempts of a batch that have kept files, with their directories.
-pub(crate) fn list(key: u64) -> impl Iterator<Item = ((TaskId, AttemptId), PathBuf)> {
-    let attempts = cache::entries(format!("{DIRECTORY}/{key:016x}"));
-    attempts.filter_map(|path| Some((parse_name(path.file_name()?.to_str()?)?, path)))
+impl fmt::Display for AttemptKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}_{}", self.task, self.attempt)
+    }
+}
+
+/// Lists the attempts of a batch that have kept files.
+pub(crate) fn list(key: u64) -> impl Iterator<Item = AttemptKey> {
+    cache::entries(format!("{DIRECTORY}/{key:016x}")).filter_map(|path| AttemptKey::parse(path.file_name()?.to_str()?))
 }
 
 /// Returns the directories with the kept files of one attempt.
-pub(crate) fn directories(key: u64, task: TaskId, attempt: AttemptId) -> impl Iterator<Item = PathBuf> {
-    let below = format!("{DIRECTORY}/{key:016x}/{}", name(task, attempt));
+pub(crate) fn directories(key: u64, attempt: AttemptKey) -> impl Iterator<Item = PathBuf> {
+    let below = format!("{DIRECTORY}/{key:016x}/{attempt}");
     cache::existing().map(move |cache| cache.join(&below)).filter(|directory| directory.is_dir())
 }
 
@@ -81,7 +90,7 @@ impl KeptStore {
     /// Moves files from a task directory into the cache. Returns `None` if there are only directories.
     pub(crate) fn keep(
         &self,
-        (task, attempt): (TaskId, AttemptId),
+        key: AttemptKey,
         root: &Path,
         mut changes: Vec<Change>,
         warn: impl FnOnce(String),
@@ -112,10 +121,10 @@ impl KeptStore {
         let files: Vec<&Change> = changes.iter().filter(|change| !change.is_directory).collect();
         let largest = files.iter().rev().max_by_key(|change| (change.role == Role::Result, change.bytes));
         let Some(largest) = largest else { return Ok(None) };
-        move_files(root, &batch.join(name(task, attempt)), files.iter().map(|change| &change.place[..]))?;
+        move_files(root, &batch.join(key.to_string()), files.iter().map(|change| &change.place[..]))?;
         Ok(Some(KeptFiles {
-            task,
-            attempt,
+            task: key.task,
+            attempt: key.attempt,
             files: files.len() as u64,
             bytes: files.iter().map(|change| change.bytes).sum(),
             example: String::from_utf8_lossy(&largest.place).into_owned(),

@@ -16,7 +16,8 @@ use titan_proto::command::ProjectId;
 use titan_proto::files::Entry;
 
 use super::pool::total_bytes;
-use super::workspace::{Stamp, Workspace};
+use super::stamp::Stamp;
+use super::workspace::Workspace;
 use crate::cache;
 
 /// Subdirectory of the cache. Each copy is a directory `PROJECT-BYTES-RANDOM`, with [`FILES`] and [`MANIFEST`] in it.

@@ -20,12 +20,12 @@ use crate::cache;
 /// Reason why an entry cannot be put into a task directory.
 #[derive(Debug)]
 pub(crate) enum PlaceError {
-    /// The input is missing or was modified.
-    Moved(String),
-    Io {
-        place: Vec<u8>,
-        error: io::Error,
-    },
+    /// The original of an input no longer exists.
+    Missing { original: PathBuf },
+    /// The content of an input does not match its hash.
+    Modified { place: Vec<u8> },
+    /// An empty `place` is the task directory itself.
+    Io { place: Vec<u8>, error: io::Error },
 }
 
 impl PlaceError {
@@ -39,7 +39,13 @@ impl PlaceError {
 
     pub(crate) fn into_outcome(self, host: &str) -> Outcome {
         match self {
-            Self::Moved(reason) => Outcome::inputs_moved(reason),
+            Self::Missing { original } => {
+                Outcome::inputs_moved(format!("input {} no longer exists", original.display()))
+            }
+            Self::Modified { place } => Outcome::inputs_moved(format!(
+                "input '{}' was modified after Titan had read it",
+                path(&place).display()
+            )),
             Self::Io { place, error } if place.is_empty() => {
                 Outcome::failed_by_machine(format!("cannot create a scratch directory on {host}: {error}"))
             }
@@ -51,9 +57,13 @@ impl PlaceError {
     }
 }
 
-/// Describes an input whose content does not match its hash.
-pub(super) fn changed(place: &[u8]) -> String {
-    format!("input '{}' was modified after Titan had read it", path(place).display())
+/// A byte range of an open file.
+pub(crate) struct FileRange {
+    pub(crate) file: File,
+    pub(crate) offset: u64,
+    pub(crate) bytes: u64,
+    /// The modification time that shows that the file is unchanged, if that can be trusted.
+    pub(crate) modified: Option<SystemTime>,
 }
 
 pub(crate) fn path(bytes: &[u8]) -> &Path {
@@ -105,7 +115,7 @@ pub(super) fn put(root: &Path, entry: &Entry, stores: &[PathBuf]) -> Result<Meta
     let mut file = replacing(&to, || create(&to)).map_err(&cannot)?;
     let open = |from: &[u8]| {
         File::open(path(from)).map_err(|error| match error.kind() {
-            io::ErrorKind::NotFound => PlaceError::Moved(format!("input {} no longer exists", path(from).display())),
+            io::ErrorKind::NotFound => PlaceError::Missing { original: path(from).to_owned() },
             _ => cannot(error),
         })
     };
@@ -122,9 +132,9 @@ pub(super) fn put(root: &Path, entry: &Entry, stores: &[PathBuf]) -> Result<Meta
                 Ok(stored) => (stored, 0, true),
                 Err(_) => (original?, *offset, *offset == 0 && !timestamps::can_miss_writes(path(source))),
             };
-            let modified = is_trusted.then(|| entry.modified());
-            if !copy_verified(from, (offset, bytes), modified, *blob, &mut file).map_err(&cannot)? {
-                return Err(PlaceError::Moved(changed(&entry.place)));
+            let range = FileRange { file: from, offset, bytes, modified: is_trusted.then(|| entry.modified()) };
+            if !copy_verified(range, *blob, &mut file).map_err(&cannot)? {
+                return Err(PlaceError::Modified { place: entry.place.clone() });
             }
         }
         Content::Follows | Content::FollowsUnchanged | Content::LocalRange { .. } => {
@@ -145,14 +155,9 @@ fn replacing<T>(path: &Path, create: impl Fn() -> io::Result<T>) -> io::Result<T
 }
 
 /// Copies a range of a file. Returns false if the copy does not have the expected hash. It is not hashed if it is the
-/// whole file, and that was last `modified` at the given time.
-fn copy_verified(
-    mut from: File,
-    (offset, bytes): (u64, u64),
-    modified: Option<SystemTime>,
-    blob: BlobId,
-    to: &mut File,
-) -> io::Result<bool> {
+/// whole of an unchanged file.
+fn copy_verified(range: FileRange, blob: BlobId, to: &mut File) -> io::Result<bool> {
+    let FileRange { file: mut from, offset, bytes, modified } = range;
     let is_original = |file: &File| file.metadata().is_ok_and(|it| it.len() == bytes && it.modified().ok() == modified);
     if modified.is_some() && is_original(&from) {
         copy(&mut from, to)?;

@@ -11,7 +11,7 @@ use titan_proto::codec;
 use titan_proto::files::{BlobId, Entry};
 
 use super::changes::{Change, ChangeList, walk};
-use super::workspace::{hash_of, stamp};
+use super::stamp::{Stamp, hash_of, stamp};
 
 pub(super) fn write_hashes<'e>(marker: &Path, inputs: impl Iterator<Item = &'e Entry>) -> io::Result<()> {
     let hashes: SortedMap<&[u8], BlobId> = inputs.filter_map(|input| Some((&input.place[..], input.blob()?))).collect();
@@ -20,11 +20,11 @@ pub(super) fn write_hashes<'e>(marker: &Path, inputs: impl Iterator<Item = &'e E
 
 /// Returns what a task has written in a directory. Without a marker, that is everything.
 pub(crate) fn changes_since(marker: &Path, directory: &Path) -> Vec<Change> {
-    let started = fs::metadata(marker).ok().map(|marker| stamp(&marker).2);
+    let started = fs::metadata(marker).ok().map(|marker| stamp(&marker).modified);
     let hashes: SortedMap<Vec<u8>, BlobId> =
         fs::read(marker).ok().and_then(|bytes| codec::decode_long(&bytes).ok()).unwrap_or_default();
     let is_written = |place: &[u8], metadata: &Metadata| {
-        let (.., modified, changed) = stamp(metadata);
+        let Stamp { modified, changed, .. } = stamp(metadata);
         started.is_none_or(|started| changed > started || modified >= started)
             || (metadata.is_file() && hashes.get(place).is_some_and(|it| hash_of(directory, place).ok() != Some(*it)))
     };

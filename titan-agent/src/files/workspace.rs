@@ -2,6 +2,7 @@
 //!
 //! After a task, one scan of the metadata finds what the task has created, changed or deleted. Undoing just that makes the
 //! directory ready for the next task, so the shared inputs are copied once per concurrent task and not once per task.
+//! Hard links would let a task corrupt the cache, and overlays need privileges.
 //!
 //! Content is compared where metadata proves nothing: on a file system that does not record mapped writes, and for a file
 //! that was copied in the same clock tick in which the task started.
@@ -20,12 +21,13 @@ use titan_collections::SortedSet;
 use titan_platform::machine;
 use titan_platform::timestamps;
 use titan_proto::command::CHECKPOINT_ARCHIVE;
-use titan_proto::files::{BlobId, Content, Entry, EntryKind, parents};
+use titan_proto::files::{Content, Entry, EntryKind, parents};
 
 use super::archive::{UMASK, join};
 use super::changes::{Caches, Change, ChangeList, is_disposable, walk};
 use super::place::{self, PlaceError, path};
-use super::{blobs, start_marker};
+use super::stamp::{FileTime, Stamp, hash_of, stamp};
+use super::start_marker;
 use crate::cache;
 
 /// Number of files from which a copy is split between threads, and the maximum number of those.
@@ -36,22 +38,8 @@ const MAX_COMPARED_BYTES: u64 = 1 << 20;
 /// Maximum time to wait for that tick.
 const MAX_TICK_MS: u32 = 20;
 
-/// Seconds and nanoseconds on the file system's clock.
-type FileTime = [i64; 2];
-/// Metadata that changes with a file: inode, size, modification time and status change time.
-pub(crate) type Stamp = (u64, u64, FileTime, FileTime);
-
 /// The stamp of a directory that is not an input, but was created to hold one or an output.
-const IMPLIED: Stamp = (0, 0, [0; 2], [0; 2]);
-
-pub(crate) fn stamp(metadata: &Metadata) -> Stamp {
-    (
-        metadata.ino(),
-        metadata.len(),
-        [metadata.mtime(), metadata.mtime_nsec()],
-        [metadata.ctime(), metadata.ctime_nsec()],
-    )
-}
+const IMPLIED: Stamp = Stamp { inode: 0, bytes: 0, modified: [0; 2], changed: [0; 2] };
 
 /// A task directory.
 #[derive(Debug)]
@@ -292,13 +280,15 @@ impl Workspace {
     /// Creates the file `marker`, and makes sure that a scan notices every change after that.
     pub(crate) fn start(&mut self, marker: &Path) -> io::Result<()> {
         self.own.remove(CHECKPOINT_ARCHIVE);
-        let read_clock = || Ok::<_, io::Error>(stamp(&File::create(marker)?.metadata()?).3);
+        let read_clock = || Ok::<_, io::Error>(stamp(&File::create(marker)?.metadata()?).changed);
         let mut from = read_clock()?;
         let trusts_timestamps = marker.parent().is_some_and(timestamps::reveal_mapped_writes);
         if trusts_timestamps {
             for _ in 0..MAX_TICK_MS {
                 let stamps = self.stamps.iter().flatten().chain(self.own.values().map(|(_, stamp)| stamp));
-                if stamps.filter(|stamp| stamp.3 >= from).map(|stamp| stamp.1).sum::<u64>() <= MAX_COMPARED_BYTES {
+                if stamps.filter(|stamp| stamp.changed >= from).map(|stamp| stamp.bytes).sum::<u64>()
+                    <= MAX_COMPARED_BYTES
+                {
                     break;
                 }
                 thread::sleep(Duration::from_millis(1));
@@ -318,7 +308,7 @@ impl Workspace {
             }
             // The manager needs the hash too, if it cannot otherwise tell whether the original has been edited.
             if let EntryKind::File { content, .. } = &mut entry.kind
-                && matches!(content, Content::Here(original) if stamp.3 >= from || timestamps::can_miss_writes(path(original)))
+                && matches!(content, Content::Here(original) if stamp.changed >= from || timestamps::can_miss_writes(path(original)))
             {
                 *content = Content::Blob(hash_of(&self.path, &entry.place)?);
             }
@@ -383,7 +373,7 @@ impl Workspace {
 
     /// Returns true if the copy of an input, which had the stamp `copied`, is unchanged.
     fn is_intact(&self, entry: &Entry, copied: Stamp, metadata: &Metadata) -> bool {
-        let is_trusted = self.untrusted_from.is_none_or(|from| copied.3 < from);
+        let is_trusted = self.untrusted_from.is_none_or(|from| copied.changed < from);
         match &entry.kind {
             EntryKind::Folder => metadata.is_dir(),
             _ if stamp(metadata) != copied => false,
@@ -408,7 +398,8 @@ impl Workspace {
                 self.stamps[*index].is_some_and(|copied| self.is_intact(&self.shared[*index], copied, metadata))
             });
             let has_new_mode = |input: &Entry| metadata.is_dir() && (input.mode ^ metadata.mode()) & 0o777 != 0;
-            let has_new_time = |copied: Stamp| metadata.is_dir() && copied != IMPLIED && copied.2 != stamp(metadata).2;
+            let has_new_time =
+                |copied: Stamp| metadata.is_dir() && copied != IMPLIED && copied.modified != stamp(metadata).modified;
             let input = own.map(|(entry, copied)| (entry, *copied));
             if let Some((directory, copied)) = input.or_else(|| Some((&self.shared[shared?], self.stamps[shared?]?)))
                 && (has_new_mode(directory) || has_new_time(copied))
@@ -472,10 +463,6 @@ fn is_same(one: &Entry, other: &Entry) -> bool {
         _ => one.kind == other.kind,
     };
     is_same_content && (one.mode, one.mtime_ns) == (other.mode, other.mtime_ns)
-}
-
-pub(super) fn hash_of(root: &Path, place: &[u8]) -> io::Result<BlobId> {
-    blobs::hash_of(&File::open(root.join(path(place)))?)
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 //! Its CSV queries know only physical GPUs. `nvidia-smi -L` has the UUID of each instance, and the default tables have its memory
 //! and processes.
 
-use super::detect::{Device, program_name};
+use super::device::{Device, program_name};
 
 /// The partitions of a host's GPUs.
 #[derive(Debug, Default)]

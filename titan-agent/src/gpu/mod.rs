@@ -4,6 +4,7 @@
 //! task waits here if other tasks hold the devices, and returns to the manager's queue if other processes do.
 
 pub mod detect;
+mod device;
 mod mig;
 #[cfg(test)]
 mod tests;

@@ -14,12 +14,14 @@ use titan_proto::command::{CHECKPOINT_ARCHIVE, Checkpoint};
 use titan_proto::files::{Content, JOURNAL_SUFFIXES};
 use titan_proto::id::TaskId;
 
+use super::attempt::Attempt;
+use super::host::Host;
 use super::output::{Budget, Sink};
-use super::{Attempt, AttemptNews, Here, Teller};
 use crate::cache;
+use crate::executor::{AttemptEvent, AttemptReporter};
 use crate::files::archive::{self, Unpacker};
 use crate::files::place::{PlaceError, path};
-use crate::files::workspace::{Stamp, stamp};
+use crate::files::stamp::{Stamp, stamp};
 
 /// Maximum time for which a checkpoint must stay unchanged before it is saved while the task runs.
 const MAX_QUIET_TIME: Duration = Duration::from_secs(2);
@@ -54,9 +56,9 @@ struct Saver {
     root: PathBuf,
     checkpoint: Checkpoint,
     task: TaskId,
-    here: Arc<Here>,
+    host: Arc<Host>,
     budget: Arc<Budget>,
-    teller: Teller,
+    reporter: AttemptReporter,
     /// What the manager has, and the number of the session in which it got that.
     saved: (State, u64),
     /// Number of bytes sent in all saves.
@@ -86,10 +88,10 @@ impl Periodic {
             root: root.to_owned(),
             checkpoint: checkpoint.clone(),
             task: attempt.task,
-            here: Arc::clone(&attempt.here),
+            host: Arc::clone(&attempt.host),
             budget: attempt.sink.budget(),
-            teller: attempt.teller.clone(),
-            saved: (initial.clone(), attempt.here.session.load(Ordering::Relaxed)),
+            reporter: attempt.reporter.clone(),
+            saved: (initial.clone(), attempt.host.session.load(Ordering::Relaxed)),
             sent_bytes: 0,
         };
         let (stop, stopped) = mpsc::sync_channel::<()>(0);
@@ -135,7 +137,7 @@ impl Periodic {
 impl Saver {
     /// Sends the checkpoint unless the manager has it. Returns false if it did not stay in the `expected` state, and may be torn.
     fn save(&mut self, expected: State, gives_up: impl Fn() -> bool) -> bool {
-        let session = self.here.session.load(Ordering::Relaxed);
+        let session = self.host.session.load(Ordering::Relaxed);
         if expected != state(&self.root, &self.checkpoint) {
             return false;
         }
@@ -143,20 +145,17 @@ impl Saver {
         if expected.is_empty() || (&expected, session) == (&self.saved.0, self.saved.1) {
             return true;
         }
-        let teller = self.teller.clone();
-        let send = Box::new(move |bytes| teller.tell(AttemptNews::CheckpointData(bytes), false));
-        let mut sink = Sink::new(Arc::clone(&self.budget), Arc::clone(&self.here.scratch), send);
-        let mut records = |channel, bytes: &[u8]| match sink.take_waiting(channel, bytes, &gives_up) {
-            true => Ok(()),
-            false => Err(io::ErrorKind::Interrupted.into()),
-        };
+        let reporter = self.reporter.clone();
+        let send = Box::new(move |bytes| reporter.report(AttemptEvent::CheckpointData(bytes), false));
+        let mut sink = Sink::new(Arc::clone(&self.budget), Arc::clone(&self.host.scratch), send);
+        let mut records = |channel, bytes: &[u8]| sink.take_waiting(channel, bytes, &gives_up);
         let packed = expected
             .iter()
             .try_for_each(|(place, _)| archive::pack(&self.root, place, Content::Follows, None, &mut records));
         let is_stable = expected == state(&self.root, &self.checkpoint);
         let is_complete = is_stable && packed.is_ok() && sink.flush_waiting(&gives_up) && !sink.is_lost();
         self.sent_bytes += sink.total().0;
-        self.teller.tell(AttemptNews::CheckpointEnd(self.task, is_complete.then(|| sink.total())), false);
+        self.reporter.report(AttemptEvent::CheckpointEnd(self.task, is_complete.then(|| sink.total())), false);
         match packed {
             Err(error) if is_stable && !gives_up() => self.warn(&error.to_string()),
             _ if is_complete => self.saved = (expected, session),
@@ -166,8 +165,10 @@ impl Saver {
     }
 
     fn warn(&self, problem: &str) {
-        self.here
-            .warn(&self.teller, format!("cannot save checkpoint {}: {problem}", path(&self.checkpoint.path).display()));
+        self.host.warn(
+            &self.reporter,
+            format!("cannot save checkpoint {}: {problem}", path(&self.checkpoint.path).display()),
+        );
     }
 }
 

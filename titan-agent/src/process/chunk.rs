@@ -6,13 +6,13 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::FileExt;
 use std::sync::{Arc, OnceLock};
 use std::thread;
-use std::time::SystemTime;
 
 use titan_proto::files::{Content, EntryKind};
 use titan_proto::message::Outcome;
 
 use super::start::Unspawned;
-use crate::files::{Staged, blobs, place};
+use crate::files::place::{self, FileRange};
+use crate::files::{Staged, blobs};
 use crate::room;
 
 const COPY_BYTES: usize = 128 << 10;
@@ -23,15 +23,6 @@ const STACK_BYTES: usize = 64 << 10;
 pub(super) struct ChunkWriter {
     /// Set before the pipe is closed, so it is known once the task has seen the end of its input.
     problem: Arc<OnceLock<String>>,
-}
-
-/// A byte range of an open file.
-struct Piece {
-    file: File,
-    offset: u64,
-    bytes: u64,
-    /// The modification time that the file must still have afterwards.
-    modified: Option<SystemTime>,
 }
 
 impl ChunkWriter {
@@ -65,7 +56,7 @@ impl ChunkWriter {
     }
 }
 
-fn open(staged: &Staged) -> io::Result<Vec<Piece>> {
+fn open(staged: &Staged) -> io::Result<Vec<FileRange>> {
     let mut pieces = Vec::new();
     for entry in &staged.chunk {
         let EntryKind::File { bytes: bytes @ 1.., content } = &entry.kind else { continue };
@@ -76,12 +67,13 @@ fn open(staged: &Staged) -> io::Result<Vec<Piece>> {
             }
             _ => return Err(io::Error::other("the file contents are missing")),
         };
-        pieces.push(Piece { file: File::open(path)?, offset, bytes: *bytes, modified });
+        pieces.push(FileRange { file: File::open(path)?, offset, bytes: *bytes, modified });
     }
     Ok(pieces)
 }
 
-impl Piece {
+impl FileRange {
+    /// Fails if the file does not keep its modification time.
     fn write_to(mut self, mut pipe: &File) -> io::Result<()> {
         // The pipe refers to the file's pages instead of copying them, so a change could still reach the task. The end is
         // therefore copied: by the last check of the file, the task has read all shared pages.
@@ -111,6 +103,7 @@ fn unreadable(error: &io::Error) -> String {
 mod tests {
     use std::os::unix::ffi::OsStrExt;
     use std::path::Path;
+    use std::time::SystemTime;
 
     use titan_proto::files::Entry;
 
@@ -134,7 +127,8 @@ mod tests {
         std::fs::write(&file, vec![b'a'; bytes]).unwrap();
         let modified = SystemTime::UNIX_EPOCH + std::time::Duration::from_secs(1);
         file.as_file().set_modified(modified).unwrap();
-        let piece = Piece { file: file.reopen().unwrap(), offset: 0, bytes: bytes as u64, modified: Some(modified) };
+        let piece =
+            FileRange { file: file.reopen().unwrap(), offset: 0, bytes: bytes as u64, modified: Some(modified) };
         let (mut stdin, pipe) = io::pipe().unwrap();
         let writer = thread::spawn(move || piece.write_to(&OwnedFd::from(pipe).into()));
         io::Read::read_exact(&mut stdin, &mut [0]).unwrap();

@@ -10,7 +10,7 @@ use titan_platform::spawn::{Goes, Program};
 use titan_proto::command::{Word, Workdir};
 use titan_proto::message::Outcome;
 
-use super::Attempt;
+use super::attempt::Attempt;
 use super::environment::Environment;
 use super::line;
 use super::search::Missing;
@@ -40,14 +40,14 @@ pub(super) fn build<'e>(
     Ok(Program {
         path,
         words,
-        environment: environment.entries().map_err(Outcome::failed)?,
+        environment: environment.entries().map_err(|error| Outcome::failed(error.to_string()))?,
         folder: folder.map(c_string),
         stdin: stdin(attempt, folder)?,
         writes: match attempt.job.spec.captures {
             true => [Goes::Captured, Goes::Captured],
             false => [Goes::Nowhere, Goes::Nowhere],
         },
-        open_files: attempt.here.open_files,
+        open_files: attempt.host.open_files,
         nice: attempt.job.spec.nice,
         cgroup: None,
     })
@@ -61,15 +61,15 @@ fn c_string(path: impl Into<PathBuf>) -> CString {
 fn stdin(attempt: &Attempt, folder: Option<&Path>) -> Result<Option<File>, Outcome> {
     let Some(path) = &attempt.command.stdin else { return Ok(None) };
     let path = folder.unwrap_or(Path::new("")).join(OsStr::from_bytes(path));
-    let here = &attempt.here.host;
+    let host = &attempt.host.name;
     let problem =
-        |error| Outcome::failed_by_host(format!("cannot open stdin file {} on {here}: {error}", path.display()));
+        |error| Outcome::failed_by_host(format!("cannot open stdin file {} on {host}: {error}", path.display()));
     File::open(&path).map(Some).map_err(problem)
 }
 
 /// Returns the existing directory that the attempt runs in. `None`: the agent's own, or a scratch directory.
 pub(super) fn folder(attempt: &Attempt) -> Result<Option<PathBuf>, Outcome> {
-    let here = &attempt.here.host;
+    let host = &attempt.host.name;
     let own = attempt.command.folder.clone().map(Workdir::Folder);
     match own.as_ref().unwrap_or(&attempt.job.spec.workdir) {
         Workdir::Inherited | Workdir::Scratch => Ok(None),
@@ -78,10 +78,10 @@ pub(super) fn folder(attempt: &Attempt) -> Result<Option<PathBuf>, Outcome> {
             match fs::metadata(&path) {
                 Ok(data) if data.is_dir() => Ok(Some(path)),
                 Err(error) if error.kind() != io::ErrorKind::NotFound => Err(Outcome::failed_by_host(format!(
-                    "cannot change to directory {} on {here}: {error}",
+                    "cannot change to directory {} on {host}: {error}",
                     path.display()
                 ))),
-                _ => Err(Outcome::failed_by_host(format!("directory {} does not exist on {here}", path.display()))),
+                _ => Err(Outcome::failed_by_host(format!("directory {} does not exist on {host}", path.display()))),
             }
         }
     }
@@ -135,7 +135,7 @@ fn find(
         words.splice(..0, [c"bash", c"-c", c"\"$0\" \"$@\""].map(CString::from));
         return Ok(bash);
     }
-    Err(not_found(&name.to_string_lossy(), &missing, path, &attempt.here.host))
+    Err(not_found(&name.to_string_lossy(), &missing, path, &attempt.host.name))
 }
 
 fn not_found(name: &str, missing: &Missing, path: &OsStr, host: &str) -> Outcome {

@@ -9,9 +9,10 @@ use titan_collections::SortedSet;
 use titan_proto::files::{EntryKind, OutputPattern, parents};
 use titan_proto::message::{KeptFiles, Outcome, ToManager};
 
-use super::run::is_stopped;
-use super::{Attempt, AttemptNews, checkpoint, scratch};
-use crate::cache;
+use super::attempt::Attempt;
+use super::checkpoint;
+use super::stop::is_stopped;
+use crate::executor::AttemptEvent;
 use crate::files::changes::Change;
 use crate::files::kept::move_files;
 use crate::files::place::PlaceError;
@@ -19,6 +20,7 @@ use crate::files::pool::{Demand, Permit, total_bytes};
 use crate::files::start_marker::changes_since;
 use crate::files::workspace::{Changes, Workspace};
 use crate::files::{Staged, parked};
+use crate::{cache, scratch};
 
 /// A task directory in use. [`TaskDirectory::release`] must be called.
 pub(super) struct TaskDirectory {
@@ -34,9 +36,9 @@ pub(super) struct TaskDirectory {
 impl TaskDirectory {
     /// Prepares a directory with the attempt's inputs. If the disk is full, waits for other attempts to finish.
     pub(super) fn prepare(attempt: &Attempt, stopped: &PipeReader) -> Result<Self, Outcome> {
-        let (here, staged, job) = (&attempt.here, &attempt.staged, &attempt.job.spec);
-        let parent = here.scratch.parent_for(staged.shared.is_some(), here.kept.key);
-        let parent = parent.map_err(|error| PlaceError::at(b"")(error).into_outcome(&here.host))?;
+        let (host, staged, job) = (&attempt.host, &attempt.staged, &attempt.job.spec);
+        let parent = host.scratch.parent_for(staged.shared.is_some(), host.kept.key);
+        let parent = parent.map_err(|error| PlaceError::at(b"")(error).into_outcome(&host.name))?;
         let mut demand = Demand {
             shared: staged.shared.as_ref(),
             shared_bytes: staged.shared.as_ref().map_or(0, |shared| total_bytes(shared)),
@@ -57,10 +59,10 @@ impl TaskDirectory {
             !is_stopped(stopped)
         };
         loop {
-            let cached = (is_pooled && !here.pool.has_idle(&demand)).then(|| take_parked(attempt, parent)).flatten();
+            let cached = (is_pooled && !host.pool.has_idle(&demand)).then(|| take_parked(attempt, parent)).flatten();
             let (mut permit, idle) = match (is_pooled, cached) {
-                (true, Some(cached)) => (Some(here.pool.admit()), Some(cached)),
-                (true, None) => here
+                (true, Some(cached)) => (Some(host.pool.admit()), Some(cached)),
+                (true, None) => host
                     .pool
                     .acquire(&demand, keeps_waiting)
                     .map(|(permit, idle)| (Some(permit), idle))
@@ -81,7 +83,7 @@ impl TaskDirectory {
                 Err(error) if error.is_disk_full() && permit.as_ref().is_some_and(Permit::has_others) => {
                     demand.was_full = true;
                 }
-                Err(error) => return Err(error.into_outcome(&here.host)),
+                Err(error) => return Err(error.into_outcome(&host.name)),
             }
         }
     }
@@ -98,27 +100,27 @@ impl TaskDirectory {
 
     /// Removes or recycles the directory. With `keeps`, files that were not sent move to the host cache.
     pub(super) fn release(mut self, attempt: &Attempt, keeps: bool) {
-        let (here, root) = (&attempt.here, self.workspace.path.clone());
+        let (host, root) = (&attempt.host, self.workspace.path.clone());
         let private_parent = root.parent().unwrap_or(&root);
-        if !self.workspace.has_inputs() && fs::remove_dir(&root).is_ok() && here.scratch.recycle_parent(private_parent)
+        if !self.workspace.has_inputs() && fs::remove_dir(&root).is_ok() && host.scratch.recycle_parent(private_parent)
         {
             return;
         }
-        let _not_exiting = here.exiting.read().unwrap_or_else(PoisonError::into_inner);
+        let _not_exiting = host.exiting.read().unwrap_or_else(PoisonError::into_inner);
         let mut changes = self.changes.take().unwrap_or_else(|| self.workspace.scan());
         let (sent, unsent): (Vec<Change>, Vec<Change>) =
             std::mem::take(&mut changes.written).into_iter().partition(|change| self.sent.contains(&change.place));
         if sent.iter().any(|change| !change.is_directory) {
             // These are the only copies until the manager has acknowledged the outcome.
             let files = sent.iter().filter(|change| !change.is_directory).map(|change| &change.place[..]);
-            let _ = move_files(&root, &here.scratch.add_sent(&self.scratch, attempt.task, attempt.id), files);
+            let _ = move_files(&root, &host.scratch.add_sent(&self.scratch, attempt.key()), files);
         }
         if keeps && let Some(kept) = self.keep(attempt, unsent) {
-            attempt.teller.tell(AttemptNews::Message(ToManager::Kept(kept)), true);
+            attempt.reporter.report(AttemptEvent::Message(ToManager::Kept(kept)), true);
         }
         // Under its new name the directory no longer counts as a task's work.
         let is_renamed = self.workspace.rename(self.scratch.join(format!("idle-{}", attempt.id))).is_ok();
-        if !here.scratch.recycle_parent(private_parent) {
+        if !host.scratch.recycle_parent(private_parent) {
             cache::remove(private_parent);
         }
         let _ = fs::remove_file(scratch::start_marker(&self.scratch, &root));
@@ -132,15 +134,15 @@ impl TaskDirectory {
 
     /// Moves these changes, and what the task has written to `..`, to the host cache.
     fn keep(&self, attempt: &Attempt, unsent: Vec<Change>) -> Option<KeptFiles> {
-        let id = (attempt.task, attempt.id);
+        let key = attempt.key();
         let keep = |root: &Path, changes| {
-            attempt.here.kept.keep(id, root, changes, |text| attempt.warn(text)).unwrap_or_else(|error| {
+            attempt.host.kept.keep(key, root, changes, |text| attempt.warn(text)).unwrap_or_else(|error| {
                 attempt.warn(format!("cannot keep files that were not downloaded, so they are deleted: {error}"));
                 None
             })
         };
         let inside = keep(self.path(), unsent);
-        let outside = scratch::collect_outside_files(&self.scratch, self.path(), id).and_then(|directory| {
+        let outside = scratch::collect_outside_files(&self.scratch, self.path(), key).and_then(|directory| {
             let kept = keep(&directory, changes_since(&scratch::start_marker(&self.scratch, &directory), &directory));
             cache::remove(&directory);
             kept
@@ -171,7 +173,7 @@ fn take_parked(attempt: &Attempt, parent: &Path) -> Option<Workspace> {
 
 /// Creates the task directory in its private parent.
 fn create(attempt: &Attempt, scratch: &Path, idle: Option<Workspace>) -> Result<Workspace, PlaceError> {
-    let path = attempt.here.scratch.task_directory(scratch, attempt.task, attempt.id).map_err(PlaceError::at(b""))?;
+    let path = attempt.host.scratch.task_directory(scratch, attempt.key()).map_err(PlaceError::at(b""))?;
     fill(attempt, scratch, path.clone(), idle).inspect_err(|_| path.parent().into_iter().for_each(cache::remove))
 }
 

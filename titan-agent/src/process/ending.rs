@@ -8,10 +8,12 @@ use titan_platform::spawn::Used;
 use titan_proto::command::ProcessEnd;
 use titan_proto::message::{Fault, Outcome, ResultSummary};
 
+use super::attempt::Attempt;
 use super::checkpoint::Saved;
 use super::service::Replica;
-use super::{Attempt, limits, start};
+use super::{limits, start};
 use crate::core::Computed;
+use crate::executor::timed_out;
 
 /// Reason why a task was ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -36,17 +38,25 @@ pub(super) enum Ending {
     Incomplete { problem: String },
 }
 
+/// What was measured while an attempt ran.
+pub(super) struct RunSummary {
+    pub(super) wall: Duration,
+    pub(super) saved: Saved,
+    /// `None` if waiting for the process has failed.
+    pub(super) used: Option<Used>,
+}
+
 pub(super) fn conclude(
     attempt: &Attempt,
     directory: Option<&Path>,
     ending: Option<&Ending>,
-    (wall, saved): (Duration, Saved),
-    used: Option<&Used>,
+    run: &RunSummary,
 ) -> Computed {
+    let RunSummary { wall, saved, ref used } = *run;
     let (bytes, crc) = attempt.sink.total();
     let compute_us = micros(wall);
     let summary = ResultSummary { bytes, crc, compute_us };
-    let process = used.map(|used| ProcessEnd {
+    let process = used.as_ref().map(|used| ProcessEnd {
         exit: used.status.code(),
         signal: used.status.signal(),
         wall_us: compute_us,
@@ -60,17 +70,17 @@ pub(super) fn conclude(
         Some(Ending::Unwell { problem }) => failed(format!("{problem}{}", last_words(attempt))),
         Some(Ending::MachineFull) => Outcome::failed_by_machine(format!(
             "killed by the OOM killer: {} ran out of memory (use --memory to reserve memory per task)",
-            attempt.here.host
+            attempt.host.name
         )),
         Some(Ending::OutputLost) => Outcome::failed_by_machine(format!(
             "the task's stdout or stderr was lost because of a disk error on {}",
-            attempt.here.host
+            attempt.host.name
         )),
         Some(Ending::Incomplete { problem }) => failed(problem.clone()),
-        Some(Ending::TimedOut) => failed(super::timed_out(attempt.job.spec.timeout_ms)),
+        Some(Ending::TimedOut) => failed(timed_out(attempt.job.spec.timeout_ms)),
         // Without progress, the task would be preempted again and again.
         Some(Ending::Preempted)
-            if !saved.has_changed && attempt.here.allocation.is_some_and(|(_, length)| wall > length / 2) =>
+            if !saved.has_changed && attempt.host.allocation.is_some_and(|(_, length)| wall > length / 2) =>
         {
             failed("reached the allocation's time limit without updating its checkpoint".to_owned())
         }

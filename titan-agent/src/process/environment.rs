@@ -2,24 +2,22 @@
 
 use std::borrow::Cow;
 use std::ffi::{CStr, CString, OsStr, OsString};
-use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::path::Path;
+use std::os::unix::ffi::OsStrExt;
 use std::sync::{Arc, OnceLock};
 
 use titan_collections::SortedMap;
 use titan_proto::command::{SETUP_DIRECTORY, VENV_DIRECTORY};
-use titan_proto::message::Outcome;
 
-use super::Attempt;
+use crate::variables;
 
 /// Variables that no task inherits: those for the agent, and those of a task in which titan itself runs.
 const NOT_INHERITED: [&str; 12] = [
-    crate::serve::LIFELINE_VARIABLE,
+    variables::LIFELINE,
     crate::faults::VARIABLE,
-    super::watcher::VARIABLE,
-    super::lease::VARIABLE,
+    variables::WATCHED,
+    variables::LEASE,
     crate::descriptors::VARIABLE,
-    crate::serve::surroundings::VARIABLE,
+    variables::SURROUNDINGS,
     "TITAN_TASK_ID",
     "TITAN_ATTEMPT",
     "TITAN_SLOT",
@@ -29,7 +27,7 @@ const NOT_INHERITED: [&str; 12] = [
 ];
 
 /// Variable that names the file in which a setup leaves its environment.
-const SETUP_FILE: &str = "TITAN_SETUP_FILE";
+pub(super) const SETUP_FILE: &str = "TITAN_SETUP_FILE";
 
 /// Text before and after a function's name in the name of its variable, as bash exports it.
 const FUNCTION: [&str; 2] = ["BASH_FUNC_", "%%"];
@@ -39,7 +37,7 @@ const MARKS: [&str; 5] = ["TITAN_BATCH_ID", "TITAN_JOB_ID", "TITAN_TASK_ID", "TI
 
 /// Environment that tasks start from, as `NAME=value`, by name. It is made once, since it is the same for all of them.
 #[derive(Debug, Default)]
-pub(crate) struct Inherited(SortedMap<OsString, CString>);
+pub(super) struct Inherited(SortedMap<OsString, CString>);
 
 impl Inherited {
     /// Returns the environment of the agent, which is this process.
@@ -65,6 +63,18 @@ fn entry(name: &OsStr, value: &OsStr) -> Option<CString> {
     CString::new([name.as_bytes(), b"=", value.as_bytes()].concat()).ok()
 }
 
+/// Returns a name as it stands in the names of variables.
+pub(super) fn in_capitals(name: &str) -> String {
+    name.chars().map(|c| if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' }).collect()
+}
+
+/// A variable that no process can get.
+#[derive(Debug, thiserror::Error)]
+#[error("environment variable {} contains a NUL byte", name.display())]
+pub(super) struct NulByteError {
+    name: OsString,
+}
+
 /// Variables that a task sees.
 #[derive(Debug, Default)]
 pub(super) struct Environment {
@@ -75,37 +85,8 @@ pub(super) struct Environment {
 }
 
 impl Environment {
-    pub(super) fn of_task(attempt: &Attempt, inherited: Arc<Inherited>) -> Result<Self, Outcome> {
-        let mut environment = Self::of_both(attempt, inherited)?;
-        attempt.here.services.tell(&attempt.job.spec.needs, &mut environment)?;
-        if let Some(replica) = &attempt.replica {
-            replica.tell(&mut environment);
-        }
-        environment.set("TITAN_TASK_ID", attempt.command.number.to_string());
-        environment.set("TITAN_ATTEMPT", attempt.tried.to_string());
-        environment.set("TITAN_SLOT", attempt.slot.to_string());
-        Ok(environment)
-    }
-
-    /// Makes the environment of the setup of an attempt's job: what its tasks have, but for what differs between them. The
-    /// setup leaves its own environment in `file`.
-    pub(super) fn of_setup(attempt: &Attempt, file: &Path) -> Result<Self, Outcome> {
-        let mut environment = Self::of_both(attempt, Inherited::of_agent())?;
-        environment.set(SETUP_FILE, file);
-        Ok(environment)
-    }
-
-    /// Makes the part that a task's environment and a setup's have in common.
-    fn of_both(attempt: &Attempt, inherited: Arc<Inherited>) -> Result<Self, Outcome> {
-        let mut environment = Self { inherited, set: SortedMap::new() };
-        for (name, value) in attempt.job.spec.env.iter().chain(&attempt.command.env) {
-            let value = value.0.filled(|blank| attempt.fill(blank))?;
-            environment.set(OsString::from_vec(name.clone()), OsString::from_vec(value));
-        }
-        environment.set("TITAN_BATCH_ID", &attempt.here.batch);
-        environment.set("TITAN_JOB_ID", &attempt.job.spec.name);
-        environment.set("TITAN_HOST", &attempt.here.host);
-        Ok(environment)
+    pub(super) fn new(inherited: Arc<Inherited>) -> Self {
+        Self { inherited, set: SortedMap::new() }
     }
 
     pub(super) fn set(&mut self, name: impl Into<OsString>, value: impl Into<OsString>) {
@@ -134,14 +115,14 @@ impl Environment {
         MARKS.iter().filter_map(mark).collect()
     }
 
-    /// Returns the whole environment, as a process gets it. The error is a sentence that names a variable with a NUL byte in it.
-    pub(super) fn entries(&self) -> Result<Vec<Cow<'_, CStr>>, String> {
+    /// Returns the whole environment, as a process gets it.
+    pub(super) fn entries(&self) -> Result<Vec<Cow<'_, CStr>>, NulByteError> {
         let inherited = self.inherited.0.iter().filter(|(name, _)| !self.set.contains_key(*name));
         let inherited = inherited.map(|(_, entry)| Ok(Cow::Borrowed(entry.as_c_str())));
-        let set = self.set.iter().map(|(name, value)| {
-            let no_entry = || format!("environment variable {} contains a NUL byte", name.display());
-            entry(name, value).map(Cow::Owned).ok_or_else(no_entry)
-        });
+        let set = self
+            .set
+            .iter()
+            .map(|(name, value)| entry(name, value).map(Cow::Owned).ok_or_else(|| NulByteError { name: name.clone() }));
         inherited.chain(set).collect()
     }
 }
@@ -152,7 +133,7 @@ mod tests {
 
     fn environment(variables: &[(&str, &str)]) -> Environment {
         let variables = variables.iter().map(|(name, value)| (OsString::from(name), OsString::from(value)));
-        Environment { inherited: Arc::new(Inherited::new(variables)), set: SortedMap::new() }
+        Environment::new(Arc::new(Inherited::new(variables)))
     }
 
     #[test]
@@ -187,6 +168,6 @@ mod tests {
     fn a_variable_that_no_environment_can_hold_is_said() {
         let mut environment = environment(&[]);
         environment.set("X", "a\0b");
-        assert_eq!(environment.entries().unwrap_err(), "environment variable X contains a NUL byte");
+        assert_eq!(environment.entries().unwrap_err().to_string(), "environment variable X contains a NUL byte");
     }
 }

@@ -7,12 +7,13 @@ use titan_platform::cgroup::{Cgroups, TaskCgroup};
 use titan_platform::cores::Cores;
 use titan_platform::sync::lock;
 use titan_proto::command::{CommandJob, GPU_RESOURCE, WHOLE_GPU};
-use titan_proto::message::{Fault, Outcome};
+use titan_proto::id::AttemptId;
+use titan_proto::message::Outcome;
 
-use super::Attempt;
-use super::environment::Environment;
+use super::environment::{Environment, in_capitals};
 use super::exhaustion::Exhaustion;
 use crate::gpu::{Assignment, Gpus, Wish};
+use crate::scratch::ScratchRoot;
 
 /// Pieces of each resource that are given out.
 #[derive(Debug, Default)]
@@ -39,23 +40,18 @@ impl Shares {
     /// Takes what an attempt asks for. It may have to wait for a GPU, since only its environment tells which ones it may use.
     pub(super) fn take(
         self: &Arc<Self>,
-        attempt: &Attempt,
+        job: &CommandJob,
+        host: &str,
         environment: &Environment,
         is_stopped: impl Fn() -> bool,
     ) -> Result<Share, Outcome> {
-        let job = &attempt.job.spec;
         let counted = job.resources.iter().find(|(name, _)| name == GPU_RESOURCE).map_or(0, |(_, count)| *count);
         let wish = Wish {
             thousandths: job.gpu_thousandths.max(counted.saturating_mul(WHOLE_GPU)),
             skips_occupied: job.gpu_thousandths > 0,
         };
         let variable = |name: &str| environment.get(name).map(|value| value.to_string_lossy().into_owned());
-        let gpus = (wish.thousandths > 0).then(|| self.gpus.assign(wish, &variable, &attempt.here.host, is_stopped));
-        let gpus = gpus.transpose().inspect_err(|outcome| {
-            if let Outcome::Failed { reason, fault: Fault::Busy, .. } = outcome {
-                attempt.warn(format!("a task is waiting for a free GPU: {reason}"));
-            }
-        })?;
+        let gpus = (wish.thousandths > 0).then(|| self.gpus.assign(wish, &variable, host, is_stopped)).transpose()?;
         let mut share = self.take_counted(job);
         share.gpus = gpus;
         Ok(share)
@@ -76,10 +72,9 @@ impl Shares {
     }
 
     /// Makes a cgroup that limits the attempt's memory, if it asked for memory and the host allows cgroups.
-    pub(super) fn bound_memory(&self, attempt: &Attempt) -> Option<TaskCgroup> {
-        let most = attempt.job.spec.memory_bytes;
-        let cgroups = (most > 0).then(|| self.cgroups.get_or_init(|| Cgroups::find(&attempt.here.scratch.word)))?;
-        cgroups.as_ref()?.make(&attempt.id.to_string(), most).ok()
+    pub(super) fn bound_memory(&self, attempt: AttemptId, max_bytes: u64, scratch: &ScratchRoot) -> Option<TaskCgroup> {
+        let cgroups = (max_bytes > 0).then(|| self.cgroups.get_or_init(|| Cgroups::find(&scratch.word)))?;
+        cgroups.as_ref()?.make(&attempt.to_string(), max_bytes).ok()
     }
 }
 
@@ -91,8 +86,7 @@ impl Share {
         }
         for (name, numbers) in &self.resources {
             let list = numbers.iter().map(u32::to_string).collect::<Vec<_>>().join(",");
-            let name: String = name.to_ascii_uppercase().replace(|c: char| !c.is_ascii_alphanumeric(), "_");
-            environment.set(format!("TITAN_RESOURCE_{name}"), list);
+            environment.set(format!("TITAN_RESOURCE_{}", in_capitals(name)), list);
         }
         for (name, value) in self.gpus.iter().flat_map(|gpus| &gpus.variables) {
             environment.set(name, value);

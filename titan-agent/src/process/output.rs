@@ -1,7 +1,9 @@
 //! Output of tasks on its way to the manager, as records. The number of bytes that wait here is bounded, in memory and beyond
-//! that on the disk. If both are full, a task whose output nobody takes can't write more; nothing else stops.
+//! that on the disk. If both are full, a task whose output nobody takes can't write more; nothing else stops. A task keeps its
+//! slot until its output is passed on.
 
 use std::collections::VecDeque;
+use std::io;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -9,8 +11,8 @@ use std::time::{Duration, Instant};
 use titan_platform::sync::lock;
 use titan_proto::capture::{Channel, HEADER_BYTES, MAX_RECORD_BYTES, header};
 
-use super::ScratchRoot;
-use super::overflow::Overflow;
+use super::overflow::{DiskState, Overflow};
+use crate::scratch::ScratchRoot;
 
 /// Most output of all tasks that waits in memory to be sent or acknowledged, in bytes: enough for any link's round trip.
 const MAX_WAITING_BYTES: u64 = 4 << 20;
@@ -135,7 +137,7 @@ impl Sink {
 
     /// Returns true if output that was taken is lost, because a disk has failed.
     pub(crate) fn is_lost(&self) -> bool {
-        self.overflow.is_lost
+        self.overflow.state == DiskState::Lost
     }
 
     /// Takes a piece that was read. It is counted until it has arrived.
@@ -152,15 +154,28 @@ impl Sink {
         }
     }
 
-    /// Waits for room and takes a piece. Returns false if `gives_up` ends the wait.
-    pub(crate) fn take_waiting(&mut self, channel: Channel, piece: &[u8], gives_up: impl Fn() -> bool) -> bool {
+    /// Waits until a piece would be taken. Returns false if `gives_up` ends the wait.
+    pub(crate) fn wait_for_room(&mut self, gives_up: impl Fn() -> bool) -> bool {
         while !self.has_room(POLL_INTERVAL) {
             if gives_up() {
                 return false;
             }
         }
-        self.take(channel, piece);
         true
+    }
+
+    /// Waits for room and takes a piece. Fails with [`io::ErrorKind::Interrupted`] if `gives_up` ends the wait.
+    pub(crate) fn take_waiting(
+        &mut self,
+        channel: Channel,
+        piece: &[u8],
+        gives_up: impl Fn() -> bool,
+    ) -> io::Result<()> {
+        if !self.wait_for_room(gives_up) {
+            return Err(io::ErrorKind::Interrupted.into());
+        }
+        self.take(channel, piece);
+        Ok(())
     }
 
     /// Waits until everything is passed on. Returns false if `gives_up` ends the wait.
@@ -261,7 +276,7 @@ mod tests {
     #[test]
     fn without_a_disk_a_task_waits_and_what_it_had_written_already_is_not_lost() {
         let (mut sink, receiver, budget) = sink("full");
-        sink.overflow.is_given_up = true;
+        sink.overflow.state = DiskState::Full;
         let mut number = 0;
         while sink.has_room(Duration::ZERO) {
             sink.take(Channel::Stdout, &piece(number));

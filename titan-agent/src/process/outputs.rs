@@ -5,10 +5,10 @@ use std::io;
 use titan_collections::{SortedMap, SortedSet};
 use titan_proto::files::{CACHE_REQUEST, Content, Entry, EntryKind, OutputPattern, is_in_repository, parents};
 
-use super::Attempt;
+use super::attempt::Attempt;
 use super::directory::TaskDirectory;
 use crate::files::changes::{Role, is_disposable};
-use crate::files::collect::{self, Found};
+use crate::files::collect::{self, Found, OutputError};
 use crate::files::place::path;
 use crate::files::workspace::Workspace;
 use crate::files::{archive, caches};
@@ -16,7 +16,7 @@ use crate::files::{archive, caches};
 /// Reason why outputs were not sent.
 pub(super) enum Unsent {
     /// An output is missing or unreadable.
-    Failed(String),
+    Failed(OutputError),
     /// The attempt was stopped.
     Stopped,
 }
@@ -39,17 +39,16 @@ pub(super) fn send(
     } else {
         collect::find(&workspace.path, outputs).map_err(Unsent::Failed)?
     };
-    skipped.into_iter().for_each(|warning| attempt.warn(warning));
+    skipped.into_iter().for_each(|warning| attempt.warn(warning.to_string()));
     let caches = match attempt.staged.own.iter().any(|input| input.place == CACHE_REQUEST) {
-        true => caches::select(&workspace.path, changes, &attempt.here.sent_cache_bytes, |text| attempt.warn(text)),
+        true => caches::select(&workspace.path, changes, &attempt.host.sent_cache_bytes, |text| attempt.warn(text)),
         false => SortedMap::new(),
     };
 
     let mut restricted_parents = restricted_parents(attempt, workspace, places.iter());
     let (mut was_stopped, mut sent) = (false, SortedSet::new());
     let mut records = |channel, bytes: &[u8]| {
-        was_stopped = !attempt.sink.take_waiting(channel, bytes, &is_stopped);
-        if was_stopped { Err(io::ErrorKind::Interrupted.into()) } else { Ok(()) }
+        attempt.sink.take_waiting(channel, bytes, &is_stopped).inspect_err(|_| was_stopped = true)
     };
     let is_output = |place: &[u8]| match is_undeclared {
         true => changes.caches.containing(place).is_none(),
@@ -85,7 +84,7 @@ pub(super) fn send(
         }
         caches.iter().try_for_each(|(cache, changes)| changes.pack(&workspace.path, cache, &mut records))
     };
-    pack().map_err(|error| if was_stopped { Unsent::Stopped } else { Unsent::Failed(format!("output {error}")) })?;
+    pack().map_err(|error| if was_stopped { Unsent::Stopped } else { Unsent::Failed(error.into()) })?;
     directory.sent = sent;
     Ok(())
 }

@@ -12,7 +12,7 @@ use rustix::fs::fstatvfs;
 use titan_platform::Medium;
 use titan_platform::fs::{medium, open_unnamed, punch_hole};
 
-use super::ScratchRoot;
+use crate::scratch::ScratchRoot;
 
 /// Most output of all tasks that may wait on the disk, in bytes: what a busy host prints while a laptop is
 /// carried from one room to another.
@@ -34,15 +34,21 @@ pub(super) struct Overflow {
     read: u64,
     /// Number of bytes that were read and given back to the disk.
     freed: u64,
-    /// There is no disk, or it is full.
-    pub(super) is_given_up: bool,
-    /// The output on the disk can't be read any more.
-    pub(super) is_lost: bool,
+    pub(super) state: DiskState,
+}
+
+#[derive(Debug, PartialEq)]
+pub(super) enum DiskState {
+    Usable,
+    /// There is no disk, or it is full. What was written can still be read.
+    Full,
+    /// A read has failed, so output is lost.
+    Lost,
 }
 
 impl Overflow {
     pub(super) fn new(scratch: Arc<ScratchRoot>) -> Self {
-        Self { scratch, file: None, written: 0, read: 0, freed: 0, is_given_up: false, is_lost: false }
+        Self { scratch, file: None, written: 0, read: 0, freed: 0, state: DiskState::Usable }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -51,7 +57,7 @@ impl Overflow {
 
     /// Returns true if more may be put there.
     pub(super) fn has_room(&self, shelf: &AtomicU64) -> bool {
-        !self.is_given_up && shelf.load(Ordering::Relaxed) < MAX_BYTES
+        self.state == DiskState::Usable && shelf.load(Ordering::Relaxed) < MAX_BYTES
     }
 
     /// Puts a piece after the others. False: there is no room.
@@ -60,7 +66,7 @@ impl Overflow {
             return false;
         }
         if self.write(piece).is_err() {
-            self.is_given_up = true;
+            self.state = DiskState::Full;
             return false;
         }
         self.written += piece.len() as u64;
@@ -89,7 +95,7 @@ impl Overflow {
         let length = usize::try_from(self.written - self.read).unwrap_or(usize::MAX).min(most);
         let mut piece = vec![0; length];
         if file.read_exact_at(&mut piece, self.read).is_err() {
-            (self.is_lost, self.is_given_up) = (true, true);
+            self.state = DiskState::Lost;
             self.forget(shelf);
             return None;
         }

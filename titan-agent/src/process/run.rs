@@ -3,12 +3,11 @@
 
 use std::io::{self, PipeReader, Read};
 use std::mem::MaybeUninit;
-use std::os::fd::{AsFd, BorrowedFd};
+use std::os::fd::AsFd;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::{ioctl_fionread, read, retry_on_intr};
 use rustix::process::Signal;
 use titan_platform::Exhausted;
@@ -19,22 +18,26 @@ use titan_proto::command::PROJECT_DIRECTORY;
 use titan_proto::message::{Outcome, ToManager};
 use titan_proto::service::Service;
 
+use super::attempt::Attempt;
 use super::checkpoint::Periodic;
+use super::checks::Checks;
 use super::chunk::ChunkWriter;
 use super::directory::TaskDirectory;
-use super::ending::{Ending, conclude};
-use super::environment::Environment;
+use super::ending::{Ending, RunSummary, conclude};
 use super::output::PIECE_BYTES;
 use super::outputs::{self, Unsent};
 use super::service::Replica;
-use super::service::checks::Checks;
 use super::start::Unspawned;
+use super::stop::{Order, is_stopped};
 use super::tree::Tree;
-use super::{Attempt, AttemptNews, Order, command, limits, setup, start};
+use super::{command, limits, setup, start};
 use crate::core::Computed;
+use crate::executor::AttemptEvent;
+use crate::poll::wait;
 use crate::suspension::Stopwatch;
 
-/// Longest wait between two looks at what no descriptor tells, such as the memory.
+/// Longest wait between two looks at what no descriptor tells, such as the memory. Without cgroups the memory is
+/// polled, because an rlimit would count reserved addresses and not used memory.
 const LOOK_SPAN: Duration = Duration::from_millis(100);
 /// Longest wait between two looks while output waits on the disk.
 const BACKLOG_SPAN: Duration = Duration::from_millis(20);
@@ -48,8 +51,6 @@ const BUSY_SETTLE_SPAN: Duration = Duration::from_millis(500);
 const SETTLE_LOOK_SPAN: Duration = Duration::from_millis(2);
 /// Time between stopping a task and the end of the host's allocation, for sending its checkpoint.
 const CHECKPOINT_MARGIN: Duration = Duration::from_secs(60);
-/// On macOS, `poll` refuses a timeout of more than 2³¹ ms.
-const MAX_POLL_SECONDS: i64 = 86_400;
 /// Channels that a task writes to.
 const CHANNELS: [Channel; 2] = [Channel::Stdout, Channel::Stderr];
 
@@ -59,7 +60,7 @@ const CHANNELS: [Channel; 2] = [Channel::Stdout, Channel::Stderr];
 /// The attempt couldn't begin and had no effect: the machine has too little of something that others give back.
 pub(super) fn run(attempt: &mut Attempt, stopped: &PipeReader) -> io::Result<Computed> {
     if let Some(service) = &attempt.job.spec.service {
-        match Replica::new(service, attempt.task, &attempt.here.host) {
+        match Replica::new(service, attempt.task, &attempt.host.name) {
             Ok(replica) => attempt.replica = Some(replica),
             Err(outcome) => return Ok(Computed::ended(outcome)),
         }
@@ -106,8 +107,8 @@ fn prepare(
     directory: &mut Option<TaskDirectory>,
 ) -> Result<Running, Unspawned> {
     let mut folder = command::folder(attempt)?;
-    let mut environment = Environment::of_task(attempt, setup::environment(attempt, stopped)?)?;
-    let share = attempt.here.shares.take(attempt, &environment, || is_stopped(stopped))?;
+    let mut environment = attempt.task_environment(setup::environment(attempt, stopped)?)?;
+    let share = attempt.take_share(&environment, || is_stopped(stopped))?;
     share.tell(&mut environment);
     if command::has_scratch(attempt) {
         let path = directory.insert(TaskDirectory::prepare(attempt, stopped)?).path();
@@ -129,7 +130,7 @@ fn prepare(
     share.apply();
     // The cgroup is made before the spawn: the agent may be moved for it, and only a process that starts where the agent then is
     // can be moved on to the task's cgroup.
-    let cgroup = attempt.here.shares.bound_memory(attempt);
+    let cgroup = attempt.host.shares.bound_memory(attempt.id, attempt.job.spec.memory_bytes, &attempt.host.scratch);
     let spawn = |mut program: Program<'_>| {
         let (chunk, stdin) = ChunkWriter::start(&attempt.staged)?.unzip();
         program.stdin = stdin.or(program.stdin);
@@ -208,7 +209,7 @@ impl Running {
             if ending.is_none()
                 && let Some(names) = self.tree.names()
             {
-                attempt.teller.tell(AttemptNews::Message(ToManager::Left { task: attempt.task, names }), true);
+                attempt.reporter.report(AttemptEvent::Message(ToManager::Left { task: attempt.task, names }), true);
             }
             self.tree.end_rest(Duration::from_millis(attempt.job.spec.kill_after_ms));
         }
@@ -225,7 +226,7 @@ impl Running {
         {
             match outputs::send(attempt, directory, || is_stopped(stopped)) {
                 Ok(()) => {}
-                Err(Unsent::Failed(problem)) => ending = Some(Ending::Incomplete { problem }),
+                Err(Unsent::Failed(error)) => ending = Some(Ending::Incomplete { problem: error.to_string() }),
                 Err(Unsent::Stopped) => ending = Some(Ending::Stopped),
             }
         }
@@ -237,7 +238,7 @@ impl Running {
         }
         let has_failed = !has_ended_well || ending.is_some();
         let saved = self.checkpoints.take().map(|checkpoints| checkpoints.finish(has_failed)).unwrap_or_default();
-        conclude(attempt, self.folder.as_deref(), ending.as_ref(), (wall, saved), used.as_ref())
+        conclude(attempt, self.folder.as_deref(), ending.as_ref(), &RunSummary { wall, saved, used })
     }
 
     /// Finds out whether the kernel has killed the task for want of memory, and whose memory that was.
@@ -246,7 +247,7 @@ impl Running {
             Some(Some(Exhausted::Task)) => Some(Ending::TooLarge { used_bytes: attempt.job.spec.memory_bytes }),
             Some(Some(Exhausted::Machine)) => Some(Ending::MachineFull),
             Some(None) => None,
-            None => (used.is_some_and(was_killed) && attempt.here.shares.exhaustion.was_just_now())
+            None => (used.is_some_and(was_killed) && attempt.host.shares.exhaustion.was_just_now())
                 .then_some(Ending::MachineFull),
         }
     }
@@ -325,7 +326,7 @@ impl Running {
             let waits = self.process.pipes[number].as_ref().and_then(|pipe| ioctl_fionread(pipe).ok());
             let mut left = waits.unwrap_or(0) as usize;
             while left > 0 {
-                if !waited_until(stopped, || attempt.sink.has_room(LOOK_SPAN)) {
+                if !attempt.sink.wait_for_room(|| is_stopped(stopped)) {
                     return false;
                 }
                 match self.read(number, left, attempt) {
@@ -385,34 +386,10 @@ fn reason_of(outcome: &Outcome) -> String {
     }
 }
 
-/// Calls `is_done`, which waits for a moment itself, until it returns true. False: the attempt is to stop.
-fn waited_until(stopped: &PipeReader, mut is_done: impl FnMut() -> bool) -> bool {
-    while !is_done() {
-        if is_stopped(stopped) {
-            return false;
-        }
-    }
-    true
-}
-
-pub(super) fn is_stopped(stopped: &PipeReader) -> bool {
-    wait([Some(stopped.as_fd())], Duration::ZERO)[0]
-}
-
 /// Returns when a task with a checkpoint has to be stopped, so that the checkpoint is saved before the allocation ends.
 fn preemption(attempt: &Attempt) -> Option<Instant> {
-    let (end, length) = attempt.here.allocation.filter(|_| attempt.command.checkpoint.is_some())?;
+    let (end, length) = attempt.host.allocation.filter(|_| attempt.command.checkpoint.is_some())?;
     end.checked_sub((Duration::from_millis(attempt.job.spec.kill_after_ms) + CHECKPOINT_MARGIN).min(length / 3))
-}
-
-/// Returns which of these can be read or have been closed, after a wait of at most `span`.
-pub(super) fn wait<const COUNT: usize>(descriptors: [Option<BorrowedFd<'_>>; COUNT], span: Duration) -> [bool; COUNT] {
-    let given = descriptors.iter().flatten();
-    let mut polled: Vec<PollFd<'_>> = given.map(|given| PollFd::from_borrowed_fd(*given, PollFlags::IN)).collect();
-    let timeout = Timespec::try_from(span).ok().map(|it| Timespec { tv_sec: it.tv_sec.min(MAX_POLL_SECONDS), ..it });
-    let has_polled = poll(&mut polled, timeout.as_ref()).is_ok();
-    let mut ready = polled.iter().map(|polled| has_polled && !polled.revents().is_empty());
-    descriptors.map(|descriptor| descriptor.is_some() && ready.next() == Some(true))
 }
 
 /// Returns true if the process was killed by SIGKILL, or says, as shells do, that its command was.

@@ -15,13 +15,14 @@ use titan_platform::sync::lock;
 use titan_proto::command::{PROJECT_DIRECTORY, SETUP_CHECK, SETUP_DIRECTORY, VENV_DIRECTORY};
 use titan_proto::message::{Fault, Outcome};
 
-use super::Attempt;
+use super::attempt::Attempt;
 use super::environment::{Environment, Inherited};
-use super::run::{is_stopped, wait};
 use super::start::Unspawned;
+use super::stop::is_stopped;
 use super::tree::Tree;
 use crate::files::place::PlaceError;
 use crate::files::workspace::Workspace;
+use crate::poll::wait;
 use crate::{cache, room, venv};
 
 /// Longest time that a setup may take.
@@ -77,7 +78,7 @@ fn watch(attempt: &Attempt, process: &Process, tree: &Tree, stopped: &PipeReader
 }
 
 fn failure(attempt: &Attempt, why: &str) -> Outcome {
-    Outcome::setup_failed(format!("setup failed on {}{why}", attempt.here.host))
+    Outcome::setup_failed(format!("setup failed on {}{why}", attempt.host.name))
 }
 
 fn run(attempt: &Attempt, setup: &[u8], stopped: &PipeReader) -> Result<Inherited, Unspawned> {
@@ -86,9 +87,9 @@ fn run(attempt: &Attempt, setup: &[u8], stopped: &PipeReader) -> Result<Inherite
     }
     let cannot = |error: io::Error| match room::is_short(&error) {
         true => Unspawned::NoRoom(error),
-        false => Outcome::setup_failed(format!("cannot run setup on {}: {error}", attempt.here.host)).into(),
+        false => Outcome::setup_failed(format!("cannot run setup on {}: {error}", attempt.host.name)).into(),
     };
-    let folder = attempt.here.scratch.folder().map_err(cannot)?;
+    let folder = attempt.host.scratch.folder().map_err(cannot)?;
     // The script is in a file, since everybody on the host can read a command line.
     let [script, file, log] =
         ["setup", "environment", "setup-log"].map(|what| folder.join(format!("{what}-{}", attempt.task.job.0)));
@@ -97,11 +98,11 @@ fn run(attempt: &Attempt, setup: &[u8], stopped: &PipeReader) -> Result<Inherite
     // Stderr goes to a file and not to a pipe: processes that the setup leaves running may write there for as long as they like.
     let stderr = create(&log).map_err(cannot)?;
     let said = stderr.try_clone().map_err(cannot)?;
-    let mut environment = Environment::of_setup(attempt, &file)?;
+    let mut environment = attempt.setup_environment(&file)?;
     if let Some(key) = attempt.job.spec.venv {
         let missing =
             ": the Python environment is not installed, because the host was unavailable when the batch started";
-        environment.set(VENV_DIRECTORY, venv::find(key, &attempt.here.host).ok_or_else(|| failure(attempt, missing))?);
+        environment.set(VENV_DIRECTORY, venv::find(key, &attempt.host.name).ok_or_else(|| failure(attempt, missing))?);
     }
     if attempt.job.spec.setup_has_inputs {
         let copy = copy_inputs(attempt)?;
@@ -142,12 +143,12 @@ fn run(attempt: &Attempt, setup: &[u8], stopped: &PipeReader) -> Result<Inherite
 
 /// Makes the setup's own copy of the shared inputs. It stays until the agent exits, since the environment may refer to it.
 fn copy_inputs(attempt: &Attempt) -> Result<PathBuf, Outcome> {
-    let (here, staged) = (&attempt.here, &attempt.staged);
-    let parent = here.scratch.parent_for(attempt.job.spec.project.is_some(), here.kept.key);
+    let (host, staged) = (&attempt.host, &attempt.staged);
+    let parent = host.scratch.parent_for(attempt.job.spec.project.is_some(), host.kept.key);
     let created = parent.and_then(|parent| Workspace::create(parent.join(format!("setup-files-{}", attempt.id))));
-    let mut copy = created.map_err(|error| PlaceError::at(b"")(error).into_outcome(&here.host))?;
+    let mut copy = created.map_err(|error| PlaceError::at(b"")(error).into_outcome(&host.name))?;
     let filled = staged.shared.iter().try_for_each(|shared| copy.fill(shared, &staged.stores));
-    filled.inspect_err(|_| cache::remove(&copy.path)).map_err(|error| error.into_outcome(&here.host))?;
+    filled.inspect_err(|_| cache::remove(&copy.path)).map_err(|error| error.into_outcome(&host.name))?;
     Ok(copy.path)
 }
 
@@ -164,7 +165,7 @@ fn program<'e>(
         folder: None,
         stdin: None,
         writes: [Goes::Nowhere, Goes::To(stderr)],
-        open_files: attempt.here.open_files,
+        open_files: attempt.host.open_files,
         nice: 0,
         cgroup: None,
     })

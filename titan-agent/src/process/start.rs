@@ -10,9 +10,10 @@ use rustix::io::Errno;
 use titan_platform::spawn::{Process, Program, SpawnError};
 use titan_proto::message::Outcome;
 
+use super::attempt::Attempt;
 use super::interpreter::{Problem, RunBy, may_be_script};
+use super::line;
 use super::search::may_execute;
-use super::{Attempt, line};
 use crate::room;
 
 /// Most tries to execute a file that another process still holds: it was written a moment ago.
@@ -63,7 +64,7 @@ fn name(attempt: &Attempt) -> String {
 }
 
 fn unspawned(program: &Program<'_>, attempt: &Attempt, error: SpawnError) -> Unspawned {
-    let host = &attempt.here.host;
+    let host = &attempt.host.name;
     let reason = |why: &str| format!("cannot start {} on {host}: {why}", name(attempt));
     Unspawned::Failed(match error {
         SpawnError::Folder(error) => {

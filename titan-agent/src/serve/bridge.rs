@@ -15,8 +15,10 @@ use rustix::io::{ioctl_fionread, retry_on_intr};
 use titan_platform::executable;
 
 use super::meeting::Meeting;
-use super::{DETACHED, handover, surroundings};
+use super::{handover, surroundings};
 
+/// Word that makes a process the one that runs apart from its streams.
+pub(super) const DETACHED: &str = "detached";
 /// Longest wait until an agent is there: an earlier one may still have to end what it ran.
 const START_SPAN: Duration = Duration::from_secs(20);
 /// Time between two looks for the agent.

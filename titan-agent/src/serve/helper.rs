@@ -5,8 +5,9 @@ use std::io::{self, BufWriter, Read, Write};
 use titan_proto::codec;
 use titan_proto::helper::{self, Reply, Request};
 
-use crate::files::{archive, kept};
-use crate::process::ScratchRoot;
+use crate::files::archive;
+use crate::files::kept::{self, AttemptKey};
+use crate::scratch::ScratchRoot;
 use crate::venv::Installer;
 
 /// Maximum number of attempts in one reply.
@@ -21,11 +22,11 @@ pub(super) fn serve() -> io::Result<()> {
             Request::ListKept { key } => {
                 // After a reboot, the files of interrupted attempts may still be in a scratch directory.
                 ScratchRoot::remove_left();
-                let attempts: Vec<_> = kept::list(key).map(|(attempt, _)| attempt).collect();
+                let attempts: Vec<_> = kept::list(key).map(|kept| (kept.task, kept.attempt)).collect();
                 attempts.chunks(MAX_LISTED).try_for_each(|part| send(Reply::Kept(part.to_vec()))).map(|()| Reply::Done)
             }
             Request::SendKept { key, task, attempt } => {
-                let mut directories = kept::directories(key, task, attempt);
+                let mut directories = kept::directories(key, AttemptKey { task, attempt });
                 let mut data = |part: Vec<u8>| send(Reply::Data(part.into()));
                 directories.try_for_each(|directory| archive::pack_all(&directory, &mut data)).map(|()| Reply::Done)
             }

@@ -9,6 +9,8 @@ use std::time::{Duration, Instant};
 
 use titan_proto::frame::Decoder;
 
+use super::error::ServeError;
+
 /// Number of bytes read at once.
 const READ_BYTES: usize = 64 << 10;
 /// Time after the agent's hello in which a manager has to say hello too.
@@ -27,6 +29,14 @@ pub(super) enum LineNews {
     Written,
     /// Nothing more can be read, or nothing more written.
     Ended,
+}
+
+/// The two directions of a connection.
+pub(super) struct Streams {
+    pub(super) input: Box<dyn Read + Send>,
+    pub(super) output: Box<dyn Write + Send>,
+    /// The socket to the bridge that has passed them on, unless they are the agent's own.
+    pub(super) bridge: Option<UnixStream>,
 }
 
 /// A connection.
@@ -54,12 +64,11 @@ impl Line {
     /// Begins a connection over these streams. The agent's hello goes out first.
     pub(super) fn open(
         id: LineId,
-        streams: (impl Read + Send + 'static, impl Write + Send + 'static),
-        bridge: Option<UnixStream>,
+        streams: Streams,
         hello: Vec<u8>,
         tell: impl Fn(LineNews) -> bool + Send + Clone + 'static,
-    ) -> Result<Self, String> {
-        let (input, output) = streams;
+    ) -> Result<Self, ServeError> {
+        let Streams { input, output, bridge } = streams;
         let (to_writer, writes) = mpsc::sync_channel::<Vec<u8>>(1);
         let told = tell.clone();
         spawn("reader", move || read_all(input, told))?;
@@ -83,9 +92,9 @@ impl Drop for Line {
     }
 }
 
-pub(super) fn spawn(name: &str, body: impl FnOnce() + Send + 'static) -> Result<(), String> {
+pub(super) fn spawn(name: &str, body: impl FnOnce() + Send + 'static) -> Result<(), ServeError> {
     let started = thread::Builder::new().name(name.to_owned()).spawn(body);
-    started.map(drop).map_err(|error| format!("cannot start a thread: {error}"))
+    started.map(drop).map_err(ServeError::Thread)
 }
 
 fn read_all(mut input: impl Read, tell: impl Fn(LineNews) -> bool) {
@@ -146,7 +155,8 @@ mod tests {
     fn input_is_still_read_after_a_write_has_failed() {
         let ((input, peer), (sender, news)) = (io::pipe().unwrap(), mpsc::channel());
         let tell = move |news| sender.send(news).is_ok();
-        let _line = Line::open(LineId(1), (input, ClosedPeer(peer)), None, b"hello".to_vec(), tell).unwrap();
+        let streams = Streams { input: Box::new(input), output: Box::new(ClosedPeer(peer)), bridge: None };
+        let _line = Line::open(LineId(1), streams, b"hello".to_vec(), tell).unwrap();
         assert!(matches!(news.recv(), Ok(LineNews::Bytes(bytes)) if bytes == b"goodbye"));
         assert!(matches!(news.recv(), Ok(LineNews::Ended)));
     }

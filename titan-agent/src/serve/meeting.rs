@@ -7,9 +7,9 @@ use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
-use crate::own_folder;
+use crate::{cache, own_folder};
 
 /// Folders in which the folder may be. They are the same for every process of this user, whatever its environment says, and short.
 const PARENTS: [&str; 3] = ["/tmp", "/var/tmp", "/dev/shm"];
@@ -102,18 +102,9 @@ impl Meeting {
     /// Removes the places of agents that were killed with their watchers, or that never came to be. Their logs are at least as old as
     /// `stale`, and nobody holds their locks.
     fn sweep(&self, stale: Duration) {
-        #[expect(
-            clippy::disallowed_methods,
-            reason = "a file's age has no other clock; a wrong one leaves it for a later agent"
-        )]
-        let now = SystemTime::now();
-        let is_stale = |path: &PathBuf| {
-            let changed = path.symlink_metadata().and_then(|data| data.modified());
-            changed.is_ok_and(|changed| now.duration_since(changed).is_ok_and(|age| age >= stale))
-        };
-        let paths = fs::read_dir(&self.folder).into_iter().flatten().flatten().map(|entry| entry.path());
+        let is_stale = |path: &PathBuf| path.symlink_metadata().is_ok_and(|metadata| cache::age(&metadata) >= stale);
         let is_log = |path: &PathBuf| path.extension().is_some_and(|part| part == "log");
-        for log in paths.filter(is_log).filter(is_stale) {
+        for log in cache::children(&self.folder).filter(is_log).filter(is_stale) {
             let name = log.file_stem().unwrap_or_default().to_string_lossy().into_owned();
             let place = Self { folder: self.folder.clone(), name };
             // The lock is held until everything is gone, so that nobody begins there meanwhile.

@@ -2,45 +2,46 @@
 //! apart from it, in a session of its own, and starts that agent if there is none yet. So a connection can end and another one
 //! begin, and the agent goes on.
 //!
+//! The agent's parent, the *watcher*, enforces the lease even if the agent hangs, and kills what a dead agent has left running. The
+//! two share a lock, so a new agent that acquires it proves that no old task is running.
+//!
 //! # Layout
 //! - this file: chooses which of the three processes this one is, and ends the agent.
 //! - `bridge`: leads from a connection to the agent.
 //! - `meeting`: the private socket where the two meet; `handover`: gives the bridge's streams to the agent there.
 //! - `surroundings`: the locale of the tasks, and what the host does when its user logs out, which `logind` finds out.
-//! - `line`: one connection, as the agent sees it.
+//! - `watcher`: the agent's parent; `lease`: the pipe on which it learns of the lease.
+//! - `line`: one connection, as the agent sees it; `error`: why the agent stops serving.
 //! - `helper`: answers requests outside a session.
 //! - `server`: carries out the agent's decisions; `inbox`: the queue of the thread that decides.
 
 mod bridge;
+mod error;
 mod handover;
 mod helper;
 mod inbox;
+mod lease;
 mod line;
 mod logind;
 pub mod meeting;
 mod server;
 pub mod surroundings;
+mod watcher;
 
+pub use crate::variables::LIFELINE as LIFELINE_VARIABLE;
 pub use bridge::lasting;
 
 use std::io;
 use std::process::ExitCode;
 
 use crate::core::Exit;
-use crate::own_file;
-use crate::panics;
-use crate::process::watcher;
+use crate::{own_file, panics, variables};
+use bridge::DETACHED;
 use meeting::Meeting;
-
-/// Word that makes a process the one that runs apart from its streams.
-const DETACHED: &str = "detached";
 
 /// The name with which a host checks that it can run the agent. It has the form of a rendezvous name, so programs that embed Titan
 /// accept it.
 pub const SELF_CHECK: &str = "000000000000000000000001";
-/// Environment variable with an inherited descriptor: the write end of a pipe. The agent is stopped when the pipe has no reader
-/// left, because Slurm loses track of a detached process unless it uses cgroups.
-pub const LIFELINE_VARIABLE: &str = "TITAN_AGENT_LIFELINE";
 /// The output of a successful check.
 pub const SELF_CHECK_PASSED: &str = "titan-agent-ok";
 
@@ -60,7 +61,7 @@ pub fn main() -> ExitCode {
     let _ = rustix::process::setsid();
     let words: Vec<String> = std::env::args().skip(2).collect();
     let words: Vec<&str> = words.iter().map(String::as_str).filter(|word| *word != watcher::WORD).collect();
-    let result = match (std::env::var(watcher::VARIABLE), &words[..]) {
+    let result = match (std::env::var(variables::WATCHED), &words[..]) {
         (_, [titan_proto::helper::NAME]) => helper::serve().map(|()| ExitCode::SUCCESS),
         (_, [SELF_CHECK]) => self_check(),
         (Ok(watched), [DETACHED, name]) => run(&watched, Meeting::named(name)),
@@ -115,15 +116,11 @@ fn run(watched: &str, meeting: Option<Meeting>) -> io::Result<ExitCode> {
     };
     // The process exits here and doesn't return from main: kernels may still run, and a goodbye doesn't wait for them. The
     // watcher ends what commands left.
-    std::process::exit(match exit {
-        Ok(Exit::Goodbye | Exit::ChannelClosed | Exit::Superseded) => 0,
-        Ok(Exit::LeaseOver) => {
-            eprintln!("titan-agent: lease expired: no heartbeat from the manager");
-            1
-        }
-        Ok(Exit::Protocol { reason }) | Err(reason) => {
-            eprintln!("titan-agent: {reason}");
-            1
-        }
-    })
+    match exit {
+        Ok(Exit::Goodbye | Exit::ChannelClosed | Exit::Superseded) => std::process::exit(0),
+        Ok(Exit::LeaseOver) => eprintln!("titan-agent: lease expired: no heartbeat from the manager"),
+        Ok(Exit::Protocol { reason }) => eprintln!("titan-agent: {reason}"),
+        Err(error) => eprintln!("titan-agent: {error}"),
+    }
+    std::process::exit(1)
 }

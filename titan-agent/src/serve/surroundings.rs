@@ -9,11 +9,10 @@ use titan_collections::{SortedMap, SortedSet};
 use titan_proto::handshake::Surroundings;
 
 use super::logind::{self, Settings};
+use crate::variables::SURROUNDINGS;
 
 /// Variable that tells the process that starts an agent which locale the tasks are to have: `NAME=value`, a line each.
 pub const LOCALE: &str = "TITAN_LOCALE";
-/// Variable that tells the agent what to say of its surroundings.
-pub(crate) const VARIABLE: &str = "TITAN_SURROUNDINGS";
 
 /// Variable with the language of messages. It belongs to the locale, as do `LANG` and all variables that begin with `LC_`.
 const LANGUAGE: &str = "LANGUAGE";
@@ -30,12 +29,12 @@ pub(super) fn prepare(agent: &mut Command, end_after_logout: Option<Duration>) {
         agent.envs(&locale.variables).env_remove(LOCALE);
         surroundings.locale = locale.instead;
     }
-    agent.env(VARIABLE, surroundings.to_lines());
+    agent.env(SURROUNDINGS, surroundings.to_lines());
 }
 
 /// Reads what the process that started this agent has left word of.
 pub(super) fn told() -> Surroundings {
-    Surroundings::from_lines(&std::env::var(VARIABLE).unwrap_or_default())
+    Surroundings::from_lines(&std::env::var(SURROUNDINGS).unwrap_or_default())
 }
 
 /// Returns how long after the last login this user's processes end, and whether an agent needs a scope of its own to live that long.

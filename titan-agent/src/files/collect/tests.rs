@@ -14,7 +14,8 @@ fn glob(text: &str) -> OutputPattern {
 
 /// Returns the paths of the outputs that are sent, or the sentence of the failure.
 fn collected(folder: &Path, outputs: &[OutputPattern]) -> Result<Vec<String>, String> {
-    Ok(find(folder, outputs)?.places.into_iter().map(|place| String::from_utf8(place).unwrap()).collect())
+    let found = find(folder, outputs).map_err(|error| error.to_string())?;
+    Ok(found.places.into_iter().map(|place| String::from_utf8(place).unwrap()).collect())
 }
 
 fn folder() -> tempfile::TempDir {
@@ -56,7 +57,7 @@ fn symlinks_that_leave_the_directory_are_skipped() {
     let found = find(path, &[plain("out")]).unwrap();
     assert!(found.places.contains(&b"out/a.png"[..]) && !found.places.contains(&b"out/outside"[..]));
     assert_eq!(
-        found.skipped,
+        found.skipped.iter().map(OutputError::to_string).collect::<Vec<_>>(),
         ["skipped output out/outside: it is a symlink to ../../secret, outside the task directory"]
     );
     symlink("/", path.join("root")).unwrap();

@@ -1,6 +1,7 @@
 use std::process::Command;
 
 use sha2::{Digest, Sha256};
+use titan_proto::files::BlobId;
 
 use super::*;
 use crate::files::changes::Role;
@@ -99,9 +100,7 @@ fn a_source_that_was_modified_is_refused() {
     let mut fixture = Fixture::new();
     let shared = fixture.entries(&[("a.py", "A")]);
     fixture.sh("for source in ../????????*; do printf Z > $source; done");
-    assert!(
-        matches!(fixture.workspace.fill(&shared, &[]), Err(PlaceError::Moved(reason)) if reason.contains("'a.py'"))
-    );
+    assert!(matches!(fixture.workspace.fill(&shared, &[]), Err(PlaceError::Modified { place }) if place == b"a.py"));
 }
 
 #[test]

@@ -11,8 +11,8 @@ use titan_platform::sync::lock;
 use titan_proto::message::Outcome;
 use titan_proto::service::Endpoint;
 
-use super::super::ScratchRoot;
-use super::super::environment::Environment;
+use super::super::environment::{Environment, in_capitals};
+use crate::scratch::ScratchRoot;
 
 /// The services that the manager has told of.
 #[derive(Debug)]
@@ -40,7 +40,7 @@ impl Known {
     }
 
     /// Returns the place of a service. The replicas take turns.
-    pub(super) fn place(&self, service: &str, port: Option<&str>, turn: u64) -> Option<String> {
+    pub(in super::super) fn place(&self, service: &str, port: Option<&str>, turn: u64) -> Option<String> {
         let places = lock(&self.places);
         let endpoints = places.get(service)?;
         let at = turn.checked_rem(endpoints.len() as u64)?;
@@ -88,11 +88,6 @@ fn texts(endpoint: &Endpoint) -> Vec<String> {
         [] => endpoint.text(None).into_iter().collect(),
         ports => ports.iter().filter_map(|(name, _)| endpoint.text(Some(name))).collect(),
     }
-}
-
-/// Returns a name as it stands in the names of variables.
-pub(super) fn in_capitals(name: &str) -> String {
-    name.chars().map(|c| if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' }).collect()
 }
 
 #[cfg(test)]

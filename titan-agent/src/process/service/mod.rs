@@ -2,11 +2,9 @@
 //!
 //! # Layout
 //! - this file: the replica that an attempt runs, and its ports.
-//! - [`checks`]: whether it is ready and alive.
 //! - [`known`]: the places of services that tasks here need.
 
-pub(super) mod checks;
-pub(crate) mod known;
+pub(super) mod known;
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
@@ -14,13 +12,11 @@ use std::sync::Mutex;
 
 use titan_collections::{SortedMap, SortedSet};
 use titan_platform::sync::lock;
-use titan_proto::command::Blank;
 use titan_proto::id::TaskId;
 use titan_proto::message::Outcome;
 use titan_proto::service::{Endpoint, Port, Service};
 
-use super::environment::Environment;
-use super::{Attempt, AttemptNews};
+use super::environment::{Environment, in_capitals};
 use crate::addresses;
 
 /// Number of bytes of what a replica wrote last that are kept for people.
@@ -93,7 +89,7 @@ impl Replica {
     pub(super) fn tell(&self, environment: &mut Environment) {
         environment.set("TITAN_ADDRESS", self.endpoint.address.to_string());
         for (name, number) in &self.endpoint.ports {
-            environment.set(format!("TITAN_PORT_{}", known::in_capitals(name)), number.to_string());
+            environment.set(format!("TITAN_PORT_{}", in_capitals(name)), number.to_string());
         }
     }
 }
@@ -108,7 +104,7 @@ impl Drop for Replica {
 }
 
 /// Remembers where a replica was ready.
-fn remember(task: TaskId, endpoint: &Endpoint) {
+pub(super) fn remember(task: TaskId, endpoint: &Endpoint) {
     lock(&KNOWN).insert(task, endpoint.ports.clone());
 }
 
@@ -124,36 +120,6 @@ fn free_port(address: IpAddr, before: Option<u16>) -> io::Result<u16> {
         if taken.insert(port) {
             return Ok(port);
         }
-    }
-}
-
-impl Attempt {
-    /// Returns the text for a part of a word that only the agent knows.
-    pub(super) fn fill(&self, blank: &Blank) -> Result<String, Outcome> {
-        let own = self.replica.as_ref().map(|replica| &replica.endpoint);
-        let found = match blank {
-            Blank::Slot => Some(self.slot.to_string()),
-            Blank::Address => own.map(|own| own.address.to_string()),
-            Blank::Port(name) => own.and_then(|own| {
-                let port = own.ports.iter().find(|(port, _)| port == name)?;
-                Some(port.1.to_string())
-            }),
-            Blank::Service { name, port } => {
-                // Another try asks another replica.
-                let turn = self.command.number + u64::from(self.tried);
-                self.here.services.place(name, port.as_deref(), turn)
-            }
-        };
-        // The manager looks again when the service is up. Its word of that may be on the way.
-        found.ok_or_else(|| Outcome::inputs_moved(format!("{blank} is not currently available on {}", self.here.host)))
-    }
-
-    /// Takes what a replica has written. It goes to the service's log, and is no result.
-    pub(super) fn take_words(&mut self, piece: &[u8]) -> bool {
-        let Some(replica) = &mut self.replica else { return false };
-        replica.hear(piece);
-        self.teller.tell(AttemptNews::Said(self.task, piece.to_vec()), true);
-        true
     }
 }
 

@@ -9,18 +9,20 @@ use titan_proto::id::{AttemptId, Epoch, SessionId};
 use titan_proto::message::{Held, MAX_HELD, ToManager};
 use titan_proto::session::Session;
 
-use super::super::line::{Line, Stage};
-use super::super::surroundings;
 use super::{FIRST_HEARTBEAT, Server, encode};
 use crate::admission::{Admission, Conversation, admit};
 use crate::core::{Event, Exit};
+use crate::serve::error::ServeError;
+use crate::serve::line::{Line, Stage};
+use crate::serve::surroundings;
+use crate::version;
 
 impl Server {
     pub(super) fn hello(&self) -> Hello {
         Hello {
             version: PROTOCOL_VERSION,
             role: Role::Agent,
-            build: crate::build(),
+            build: version::build(),
             target: machine::target(),
             cores: machine::cores(),
             memory_bytes: machine::memory_bytes(),
@@ -36,12 +38,12 @@ impl Server {
     }
 
     /// Handles the manager's hello, if all of it is there. It begins a new conversation, or continues the same one over another connection.
-    pub(super) fn greet(&mut self) -> Result<(), String> {
+    pub(super) fn greet(&mut self) -> Result<(), ServeError> {
         let Some(Line { stage: Stage::Greeting { bytes, .. }, .. }) = &mut self.line else { return Ok(()) };
         let opening = match Opening::decode(bytes) {
             Ok(None) => return Ok(()),
             Ok(Some(opening)) => opening,
-            Err(error) => return self.refuse(&error.to_string()),
+            Err(error) => return self.refuse(error.into()),
         };
         let (hello, rest) = match opening {
             (Opening::Hello(hello), length) => (hello, bytes.split_off(length)),
@@ -50,17 +52,17 @@ impl Server {
                 return Ok(());
             }
         };
-        if let Err(error) = hello.check(&crate::build()) {
-            return self.refuse(&error.to_string());
+        if let Err(error) = hello.check(&version::build()) {
+            return self.refuse(error.into());
         }
         let asked = Conversation { session: hello.session.unwrap_or(SessionId(0)), epoch: hello.epoch };
         match admit(self.current, asked, hello.adopts) {
             Admission::Begins => self.current = Some(asked),
             Admission::GoesOn => {
-                self.session.resume(self.now(), hello.last_seen).map_err(|error| error.to_string())?;
+                self.session.resume(self.now(), hello.last_seen)?;
             }
             Admission::TakesOver => self.take_over(asked)?,
-            Admission::IsOver => return self.refuse("rejected a manager from an earlier epoch of the batch"),
+            Admission::IsOver => return self.refuse(ServeError::StaleEpoch),
             Admission::Ends => {
                 self.exit = Some(Exit::Superseded);
                 return Ok(());
@@ -75,7 +77,7 @@ impl Server {
     }
 
     /// Begins another conversation, with what is left of the one before.
-    fn take_over(&mut self, asked: Conversation) -> Result<(), String> {
+    fn take_over(&mut self, asked: Conversation) -> Result<(), ServeError> {
         self.current = Some(asked);
         let session = Session::new(self.now(), FIRST_HEARTBEAT);
         let streams = std::mem::replace(&mut self.session, session).into_unacknowledged();
@@ -92,7 +94,7 @@ impl Server {
         // Fetched files were for attempts that hadn't begun. Attempts that are about to begin have theirs already.
         self.files = None;
         self.staged.clear();
-        self.session.send(encode(&ToManager::Holds { held }));
+        self.send(&ToManager::Holds { held });
         Ok(())
     }
 
@@ -117,9 +119,9 @@ impl Server {
     }
 
     /// Refuses a connection. An agent without a conversation ends; one that has a conversation waits for its own titan.
-    pub(super) fn refuse(&mut self, reason: &str) -> Result<(), String> {
+    pub(super) fn refuse(&mut self, reason: ServeError) -> Result<(), ServeError> {
         if self.current.is_none() {
-            return Err(reason.to_owned());
+            return Err(reason);
         }
         if let Some(line) = self.line.as_mut().filter(|line| !line.is_busy) {
             line.write(GOODBYE.to_vec());

@@ -10,13 +10,14 @@ use titan_proto::message::{Configure, ToManager};
 
 use super::executors::Executors;
 use super::starts::Start;
-use super::{Happening, Server, encode};
+use super::{Server, ServerEvent, encode};
 use crate::core::{Computed, Effect, Event};
 use crate::files::{self, Order};
-use crate::process::Here;
+use crate::process::Host;
+use crate::serve::error::ServeError;
 
 impl Server {
-    pub(super) fn carry_out(&mut self, effect: Effect) -> Result<(), String> {
+    pub(super) fn carry_out(&mut self, effect: Effect) -> Result<(), ServeError> {
         match effect {
             Effect::Configure(configure) => self.configure(configure)?,
             Effect::Slots(slots) => {
@@ -30,7 +31,7 @@ impl Server {
             }
             // The outcome of an attempt that isn't adopted yet is sent when it is adopted.
             Effect::Send(ToManager::Finished { attempt, .. }) if self.unadopted.contains_key(&attempt) => {}
-            Effect::Send(message) => self.session.send(encode(&message)),
+            Effect::Send(message) => self.send(&message),
             Effect::SendResult { attempt, .. } if self.unadopted.contains_key(&attempt) => {}
             Effect::SendResult { attempt, result, then } => {
                 self.session.send_bulk(attempt.stream(), result, encode(&then));
@@ -46,21 +47,19 @@ impl Server {
                 self.starts.add(Start { attempt, task, tried, part, staged, waits });
             }
             Effect::Withdraw { attempt } => {
-                let had_waited = self.starts.withdraw(attempt)
-                    || self.executors.as_mut().is_some_and(|executors| executors.processes.withdraw(attempt));
+                let had_waited = self.withdraw(attempt);
                 self.decide(Event::Withdrawn { attempt, had_waited })?;
             }
-            Effect::Stop { attempt } => self.stop(attempt)?,
+            Effect::Stop { attempt } | Effect::Retire { attempt } if self.withdraw(attempt) => {
+                self.decide(Event::Computed { attempt, end: Computed::Cancelled })?;
+            }
+            Effect::Stop { attempt } => self.executors.iter_mut().for_each(|executors| executors.stop(attempt)),
             Effect::Retire { attempt } => {
-                let had_not_begun = self.starts.withdraw(attempt)
-                    || self.executors.as_mut().is_some_and(|executors| executors.processes.retire(attempt));
-                if had_not_begun {
-                    self.decide(Event::Computed { attempt, end: Computed::Cancelled })?;
-                }
+                self.executors.iter().for_each(|executors| executors.processes.retire(attempt));
             }
             Effect::Serving { service, endpoints } => {
                 if let Some(executors) = &self.executors {
-                    executors.set_serving(service, endpoints);
+                    executors.host.services.set(service, endpoints);
                 }
             }
             Effect::Files { set, entries } => self.order(Order::Files { set, entries }),
@@ -75,7 +74,7 @@ impl Server {
         Ok(())
     }
 
-    fn configure(&mut self, configure: Configure) -> Result<(), String> {
+    fn configure(&mut self, configure: Configure) -> Result<(), ServeError> {
         let Configure { slots, heartbeat_ms, cache_bytes, reports_load, declared_gpus, reports_gpus, .. } = configure;
         self.session.set_heartbeat(Duration::from_millis(heartbeat_ms.max(1)));
         self.reports_load = reports_load;
@@ -85,35 +84,37 @@ impl Server {
         }
         let poster = self.poster.clone();
         let tell = move |told| {
-            poster.post(Happening::Files(told));
+            poster.post(ServerEvent::Files(told));
         };
         let scratch = [&*self.scratch.path].into_iter().chain(self.scratch.spare()).map(Path::to_owned).collect();
         let files = files::start(configure.host.clone(), cache_bytes, scratch, tell);
-        self.files = Some(files.map_err(|error| format!("cannot start a thread: {error}"))?);
+        self.files = Some(files.map_err(ServeError::Thread)?);
         match &mut self.executors {
             // Attempts of an earlier manager go on.
             Some(executors) => {
                 executors.set_slots(slots);
-                executors.here.session.fetch_add(1, Ordering::Relaxed);
-                self.gpus.iter().for_each(|status| self.session.send(encode(&ToManager::Gpus(status.clone()))));
+                executors.host.session.fetch_add(1, Ordering::Relaxed);
+                if let Some(status) = self.gpus.clone() {
+                    self.send(&ToManager::Gpus(status));
+                }
             }
             None => {
-                let here = Here::new(configure, Arc::clone(&self.scratch));
-                here.gpus().declare(declared_gpus);
+                let host = Host::new(configure, Arc::clone(&self.scratch));
+                host.gpus().declare(declared_gpus);
                 if reports_gpus {
                     let poster = self.poster.clone();
-                    let report = move |status| poster.post(Happening::Gpus(status));
-                    here.gpus().monitor(report).map_err(|error| format!("cannot start a thread: {error}"))?;
+                    let report = move |status| poster.post(ServerEvent::Gpus(status));
+                    host.gpus().monitor(report).map_err(ServeError::Thread)?;
                 }
                 let listener = Arc::new(self.poster.clone());
-                self.executors = Some(Executors::new(here, slots, Arc::clone(&self.budget), listener));
+                self.executors = Some(Executors::new(host, slots, Arc::clone(&self.budget), listener));
             }
         }
         self.look_for_room()
     }
 
     /// Begins the attempts that may begin.
-    pub(super) fn start_ready(&mut self) -> Result<(), String> {
+    pub(super) fn start_ready(&mut self) -> Result<(), ServeError> {
         let mut problem = None;
         if let Some(executors) = &mut self.executors {
             let mut rouses = false;
@@ -133,12 +134,8 @@ impl Server {
         self.decide(Event::Computed { attempt, end: Computed::ended(outcome) })
     }
 
-    fn stop(&mut self, attempt: AttemptId) -> Result<(), String> {
-        let had_not_begun =
-            self.starts.withdraw(attempt) || self.executors.as_mut().is_some_and(|executors| executors.stop(attempt));
-        match had_not_begun {
-            true => self.decide(Event::Computed { attempt, end: Computed::Cancelled }),
-            false => Ok(()),
-        }
+    /// Withdraws a command. Returns true if it had not started, so that no event of it will follow.
+    fn withdraw(&mut self, attempt: AttemptId) -> bool {
+        self.starts.withdraw(attempt) || self.executors.as_mut().is_some_and(|executors| executors.withdraw(attempt))
     }
 }

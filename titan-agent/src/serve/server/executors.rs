@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use titan_proto::id::{AttemptId, JobId};
 use titan_proto::message::{Outcome, Part, Work};
-use titan_proto::service::Endpoint;
 
 use super::starts::Start;
 use crate::compute::Pool;
 use crate::crew::Crew;
 use crate::descriptors;
-use crate::process::output::Budget;
-use crate::process::{FILES_EACH, Here, Listener, Processes};
+use crate::executor::Listener;
+use crate::files::kept::AttemptKey;
+use crate::process::{Budget, FILES_EACH, Host, Processes};
 use crate::room::Room;
 
 /// Time for which news of commands that follow each other is gathered. Each time that the manager is woken takes as long as a short task.
@@ -22,7 +22,7 @@ const SHORT_GATHERING_SPAN: Duration = Duration::from_millis(1);
 
 /// Executors of both kinds, once a manager has said how many slots there are. Each attempt belongs to one of them.
 pub(super) struct Executors {
-    pub(super) here: Arc<Here>,
+    pub(super) host: Arc<Host>,
     slots: u32,
     room: Room,
     pub(super) pool: Pool,
@@ -31,11 +31,11 @@ pub(super) struct Executors {
 
 impl Executors {
     /// Makes the executors of a host with that many slots. The listener hears of their attempts.
-    pub(super) fn new(here: Here, slots: u32, budget: Arc<Budget>, listener: Arc<dyn Listener>) -> Self {
-        let here = Arc::new(here);
+    pub(super) fn new(host: Host, slots: u32, budget: Arc<Budget>, listener: Arc<dyn Listener>) -> Self {
+        let host = Arc::new(host);
         let pool = Pool::new(slots, Arc::clone(&listener));
-        let processes = Processes::new(Arc::clone(&here), slots, budget, listener);
-        Self { here, slots, room: Room::default(), pool, processes }
+        let processes = Processes::new(Arc::clone(&host), slots, budget, listener);
+        Self { host, slots, room: Room::default(), pool, processes }
     }
 
     /// Changes the number of slots. Running attempts go on.
@@ -54,7 +54,7 @@ impl Executors {
     pub(super) fn look_for_room(&mut self, running: u32) -> (u32, String) {
         let short = self.crews().iter().find_map(|crew| crew.short());
         let files_each = self.processes.has_jobs().then_some(FILES_EACH);
-        let (tasks, reason) = self.room.look(self.slots, files_each, running, short.as_ref());
+        let (tasks, reason) = self.room.look(self.slots, files_each, running, short);
         self.crews().iter().for_each(|crew| crew.set_max_threads(tasks));
         (tasks, reason)
     }
@@ -79,20 +79,26 @@ impl Executors {
     pub(super) fn start(&mut self, start: Start) -> Result<(), Outcome> {
         let Start { attempt, task, tried, part, staged, waits } = start;
         match part {
-            Part::Command(command) => self.processes.start((attempt, task, tried), *command, staged, waits)?,
+            Part::Command(command) => {
+                self.processes.start(AttemptKey { task, attempt }, tried, *command, staged, waits)?;
+            }
             Part::OfJob => self.pool.start(attempt, task.job, task.index, None),
             Part::Run { params, index } => self.pool.start(attempt, task.job, index, Some(&params)),
         }
         Ok(())
     }
 
-    /// Ends an attempt. True: it hadn't begun, and nothing is heard of it.
-    pub(super) fn stop(&mut self, attempt: AttemptId) -> bool {
+    /// Withdraws a command that waits for a slot. Computations cannot be withdrawn.
+    pub(super) fn withdraw(&mut self, attempt: AttemptId) -> bool {
+        self.processes.has(attempt) && self.processes.withdraw(attempt)
+    }
+
+    pub(super) fn stop(&mut self, attempt: AttemptId) {
         if self.processes.has(attempt) {
-            return self.processes.stop(attempt);
+            self.processes.stop(attempt);
+        } else {
+            self.pool.stop(attempt);
         }
-        self.pool.stop(attempt);
-        false
     }
 
     pub(super) fn ended(&mut self, attempt: AttemptId) {
@@ -114,11 +120,6 @@ impl Executors {
         }
     }
 
-    /// Takes the places of a service that tasks here need.
-    pub(super) fn set_serving(&self, service: String, endpoints: Vec<Endpoint>) {
-        self.here.services.set(service, endpoints);
-    }
-
     /// Does what is due now and then.
     pub(super) fn look_around(&self) {
         self.pool.look_around();
@@ -127,9 +128,9 @@ impl Executors {
 
     /// Gives up attempts for which there is no room at all, and returns their outcomes. None of them had begun.
     pub(super) fn give_up(&self) -> Vec<(AttemptId, Outcome)> {
-        let mut given_up = self.pool.give_up(&self.here.host);
-        given_up.extend(self.processes.crew.give_up(&self.here.host));
-        given_up.extend(self.processes.services.give_up(&self.here.host));
+        let mut given_up = self.pool.give_up(&self.host.name);
+        given_up.extend(self.processes.crew.give_up(&self.host.name));
+        given_up.extend(self.processes.services.give_up(&self.host.name));
         given_up
     }
 }

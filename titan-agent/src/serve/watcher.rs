@@ -3,7 +3,7 @@
 //! stop it but a signal of its own.
 
 use std::hash::{BuildHasher, RandomState};
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::process::ExitStatusExt;
 use std::process::{ExitCode, ExitStatus};
 use std::sync::Arc;
@@ -13,21 +13,17 @@ use rustix::process::Pid;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
 use titan_platform::{cgroup, descriptors, executable, exits, tree};
 
-use super::lease::{self, Holder};
-use super::scratch::ScratchRoot;
-use crate::files;
-use crate::serve::LIFELINE_VARIABLE;
-use crate::serve::meeting::Meeting;
-
-/// Variable that makes a process the watched agent. Its value names the scratch folder of both.
-pub(crate) const VARIABLE: &str = "TITAN_AGENT_WATCHED";
+use super::lease::Holder;
+use super::meeting::Meeting;
+use crate::scratch::ScratchRoot;
+use crate::{files, variables};
 
 /// Last word of the agent's command line, for people who look at what runs.
-pub(crate) const WORD: &str = "watched";
+pub(super) const WORD: &str = "watched";
 
 /// Runs this very program again as the watched agent, and cleans up after it. `meeting` is the place where the agent is met. Nothing
 /// happens if an agent is met there already, or if what an earlier one ran hasn't ended.
-pub(crate) fn watch(meeting: Option<&Meeting>) -> std::io::Result<ExitCode> {
+pub(super) fn watch(meeting: Option<&Meeting>) -> std::io::Result<ExitCode> {
     descriptors::close_others_on_exec();
     let alive = meeting.map(Meeting::take_alive).transpose()?;
     if matches!(alive, Some(None)) {
@@ -43,9 +39,9 @@ pub(crate) fn watch(meeting: Option<&Meeting>) -> std::io::Result<ExitCode> {
     let mut agent = executable::command(words.next().as_deref())?;
     tree::adopt_orphans();
     let (mut lease, told) = Holder::new()?;
-    agent.args(words).arg(WORD).env(VARIABLE, &word).env(lease::VARIABLE, lease::number(&told));
+    agent.args(words).arg(WORD).env(variables::WATCHED, &word).env(variables::LEASE, told.as_raw_fd().to_string());
     let lifeline =
-        std::env::var(LIFELINE_VARIABLE).ok().and_then(|number| descriptors::duplicate(number.parse().ok()?).ok());
+        std::env::var(variables::LIFELINE).ok().and_then(|number| descriptors::duplicate(number.parse().ok()?).ok());
     if lifeline.is_some() {
         // A shell ignores these in its background processes. Unlike that, a handler is not passed on to tasks.
         for signal in [SIGINT, SIGQUIT] {

@@ -20,10 +20,10 @@ use titan_platform::Medium;
 use titan_platform::fs::medium;
 use titan_platform::machine;
 use titan_platform::sync::lock;
-use titan_proto::id::{AttemptId, TaskId};
+use titan_proto::id::AttemptId;
 
 use crate::cache::{self, remove};
-use crate::files::kept::{self, KeptStore};
+use crate::files::kept::{AttemptKey, KeptStore};
 use crate::files::start_marker::changes_since;
 use crate::own_folder;
 
@@ -46,7 +46,7 @@ pub(crate) struct ScratchRoot {
     /// A directory in the host cache, for copies of projects that would otherwise be in memory, and its lock.
     on_disk: (PathBuf, OnceLock<File>),
     /// Last word of the folder's name.
-    pub(super) word: String,
+    pub(crate) word: String,
     /// The folder, with a lock that says that somebody uses it.
     used: OnceLock<File>,
     /// The directories of outputs that the manager has not acknowledged.
@@ -77,7 +77,7 @@ impl ScratchRoot {
     }
 
     /// Returns the scratch directory to use for a task. Copies of shared inputs avoid a `/tmp` in memory, unless `TMPDIR` asks for it.
-    pub(super) fn parent_for(&self, has_shared_inputs: bool, key: u64) -> io::Result<&Path> {
+    pub(crate) fn parent_for(&self, has_shared_inputs: bool, key: u64) -> io::Result<&Path> {
         let mut parent = self.folder()?;
         let is_memory = || medium(parent) == Medium::Memory;
         if has_shared_inputs && std::env::var_os("TMPDIR").is_none() && is_memory() {
@@ -98,9 +98,9 @@ impl ScratchRoot {
     }
 
     /// Registers a directory for the outputs that an attempt has sent.
-    pub(super) fn add_sent(&self, root: &Path, task: TaskId, attempt: AttemptId) -> PathBuf {
-        let path = root.join(format!("{SENT_PREFIX}{}", kept::name(task, attempt)));
-        lock(&self.sent).insert(attempt, path.clone());
+    pub(crate) fn add_sent(&self, root: &Path, key: AttemptKey) -> PathBuf {
+        let path = root.join(format!("{SENT_PREFIX}{key}"));
+        lock(&self.sent).insert(key.attempt, path.clone());
         path
     }
 
@@ -123,14 +123,14 @@ impl ScratchRoot {
     }
 
     /// Returns the path for a task directory, in an empty private parent beside `root`.
-    pub(super) fn task_directory(&self, root: &Path, task: TaskId, attempt: AttemptId) -> io::Result<PathBuf> {
+    pub(crate) fn task_directory(&self, root: &Path, key: AttemptKey) -> io::Result<PathBuf> {
         let idle = lock(&self.idle_parents).extract_if(.., |idle| idle.parent() == root.parent()).next();
         let parent = idle.filter(|idle| own_folder::is_ours(idle)).map_or_else(|| self.create_parent(root), Ok)?;
-        Ok(parent.join(format!("{TASK_PREFIX}{}", kept::name(task, attempt))))
+        Ok(parent.join(format!("{TASK_PREFIX}{key}")))
     }
 
     /// Makes a private parent available to the next task. Returns false if the last one has left anything in it.
-    pub(super) fn recycle_parent(&self, parent: &Path) -> bool {
+    pub(crate) fn recycle_parent(&self, parent: &Path) -> bool {
         let is_clean = fs::read_dir(parent).is_ok_and(|mut entries| entries.next().is_none())
             && fs::metadata(parent).is_ok_and(|metadata| metadata.mode() & 0o777 == 0o700);
         lock(&self.idle_parents).extend(is_clean.then(|| parent.to_owned()));
@@ -150,7 +150,7 @@ impl ScratchRoot {
     }
 
     /// Makes the folder if it isn't there, and returns it.
-    pub(super) fn folder(&self) -> io::Result<&Path> {
+    pub(crate) fn folder(&self) -> io::Result<&Path> {
         create_locked(&self.path, &self.used).map(|()| &*self.path)
     }
 
@@ -200,7 +200,7 @@ fn create_locked(path: &Path, used: &OnceLock<File>) -> io::Result<()> {
 }
 
 /// Returns the path of the start marker for a task directory.
-pub(super) fn start_marker(root: &Path, task_directory: &Path) -> PathBuf {
+pub(crate) fn start_marker(root: &Path, task_directory: &Path) -> PathBuf {
     root.join(task_directory.file_name().unwrap_or_default()).with_added_extension("started")
 }
 
@@ -209,13 +209,9 @@ fn names_in(directory: &Path) -> impl Iterator<Item = (String, PathBuf)> {
 }
 
 /// Moves what a task has written to `..` into `outside/` in a new directory. Returns that, unless there is nothing.
-pub(super) fn collect_outside_files(
-    root: &Path,
-    task_directory: &Path,
-    (task, attempt): (TaskId, AttemptId),
-) -> Option<PathBuf> {
+pub(crate) fn collect_outside_files(root: &Path, task_directory: &Path, key: AttemptKey) -> Option<PathBuf> {
     let files: Vec<PathBuf> = cache::children(task_directory.parent()?).filter(|path| path != task_directory).collect();
-    let directory = (!files.is_empty()).then(|| root.join(format!("{OUTSIDE_PREFIX}{}", kept::name(task, attempt))))?;
+    let directory = (!files.is_empty()).then(|| root.join(format!("{OUTSIDE_PREFIX}{key}")))?;
     let outside = directory.join("outside");
     fs::create_dir_all(&outside).ok()?;
     for file in files {
@@ -226,11 +222,11 @@ pub(super) fn collect_outside_files(
 }
 
 /// Lists the directories with the work of attempts.
-fn attempts_in(directory: &Path) -> impl Iterator<Item = ((TaskId, AttemptId), PathBuf)> {
+fn attempts_in(directory: &Path) -> impl Iterator<Item = (AttemptKey, PathBuf)> {
     names_in(directory).filter_map(|(name, path)| {
         let name =
             [TASK_PREFIX, SENT_PREFIX, OUTSIDE_PREFIX].into_iter().find_map(|prefix| name.strip_prefix(prefix))?;
-        Some((kept::parse_name(name)?, path))
+        Some((AttemptKey::parse(name)?, path))
     })
 }
 
@@ -244,7 +240,7 @@ fn keep_unfinished(root: &Path, private_parents: &[PathBuf]) {
     for (attempt, directory) in running.into_iter().chain(attempts_in(root)) {
         let changes = changes_since(&start_marker(root, &directory), &directory);
         if let Err(error) = store.keep(attempt, &directory, changes, |text| eprintln!("titan-agent: {text}")) {
-            eprintln!("titan-agent: cannot keep the files of task {}: {error}", attempt.0);
+            eprintln!("titan-agent: cannot keep the files of task {}: {error}", attempt.task);
         }
     }
 }

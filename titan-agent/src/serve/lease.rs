@@ -2,21 +2,18 @@
 //! watcher ends the agent, which then stands still or hangs and can't end itself. The clock counts the time that the machine sleeps.
 
 use std::io::{self, PipeReader, PipeWriter, Read, Write};
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::os::fd::{AsFd, BorrowedFd};
 use std::time::Duration;
 
 use rustix::io::{FdFlags, fcntl_setfd, ioctl_fionbio};
 use titan_platform::machine::since_boot;
 
-use super::run::wait;
-
-/// Variable with the number of the agent's end of the pipe, a descriptor that the agent inherits.
-pub(crate) const VARIABLE: &str = "TITAN_AGENT_LEASE";
+use crate::core::INITIAL_LEASE;
+use crate::poll::wait;
+use crate::variables;
 
 /// Time after its lease in which the agent can end by itself.
 const GRACE: Duration = Duration::from_secs(2);
-/// Lease before a manager has set one.
-pub(crate) const FIRST: Duration = Duration::from_secs(60);
 /// Maximum time between two checks of the clock. The timeout of `poll` does not count the time that the machine sleeps.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Size of a message, in bytes. It holds the lease in ms from now on, 0 if there is none.
@@ -24,19 +21,19 @@ const MESSAGE_BYTES: usize = 8;
 
 /// The agent's end of the pipe.
 #[derive(Debug)]
-pub(crate) struct Teller {
+pub(super) struct Teller {
     pipe: PipeWriter,
 }
 
 impl Teller {
     /// Opens the end that the watcher has given to this process.
-    pub(crate) fn inherited() -> Option<Self> {
-        let number = std::env::var(VARIABLE).ok()?.parse().ok()?;
+    pub(super) fn inherited() -> Option<Self> {
+        let number = std::env::var(variables::LEASE).ok()?.parse().ok()?;
         titan_platform::descriptors::duplicate(number).ok().map(|pipe| Self { pipe: pipe.into() })
     }
 
     /// Tells the watcher what is left of the lease; None: there is none.
-    pub(crate) fn tell(&mut self, left: Option<Duration>) {
+    pub(super) fn tell(&mut self, left: Option<Duration>) {
         let ms = left.map_or(0, |left| u64::try_from(left.as_millis()).unwrap_or(u64::MAX).max(1));
         // A message may be lost if the pipe is full: it holds enough of them then.
         let _ = self.pipe.write(&ms.to_le_bytes());
@@ -60,7 +57,7 @@ impl Holder {
         // The agent must never wait for the watcher.
         ioctl_fionbio(&told, true)?;
         let mut holder = Self { pipe: Some(pipe), deadline: None };
-        holder.set(FIRST);
+        holder.set(INITIAL_LEASE);
         Ok((holder, told))
     }
 
@@ -94,11 +91,6 @@ impl Holder {
     fn set(&mut self, lease: Duration) {
         self.deadline = (!lease.is_zero()).then(|| since_boot().saturating_add(lease).saturating_add(GRACE));
     }
-}
-
-/// Returns the descriptor's number, for [`VARIABLE`].
-pub(super) fn number(told: &PipeWriter) -> String {
-    told.as_raw_fd().to_string()
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@ use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::os::fd::AsFd;
 use std::path::Path;
+use std::process::ExitStatus;
 use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::thread;
@@ -15,10 +16,13 @@ use titan_proto::id::TaskId;
 use titan_proto::message::Outcome;
 use titan_proto::service::{Alive, Check, Endpoint, Service};
 
-use super::super::environment::Environment;
-use super::super::run::wait;
-use super::super::{Attempt, AttemptNews, Order, Stop, Teller, command};
-use super::remember;
+use super::attempt::Attempt;
+use super::command;
+use super::environment::Environment;
+use super::service::remember;
+use super::stop::{Order, Stop};
+use crate::executor::{AttemptEvent, AttemptReporter};
+use crate::poll::wait;
 
 /// First and longest wait between two checks whether a replica is ready.
 const FIRST_SPAN: Duration = Duration::from_millis(20);
@@ -29,14 +33,14 @@ const CHECK_SPAN: Duration = Duration::from_secs(5);
 const MAX_STATUS_BYTES: u64 = 1 << 10;
 
 /// The thread that checks a replica. It ends when this is dropped.
-pub(in super::super) struct Checks {
+pub(super) struct Checks {
     _ends: Sender<()>,
 }
 
 struct Checker {
     task: TaskId,
     endpoint: Endpoint,
-    teller: Teller,
+    reporter: AttemptReporter,
     stop: Arc<Stop>,
     ended: Receiver<()>,
 }
@@ -49,9 +53,28 @@ enum Probe {
     Command(Program<'static>),
 }
 
+/// Reason why a check has not passed.
+#[derive(Debug, thiserror::Error)]
+enum ProbeError {
+    #[error("cannot connect to {at}: {source}")]
+    Connect { at: SocketAddr, source: io::Error },
+    #[error("no response from {at}{path}: {source}")]
+    NoResponse { at: SocketAddr, path: String, source: io::Error },
+    #[error("{at}{path} returned HTTP {status}")]
+    Status { at: SocketAddr, path: String, status: u16 },
+    #[error("cannot run the check command: {0}")]
+    Spawn(#[source] io::Error),
+    #[error("the check command timed out after {} s", CHECK_SPAN.as_secs())]
+    Timeout,
+    #[error(transparent)]
+    Wait(io::Error),
+    #[error("the check command failed ({0})")]
+    Exit(ExitStatus),
+}
+
 impl Checks {
     /// Begins to check the replica that an attempt has just started.
-    pub(in super::super) fn begin(
+    pub(super) fn begin(
         attempt: &Attempt,
         service: &Service,
         environment: &Environment,
@@ -63,8 +86,8 @@ impl Checks {
         let alive =
             service.alive.as_ref().map(|alive| Ok::<_, Outcome>((probe(&alive.check)?, alive.clone()))).transpose()?;
         let (ends, ended) = mpsc::channel();
-        let (teller, stop) = (attempt.teller.clone(), Arc::clone(&attempt.stop));
-        let checker = Checker { task: attempt.task, endpoint: replica.endpoint.clone(), teller, stop, ended };
+        let (reporter, stop) = (attempt.reporter.clone(), Arc::clone(&attempt.stop));
+        let checker = Checker { task: attempt.task, endpoint: replica.endpoint.clone(), reporter, stop, ended };
         let within = Duration::from_millis(service.ready_within_ms);
         let body = move || checker.check(&ready, within, alive);
         thread::Builder::new()
@@ -92,7 +115,7 @@ impl Checker {
             return;
         }
         remember(self.task, &self.endpoint);
-        self.teller.tell(AttemptNews::Ready(self.endpoint.clone()), false);
+        self.reporter.report(AttemptEvent::Ready(self.endpoint.clone()), false);
         let Some((probe, Alive { every_ms, tries, .. })) = alive else { return };
         let mut failures = 0;
         while self.waits(Duration::from_millis(every_ms)) {
@@ -138,23 +161,22 @@ impl Probe {
         })
     }
 
-    /// Makes the check. The error says what is wrong.
-    fn pass(&self) -> Result<(), String> {
+    /// Makes the check.
+    fn pass(&self) -> Result<(), ProbeError> {
         match self {
             Self::Started => Ok(()),
-            Self::Connect(at) => connect(*at).map(drop),
+            Self::Connect(at) => TcpStream::connect_timeout(at, CHECK_SPAN)
+                .map(drop)
+                .map_err(|source| ProbeError::Connect { at: *at, source }),
             Self::Http { at, path, status } => {
-                let answer = ask(*at, path).map_err(|error| format!("no response from {at}{path}: {error}"))?;
+                let answer =
+                    ask(*at, path).map_err(|source| ProbeError::NoResponse { at: *at, path: path.clone(), source })?;
                 let is_right = if *status == 0 { (200..400).contains(&answer) } else { answer == *status };
-                if is_right { Ok(()) } else { Err(format!("{at}{path} returned HTTP {answer}")) }
+                if is_right { Ok(()) } else { Err(ProbeError::Status { at: *at, path: path.clone(), status: answer }) }
             }
             Self::Command(program) => run(program),
         }
     }
-}
-
-fn connect(at: SocketAddr) -> Result<TcpStream, String> {
-    TcpStream::connect_timeout(&at, CHECK_SPAN).map_err(|error| format!("cannot connect to {at}: {error}"))
 }
 
 /// Asks an HTTP server for a page, and returns the status that it answers.
@@ -169,16 +191,15 @@ fn ask(at: SocketAddr, path: &str) -> io::Result<u16> {
     status.ok_or_else(|| io::Error::other("invalid HTTP response"))
 }
 
-fn run(program: &Program<'_>) -> Result<(), String> {
-    let process =
-        program.spawn().map_err(|error| format!("cannot run the check command: {}", io::Error::from(error)))?;
+fn run(program: &Program<'_>) -> Result<(), ProbeError> {
+    let process = program.spawn().map_err(|error| ProbeError::Spawn(error.into()))?;
     if !wait([Some(process.exited.as_fd())], CHECK_SPAN)[0] {
         let _ = kill_process_group(process.pid, Signal::KILL);
         let _ = process.wait();
-        return Err(format!("the check command timed out after {} s", CHECK_SPAN.as_secs()));
+        return Err(ProbeError::Timeout);
     }
-    let status = process.wait().map_err(|error| error.to_string())?.status;
-    if status.success() { Ok(()) } else { Err(format!("the check command failed ({status})")) }
+    let status = process.wait().map_err(ProbeError::Wait)?.status;
+    if status.success() { Ok(()) } else { Err(ProbeError::Exit(status)) }
 }
 
 #[cfg(test)]
@@ -203,7 +224,9 @@ mod tests {
 
     #[test]
     fn a_server_is_ready_when_it_answers_what_is_right() {
-        let http = |answer, status| Probe::Http { at: serve(answer), path: "/".to_owned(), status }.pass();
+        let http = |answer, status| {
+            Probe::Http { at: serve(answer), path: "/".to_owned(), status }.pass().map_err(|error| error.to_string())
+        };
         assert_eq!(http("HTTP/1.1 204 No Content\r\n\r\n", 0), Ok(()));
         assert_eq!(http("HTTP/1.0 503\r\n\r\n", 503), Ok(()));
         assert!(http("HTTP/1.1 503 Busy\r\n\r\n", 0).unwrap_err().ends_with("/ returned HTTP 503"));

@@ -1,0 +1,32 @@
+//! The failures that make an agent refuse a connection or exit.
+
+use std::io;
+
+use titan_proto::codec::CodecError;
+use titan_proto::frame::FrameError;
+use titan_proto::handshake::HandshakeError;
+use titan_proto::session::SessionError;
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ServeError {
+    #[error("cannot start a thread: {0}")]
+    Thread(#[source] io::Error),
+    #[error(transparent)]
+    Socket(io::Error),
+    #[error(transparent)]
+    Handshake(#[from] HandshakeError),
+    #[error(transparent)]
+    Frame(#[from] FrameError),
+    #[error(transparent)]
+    Session(#[from] SessionError),
+    #[error(transparent)]
+    Codec(#[from] CodecError),
+    #[error("rejected a manager from an earlier epoch of the batch")]
+    StaleEpoch,
+    #[error("timed out waiting for the manager's handshake")]
+    HandshakeTimeout,
+    #[error("timed out waiting for a manager to connect")]
+    ConnectTimeout,
+    #[error("the agent's watchdog process exited")]
+    WatcherExited,
+}
