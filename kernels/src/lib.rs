@@ -4,21 +4,24 @@
 //! outputs) and its [`Sink`] turns results, in whatever order they arrive, into named outputs. On a host it turns the
 //! plan's parameter bytes into a [`Compute`] that computes one task at a time on one thread.
 //!
-//! # Layout
-//! - [`kernel`]: the traits of kernels, and the types in them.
-//! - [`mandelbrot`]: escape times of z ← z² + c, as images and videos.
-//! - [`weather`]: a shallow-water ensemble simulation.
-//! - [`noop`]: empty tasks, for measuring scheduling overhead.
-//! - [`measure`]: measures kernel throughput against the CPU's peak.
-//! - [`Prepared`]: a value computed once and shared by all tasks on a host.
-//! - `simd`: chooses the instruction set.
-//! - `typed`: reads the values of options, in the same way for every kernel.
-//! - [`picture`]: image writers: banded PNG and `.npy`.
+//! # Layers
+//! A module uses only those of earlier layers, and no kernel uses another.
+//!
+//! 1. [`kernel`]: the traits of kernels, and the types in them; `simd`: chooses the instruction set.
+//! 2. [`picture`]: image writers: banded PNG and `.npy`; [`Prepared`]: a value computed once and shared by all tasks on a host;
+//!    `decode`: errors in encoded parameters; `task_state`: which results a sink has.
+//! 3. `typed`: reads the values of options, in the same way for every kernel.
+//! 4. The kernels:
+//!    - [`mandelbrot`]: escape times of z ← z² + c, as images and videos.
+//!    - [`weather`]: a shallow-water ensemble simulation.
+//!    - [`noop`]: empty tasks, for measuring scheduling overhead.
+//! 5. [`measure`]: measures kernel throughput against the CPU's peak.
 //!
 //! To add a kernel, write one module and list it in [`KERNELS`].
 
 #![deny(unsafe_code)]
 
+mod decode;
 pub mod kernel;
 pub mod mandelbrot;
 pub mod measure;
@@ -26,9 +29,11 @@ pub mod noop;
 pub mod picture;
 mod prepared;
 mod simd;
+mod task_state;
 mod typed;
 pub mod weather;
 
+pub use decode::ParamsError;
 pub use prepared::Prepared;
 
 pub use kernel::{

@@ -1,15 +1,14 @@
 //! Measures kernels for `titan bench`: how near they come to the limit of the CPU.
 
-use std::io;
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{io, thread};
 
 use crate::mandelbrot::escape::{self, Batch, Paint, Simd};
-use crate::mandelbrot::grid::Grid;
+use crate::mandelbrot::grid::{Grid, Point};
 use crate::mandelbrot::tile::RGB_BYTES;
 use crate::mandelbrot::tiles::Tiling;
 use crate::picture::png::{self, PngWriter};
-use crate::picture::small;
+use crate::picture::{Size, small};
 use crate::{Cancel, Kernel, Request};
 
 /// Steps between two looks at the clock.
@@ -23,7 +22,7 @@ pub struct View {
     /// Description of the place.
     pub about: &'static str,
     /// Real and imaginary part of the middle.
-    pub center: (f64, f64),
+    pub center: Point,
     /// Distance between the left and the right edge.
     pub width: f64,
     /// Pixels across, and down.
@@ -34,12 +33,19 @@ pub struct View {
 
 /// Views for which the share of the limit is told.
 pub const VIEWS: [View; 5] = [
-    View { name: "A", about: "a valley", center: (-0.746, 0.102), width: 0.004, side: 4096, iterations: 1000 },
-    View { name: "B", about: "the whole set", center: (-0.5, 0.0), width: 3.0, side: 4096, iterations: 1000 },
+    View {
+        name: "A",
+        about: "a valley",
+        center: Point::new(-0.746, 0.102),
+        width: 0.004,
+        side: 4096,
+        iterations: 1000,
+    },
+    View { name: "B", about: "the whole set", center: Point::new(-0.5, 0.0), width: 3.0, side: 4096, iterations: 1000 },
     View {
         name: "C",
         about: "a deep spiral",
-        center: (-0.743643887037151, 0.131825904205330),
+        center: Point::new(-0.743643887037151, 0.131825904205330),
         width: 5.1299e-8,
         side: 2048,
         iterations: 20_000,
@@ -47,7 +53,7 @@ pub const VIEWS: [View; 5] = [
     View {
         name: "D",
         about: "near a minibrot",
-        center: (-1.768778833, 0.001738996),
+        center: Point::new(-1.768778833, 0.001738996),
         width: 1e-6,
         side: 2048,
         iterations: 50_000,
@@ -55,7 +61,7 @@ pub const VIEWS: [View; 5] = [
     View {
         name: "E",
         about: "inside a minibrot",
-        center: (-1.7548776662, 0.0),
+        center: Point::new(-1.7548776662, 0.0),
         width: 0.04,
         side: 1024,
         iterations: 100_000,
@@ -81,8 +87,8 @@ pub fn limit(simd: Simd, threads: usize, span: Duration) -> f64 {
 /// Measures how many iterations a second the calling thread makes in a view. It computes all counts, exact to the bit, and no
 /// colours, tile by tile as on a host. It repeats all of them until `span` is over.
 pub fn rate(view: &View, simd: Simd, span: Duration) -> f64 {
-    let grid = Grid::new(view.center, view.width, (view.side, view.side));
-    let tiling = Tiling::auto((view.side, view.side), 1, RGB_BYTES, false);
+    let grid = Grid::new(view.center, view.width, Size::square(view.side));
+    let tiling = Tiling::auto(Size::square(view.side), 1, RGB_BYTES, false);
     // The memory is written, so that the system has given it before the clock starts.
     let counts = vec![u32::MAX; tiling.largest().pixels() as usize];
     let mut counts = Counts { counts, sum: 0, limit: view.iterations };
@@ -157,7 +163,7 @@ impl Picture {
     /// Writing failed, which memory gives no reason for.
     pub fn encode(&self) -> io::Result<Encoded> {
         self.timed(|file| {
-            let size = (self.side, self.side);
+            let size = Size::square(self.side);
             let mut writer = PngWriter::new(file, size)?;
             let mut bands = self.rgb.chunks(self.side as usize * 3 * png::band_rows(size) as usize);
             bands.try_for_each(|rgb| writer.write_bands(&[rgb]))?;
@@ -170,7 +176,7 @@ impl Picture {
     /// # Errors
     /// The encoder failed.
     pub fn encode_by_image(&self) -> io::Result<Encoded> {
-        self.timed(|file| small::write(file, (self.side, self.side), &self.rgb))
+        self.timed(|file| small::write(file, Size::square(self.side), &self.rgb))
     }
 
     fn timed(&self, encode: impl FnOnce(&mut Vec<u8>) -> io::Result<()>) -> io::Result<Encoded> {

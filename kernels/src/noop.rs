@@ -2,6 +2,7 @@
 
 use std::io;
 
+use crate::decode::ParamsError;
 use crate::typed::{given, number, refused};
 use crate::{
     Cancel, Compute, ComputeError, Kernel, OptionError, OptionSpec, OutputSpec, Outputs, Plan, Request, Results, Sink,
@@ -60,10 +61,8 @@ impl Kernel for Noop {
     }
 
     fn load(&self, params: &[u8]) -> Result<Box<dyn Compute>, ComputeError> {
-        match params.try_into() {
-            Ok(tasks) => Ok(Box::new(Nothing { tasks: u32::from_le_bytes(tasks) })),
-            Err(_) => Err(ComputeError::BadParams { reason: format!("expected 4 bytes, got {}", params.len()) }),
-        }
+        let tasks = params.try_into().map_err(|_| ParamsError::WrongLength { expected: 4, actual: params.len() })?;
+        Ok(Box::new(Nothing { tasks: u32::from_le_bytes(tasks) }))
     }
 }
 
@@ -133,8 +132,7 @@ mod tests {
     use super::*;
 
     fn planned(tasks: &str) -> Result<Box<dyn Plan>, OptionError> {
-        let options = [(TASKS.to_owned(), tasks.to_owned())].into();
-        Noop.plan(&Request { options, ..Request::default() })
+        Noop.plan(&crate::typed::request(&[(TASKS, tasks)], &[]))
     }
 
     #[test]

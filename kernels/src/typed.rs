@@ -1,5 +1,6 @@
 //! Reads the values that were typed for options. Every kernel reads and refuses them in the same way.
 
+use crate::picture::Size;
 use crate::{OptionError, Request};
 
 /// Returns an option's value, if it was given.
@@ -56,12 +57,18 @@ pub(crate) fn number<T: std::str::FromStr>(text: &str) -> Option<T> {
 }
 
 /// Reads `AxB`.
-pub(crate) fn pair(text: &str) -> Option<(u32, u32)> {
+pub(crate) fn pair(text: &str) -> Option<Size> {
     let (a, b) = text.split_once(['x', 'X'])?;
-    Some((number(a.trim())?, number(b.trim())?))
+    Some(Size::new(number(a.trim())?, number(b.trim())?))
 }
 
 /// Makes the error for an option's value that can't be used. The hint says what to type.
 pub(crate) fn refused(option: &str, reason: String, hint: &str) -> OptionError {
     OptionError { option: option.to_owned(), reason, hint: Some(hint.to_owned()) }
+}
+
+#[cfg(test)]
+pub(crate) fn request(options: &[(&str, &str)], outputs: &[&str]) -> Request {
+    let options = options.iter().map(|&(name, value)| (name.to_owned(), value.to_owned())).collect();
+    Request { options, outputs: outputs.iter().map(|&name| name.to_owned()).collect(), slots: 2 }
 }

@@ -4,7 +4,6 @@
 
 use std::io::{self, Write};
 
-use super::grid::Rect;
 use super::params::Params;
 use super::tile::{Layout, RGB_BYTES};
 use crate::Results;
@@ -13,16 +12,10 @@ use crate::picture::png::{self, Compressed, PngWriter};
 /// Bytes for each band before the first.
 const ENTRY_BYTES: u64 = 8;
 
-/// The most bytes of a result.
-pub(super) fn most_bytes(layout: Layout, rect: Rect) -> u64 {
-    // A file has more around its bands than a result has.
-    layout.rgb_at(0) + png::most_bytes((rect.width, rect.height))
-}
-
 /// Compresses the colours of a tile's result.
 pub(super) fn pack(params: &Params, layout: Layout, result: &mut Vec<u8>) {
     let colours = result.split_off(layout.rgb_at(0) as usize);
-    let row_bytes = params.tiling.size.0 as usize * RGB_BYTES as usize;
+    let row_bytes = params.tiling.size.width as usize * RGB_BYTES as usize;
     let bands = colours.chunks(row_bytes * png::band_rows(params.tiling.size) as usize);
     let bands: Vec<Compressed> = bands.map(|band| Compressed::of(band, row_bytes)).collect();
     for band in &bands {
@@ -32,33 +25,13 @@ pub(super) fn pack(params: &Params, layout: Layout, result: &mut Vec<u8>) {
     bands.iter().for_each(|band| result.extend(&band.deflated));
 }
 
-/// Writes the bands of a tile to the picture.
+/// Writes the bands of a tile to the picture: all of them, or `only` the one with this number.
 pub(super) fn write(
     params: &Params,
     tile: u32,
+    only: Option<u32>,
     results: &dyn Results,
     picture: &mut PngWriter<impl Write>,
-) -> io::Result<()> {
-    write_some(params, tile, results, picture, |_| true)
-}
-
-/// Writes one band of a tile to a picture that has no other.
-pub(super) fn write_one(
-    params: &Params,
-    tile: u32,
-    band: u32,
-    results: &dyn Results,
-    picture: &mut PngWriter<impl Write>,
-) -> io::Result<()> {
-    write_some(params, tile, results, picture, |number| number == band)
-}
-
-fn write_some(
-    params: &Params,
-    tile: u32,
-    results: &dyn Results,
-    picture: &mut PngWriter<impl Write>,
-    is_wanted: impl Fn(u32) -> bool,
 ) -> io::Result<()> {
     let (rect, rows) = (params.tiling.rect(tile), png::band_rows(params.tiling.size));
     let start = params.layout(tile).rgb_at(0);
@@ -68,12 +41,12 @@ fn write_some(
     let mut deflated = Vec::new();
     for (number, entry) in (0..).zip(entries.as_chunks::<4>().0.as_chunks::<2>().0) {
         let [length, checksum] = entry.map(u32::from_le_bytes);
-        if u64::from(length) > most_bytes(params.layout(tile), rect) {
+        if u64::from(length) > params.result_bytes(rect) {
             return Err(io::Error::other("a compressed band exceeds the size of its tile"));
         }
         let from = at;
         at += u64::from(length);
-        if !is_wanted(number) {
+        if only.is_some_and(|only| only != number) {
             continue;
         }
         deflated.resize(length as usize, 0);

@@ -1,7 +1,7 @@
 //! The color options: a palette, and how iteration counts map to positions in its gradient.
 
-use super::FORMAT_2;
 use super::location::{Settings, saved};
+use super::options::FORMAT_2;
 use super::palette_file::{self, PaletteFile};
 use super::palettes::{self, Colours, Mapping};
 use crate::typed::{given, named, number, refused};

@@ -5,6 +5,9 @@
 /// Entries of a table: neighbours differ by a step or so of one channel.
 pub(super) const ENTRIES: usize = 4096;
 
+/// Maximum number of colors in a gradient.
+pub(super) const MOST_STOPS: usize = 4096;
+
 /// A colour at a place of the cycle, 0 <= place < 1.
 pub(super) type Stop = (f64, [u8; 3]);
 
@@ -52,17 +55,23 @@ fn colour_at(stops: &[Stop], slopes: &[[f64; 3]], place: f64) -> u32 {
     let span = to.0 - from.0;
     let t = (place - from.0) / span;
     let channels: [u32; 3] = std::array::from_fn(|channel| {
-        let slopes = (from_slopes[channel] * span, to_slopes[channel] * span);
-        hermite(t, (from.1[channel], to.1[channel]), slopes).clamp(0.0, 255.0).round_ties_even() as u32
+        let start = Knot { value: from.1[channel], slope: from_slopes[channel] * span };
+        let end = Knot { value: to.1[channel], slope: to_slopes[channel] * span };
+        hermite(t, &start, &end).clamp(0.0, 255.0).round_ties_even() as u32
     });
     channels[0] | channels[1] << 8 | channels[2] << 16
 }
 
-/// The cubic with these values and slopes at t = 0 and t = 1.
-fn hermite(t: f64, values: (f64, f64), slopes: (f64, f64)) -> f64 {
+struct Knot {
+    value: f64,
+    slope: f64,
+}
+
+/// The cubic with these knots at t = 0 and t = 1.
+fn hermite(t: f64, start: &Knot, end: &Knot) -> f64 {
     let rest = 1.0 - t;
-    let from = values.0 * (1.0 + 2.0 * t) + slopes.0 * t;
-    let to = values.1 * (1.0 + 2.0 * rest) - slopes.1 * rest;
+    let from = start.value * (1.0 + 2.0 * t) + start.slope * t;
+    let to = end.value * (1.0 + 2.0 * rest) - end.slope * rest;
     rest * rest * from + t * t * to
 }
 

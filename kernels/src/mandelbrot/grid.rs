@@ -4,6 +4,8 @@
 //! with step = width / W, all in f64, with a multiplication and then an addition (never fused). In a rotated image, the two
 //! offsets from the center are rotated before they are multiplied by the step.
 
+use crate::picture::Size;
+
 /// A rectangle of pixels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Rect {
@@ -20,7 +22,26 @@ pub struct Rect {
 impl Rect {
     /// Number of pixels.
     pub fn pixels(&self) -> u64 {
-        u64::from(self.width) * u64::from(self.height)
+        self.size().area()
+    }
+
+    pub(super) fn size(&self) -> Size {
+        Size::new(self.width, self.height)
+    }
+}
+
+/// A point of the complex plane.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct Point {
+    /// The real part.
+    pub re: f64,
+    /// The imaginary part.
+    pub im: f64,
+}
+
+impl Point {
+    pub(crate) const fn new(re: f64, im: f64) -> Self {
+        Self { re, im }
     }
 }
 
@@ -52,8 +73,7 @@ impl Rotation {
 /// A picture's grid of points.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Grid {
-    center_re: f64,
-    center_im: f64,
+    center: Point,
     step: f64,
     half_width: f64,
     half_height: f64,
@@ -62,13 +82,12 @@ pub struct Grid {
 
 impl Grid {
     /// Makes the grid of a picture with this many columns and rows, whose rows span `width` on the real axis.
-    pub fn new((center_re, center_im): (f64, f64), width: f64, (columns, rows): (u32, u32)) -> Self {
+    pub fn new(center: Point, width: f64, size: Size) -> Self {
         Self {
-            center_re,
-            center_im,
-            step: width / f64::from(columns),
-            half_width: f64::from(columns) / 2.0,
-            half_height: f64::from(rows) / 2.0,
+            center,
+            step: width / f64::from(size.width),
+            half_width: f64::from(size.width) / 2.0,
+            half_height: f64::from(size.height) / 2.0,
             rotation: Rotation::NONE,
         }
     }
@@ -79,17 +98,12 @@ impl Grid {
         Self { rotation, ..self }
     }
 
-    /// The distance between neighbouring pixels.
-    pub fn step(&self) -> f64 {
-        self.step
-    }
-
     /// The point in column `i` and row `j`.
     #[inline(always)]
     pub fn point(&self, i: u32, j: u32) -> (f64, f64) {
         let (right, up) = (f64::from(i) + 0.5 - self.half_width, self.half_height - (f64::from(j) + 0.5));
         let (re, im) = self.rotation.to_plane(right, up);
-        (self.center_re + re * self.step, self.center_im + im * self.step)
+        (self.center.re + re * self.step, self.center.im + im * self.step)
     }
 }
 
@@ -99,14 +113,15 @@ mod tests {
 
     #[test]
     fn the_centre_lies_between_the_middle_pixels_and_row_0_is_on_top() {
-        let grid = Grid::new((-0.5, 0.25), 3.0, (4, 2));
+        let grid = Grid::new(Point::new(-0.5, 0.25), 3.0, Size::new(4, 2));
         assert_eq!([grid.point(1, 0), grid.point(2, 1)], [(-0.875, 0.625), (-0.125, -0.125)]);
-        assert_eq!(grid.step(), 0.75);
+        assert_eq!(grid.step, 0.75);
     }
 
     #[test]
     fn a_quarter_turn_puts_the_positive_real_axis_on_top() {
-        let top = |angle| Grid::new((0.0, 0.0), 3.0, (3, 3)).rotated(Rotation::degrees(angle)).point(1, 0);
+        let top =
+            |angle| Grid::new(Point::new(0.0, 0.0), 3.0, Size::square(3)).rotated(Rotation::degrees(angle)).point(1, 0);
         assert_eq!([0.0, 90.0, -90.0, 540.0].map(top), [(0.0, 1.0), (1.0, 0.0), (-1.0, 0.0), (0.0, -1.0)]);
     }
 }

@@ -7,12 +7,14 @@ use std::sync::Arc;
 
 use super::coloring::Coloring;
 use super::escape::{Batch, Paint, SMOOTH_ESCAPE};
-use super::grid::Rect;
+use super::grid::{Point, Rect};
 use super::palettes::{Colours, MOST_POINTS, Mapping, Palette, continuous_count};
 use super::params::Params;
+use super::render::Tiles;
+use super::samples;
 use super::tile::{HEADER_BYTES, RGB_BYTES, TilePainter};
 use super::tiles::Tiling;
-use super::{Tiles, samples};
+use crate::picture::Size;
 use crate::{Cancel, OptionError, Request};
 
 /// Parts of a step in which the rest of a continuous count is kept.
@@ -200,9 +202,9 @@ impl Look {
         assert!((1..=samples::MOST_ACROSS).contains(&samples) && heights.across.is_multiple_of(samples));
         let side = heights.across / samples;
         let params = Params {
-            center: (0.0, 0.0),
+            center: Point::new(0.0, 0.0),
             width: 1.0,
-            tiling: Tiling::new((side, side), (1, 1)),
+            tiling: Tiling::whole(Size::square(side)),
             iterations: self.limit,
             colours: self.colours.clone(),
             has_counts: false,

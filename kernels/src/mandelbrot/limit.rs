@@ -8,12 +8,13 @@ use super::grid::{Grid, Rect};
 use super::params::Params;
 use super::shortcuts::never_escapes;
 use crate::Cancel;
+use crate::picture::Size;
 
 /// Words for a person who waits.
 pub(super) const SEARCHING: &str = "is choosing an iteration limit; pass --iterations N to skip this step";
 
 /// Points that are looked at, across and down.
-const LOOKS: (u32, u32) = (24, 14);
+const LOOKS: Size = Size::new(24, 14);
 /// The first limit that is tried, and the last.
 const FIRST: u32 = 1 << 10;
 const LAST: u32 = 1 << 23;
@@ -23,11 +24,12 @@ const FEW: usize = 100;
 const UNRESOLVED: usize = 10;
 
 /// Returns points all over a picture with this many across and down.
-fn looks((across, down): (u32, u32)) -> impl Iterator<Item = (u32, u32)> {
+fn looks(size: Size) -> impl Iterator<Item = (u32, u32)> {
     let place =
         |number: u32, looks: u32, points: u32| ((number * 2 + 1) * points.div_ceil(looks * 2).max(1)).min(points - 1);
-    (0..LOOKS.0 * LOOKS.1)
-        .map(move |look| (place(look % LOOKS.0, LOOKS.0, across), place(look / LOOKS.0, LOOKS.1, down)))
+    (0..LOOKS.width * LOOKS.height).map(move |look| {
+        (place(look % LOOKS.width, LOOKS.width, size.width), place(look / LOOKS.width, LOOKS.height, size.height))
+    })
 }
 
 /// Returns the counts of some points all over a deep image. Points that do not escape have the count `limit`.
@@ -38,7 +40,8 @@ pub(super) fn deep_counts(
     limit: u32,
     cancel: &Cancel,
 ) -> Result<Vec<u32>, Cancelled> {
-    let offsets = looks(params.points()).map(|point| place.distance(point, params.points(), params.rotation()));
+    let offsets =
+        looks(params.points()).map(|(column, row)| place.distance(column, row, params.points(), params.rotation()));
     Ok(deep.escapes(Simd::chosen(), offsets, limit, cancel)?.iter().map(|escape| escape.count).collect())
 }
 
@@ -91,16 +94,17 @@ impl<'p> Sample<'p> {
     }
 
     fn compute(&mut self, limit: u32, cancel: &Cancel) -> Result<(Vec<u32>, u32), Cancelled> {
-        let (params, size, points) = (self.params, self.params.points(), LOOKS.0 * LOOKS.1);
+        let (params, size, points) = (self.params, self.params.points(), LOOKS.width * LOOKS.height);
         if let Some(place) = &params.deep {
             let length = params.orbit_length(limit);
             let orbit = place.orbit(self.orbit.take(), length, cancel)?;
             let deep = Deep::along(Arc::clone(self.orbit.insert(orbit)), place.reach(size), length);
             return Ok((deep_counts(&deep, place, params, limit, cancel)?, points));
         }
-        let width = ((f64::from(points) * f64::from(size.0) / f64::from(size.1)).sqrt() as u32).clamp(1, points);
+        let width =
+            ((f64::from(points) * f64::from(size.width) / f64::from(size.height)).sqrt() as u32).clamp(1, points);
         let rect = Rect { left: 0, top: 0, width, height: points / width };
-        let grid = Grid::new(params.center, params.width, (width, rect.height)).rotated(params.rotation());
+        let grid = Grid::new(params.center, params.width, rect.size()).rotated(params.rotation());
         let mut counts = Counts(Vec::new());
         escape::compute(Simd::chosen(), &grid, rect, limit, &mut counts, cancel)?;
         Ok((counts.0, width * rect.height))
@@ -108,7 +112,7 @@ impl<'p> Sample<'p> {
 
     /// Doubles the limit until it is high enough. Returns the limit to use, and the counts of the points that escape.
     fn search(&mut self) -> (u32, Vec<u32>) {
-        if self.params.deep.is_some() && never_escapes(self.params.center.0, self.params.center.1) {
+        if self.params.deep.is_some() && never_escapes(self.params.center.re, self.params.center.im) {
             return (FIRST, Vec::new());
         }
         let mut limit = FIRST;

@@ -3,6 +3,10 @@
 use super::{palettes, views};
 use crate::{OptionSpec, OutputKind, OutputSpec};
 
+/// Internal option for a batch that was stored in format 1 or 2. It keeps that format's arithmetic, defaults, colors and encodings, so
+/// that results from before and after an upgrade match.
+pub const FORMAT_2: &str = "format-2";
+
 /// Name of the option for the picture.
 pub(super) const PICTURE: &str = "output";
 

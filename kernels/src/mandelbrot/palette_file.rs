@@ -1,7 +1,7 @@
 //! Gradients that other programs have saved: `.map` of Fractint and many others, `.gpl` of GIMP, `.ugr` of Ultra Fractal, `.kfp` and `.kfr`
 //! of Kalles Fraktaler.
 
-use super::gradient::Stop;
+use super::gradient::{MOST_STOPS, Stop};
 use super::location::Settings;
 use super::location::saved::PALETTE;
 use super::palettes::{CYCLES_PER_DOUBLING, Colours, FIRST_PLACE, Mapping, NAMES, Transfer};
@@ -14,8 +14,6 @@ const UGR_POSITIONS: i32 = 400;
 const KFP_POSITIONS: f64 = 1024.0;
 /// With more colors than this in a cycle, the default mapping gives noise.
 const MAX_STOPS_PER_CYCLE: f64 = 32.0;
-/// Maximum number of colors in a gradient.
-pub(super) const MOST_STOPS: usize = 4096;
 
 /// The contents of a palette file.
 #[derive(Debug, Clone, PartialEq)]

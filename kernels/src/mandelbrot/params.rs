@@ -1,15 +1,15 @@
 //! Parameters that define a picture, their bounds, and their fixed binary encoding.
 
-use super::bands;
 use super::deep::{BYTES_PER_STEP, Place};
-use super::gradient::Stop;
-use super::grid::{Grid, Rect, Rotation};
-use super::palette_file::MOST_STOPS;
+use super::gradient::{MOST_STOPS, Stop};
+use super::grid::{Grid, Point, Rect, Rotation};
 use super::palettes::{self, Colours, Mapping, Transfer};
 use super::samples::MOST_ACROSS;
 use super::tile::Layout;
 use super::tiles::{MOST_TILES, Tiling};
 use crate::OptionError;
+use crate::decode::{ParamsError, field};
+use crate::picture::{Size, png};
 use crate::typed::refused;
 
 /// The first bytes of the encoding: its name and version.
@@ -57,8 +57,8 @@ const MOST_TILE_BYTES: u64 = u32::MAX as u64;
 /// A picture and its tiles: all that a host needs to compute any of them.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Params {
-    /// Centre of the picture: real and imaginary part.
-    pub center: (f64, f64),
+    /// Centre of the picture.
+    pub center: Point,
     /// Span of the real axis.
     pub width: f64,
     /// The picture's pixels and tiles.
@@ -92,7 +92,7 @@ impl Params {
 
     /// True if f64 would give too many wrong counts.
     pub(super) fn needs_perturbation(&self) -> bool {
-        self.is_too_narrow() || self.width / f64::from(self.points().0) < MIN_F64_SPACING
+        self.is_too_narrow() || self.width / f64::from(self.points().width) < MIN_F64_SPACING
     }
 
     /// The length to which the reference orbit is computed for an iteration limit.
@@ -106,9 +106,9 @@ impl Params {
     }
 
     /// Number of points across and down.
-    pub(super) fn points(&self) -> (u32, u32) {
-        let (columns, rows) = self.tiling.size;
-        (columns.saturating_mul(self.samples), rows.saturating_mul(self.samples))
+    pub(super) fn points(&self) -> Size {
+        let Size { width: columns, height: rows } = self.tiling.size;
+        Size::new(columns.saturating_mul(self.samples), rows.saturating_mul(self.samples))
     }
 
     /// The layout of a tile's result.
@@ -124,7 +124,8 @@ impl Params {
     /// The most bytes of a tile's result.
     pub(super) fn result_bytes(&self, rect: Rect) -> u64 {
         let layout = Layout { pixels: rect.pixels(), has_counts: self.has_counts };
-        if self.tiling.has_bands { bands::most_bytes(layout, rect) } else { layout.bytes() }
+        // A PNG file has more around its bands than a result has.
+        if self.tiling.has_bands { layout.rgb_at(0) + png::most_bytes(rect.size()) } else { layout.bytes() }
     }
 
     /// Checks that everything is within its bounds.
@@ -139,14 +140,14 @@ impl Params {
     }
 
     pub(super) fn check_size(&self) -> Result<(), OptionError> {
-        let (columns, rows) = self.tiling.size;
+        let Size { width: columns, height: rows } = self.tiling.size;
         let side = |pixels: u32| (1..=MOST_SIDE_PIXELS).contains(&pixels);
         if !side(columns) || !side(rows) {
             let reason =
                 format!("width and height must be between 1 and {MOST_SIDE_PIXELS} pixels, got {columns}x{rows}");
             return Err(refused("size", reason, "expected WIDTHxHEIGHT, such as 4096x4096"));
         }
-        let pixels = u64::from(columns) * u64::from(rows);
+        let pixels = self.tiling.size.area();
         if pixels > MOST_PIXELS {
             let reason = format!("{columns}x{rows} is {pixels} pixels, but the maximum is {MOST_PIXELS}");
             return Err(refused("size", reason, "use a smaller size; the largest square is 131072x131072"));
@@ -155,7 +156,7 @@ impl Params {
     }
 
     fn check_plane(&self) -> Result<(), OptionError> {
-        let (re, im) = self.center;
+        let Point { re, im } = self.center;
         let in_plane = |value: f64| value.abs() <= LARGEST_COORDINATE;
         if !in_plane(re) || !in_plane(im) {
             let reason = format!("{re},{im} is out of range: each coordinate must be within {LARGEST_COORDINATE} of 0");
@@ -175,7 +176,7 @@ impl Params {
     /// Neighbouring pixels have to be different points: two units in the last place of the largest coordinate apart, so
     /// that no rounding brings them together.
     fn check_resolution(&self) -> Result<(), OptionError> {
-        let columns = self.points().0;
+        let columns = self.points().width;
         if !self.is_too_narrow() {
             return Ok(());
         }
@@ -188,9 +189,9 @@ impl Params {
 
     /// True if 64-bit numbers can't tell the picture's pixels apart.
     pub(super) fn is_too_narrow(&self) -> bool {
-        let (columns, rows) = self.points();
+        let Size { width: columns, height: rows } = self.points();
         let half_height = self.width * (f64::from(rows) / f64::from(columns)) / 2.0;
-        let largest = (self.center.0.abs() + self.width / 2.0).max(self.center.1.abs() + half_height);
+        let largest = (self.center.re.abs() + self.width / 2.0).max(self.center.im.abs() + half_height);
         let resolution = 2.0 * (largest.next_up() - largest);
         self.width / f64::from(columns) < resolution
     }
@@ -204,14 +205,14 @@ impl Params {
     }
 
     fn check_tiles(&self) -> Result<(), OptionError> {
-        let ((columns, rows), (width, height)) = (self.tiling.tiles, self.tiling.size);
+        let Tiling { tiles: Size { width: columns, height: rows }, size, .. } = self.tiling;
         let problem = if columns == 0 || rows == 0 {
             format!("the tile grid {columns}x{rows} must have at least one column and one row")
-        } else if columns > width || rows > height {
-            format!("{columns}x{rows} tiles do not fit in {width}x{height} pixels")
+        } else if columns > size.width || rows > size.height {
+            format!("{columns}x{rows} tiles do not fit in {size} pixels")
         } else if self.tiling.has_bands && (columns > 1 || rows > self.tiling.units()) {
             format!("{columns}x{rows} tiles do not align with the image's compression bands")
-        } else if u64::from(columns) * u64::from(rows) > MOST_TILES {
+        } else if self.tiling.tiles.area() > MOST_TILES {
             format!("{columns}x{rows} exceeds the maximum of {MOST_TILES} tiles")
         } else if self.longest_result() > MOST_TILE_BYTES {
             format!("with {columns}x{rows} tiles, one tile's result is too large ({} bytes)", self.longest_result())
@@ -240,11 +241,11 @@ impl Params {
             None if is_long => LONG_MAGIC,
             None => MAGIC,
         });
-        for number in [self.center.0, self.center.1, self.width] {
+        for number in [self.center.re, self.center.im, self.width] {
             bytes.extend(number.to_le_bytes());
         }
         let (size, tiles) = (self.tiling.size, self.tiling.tiles);
-        for number in [size.0, size.1, tiles.0, tiles.1, self.iterations] {
+        for number in [size.width, size.height, tiles.width, tiles.height, self.iterations] {
             bytes.extend(number.to_le_bytes());
         }
         let flag = |is_set, flag| if is_set { flag } else { 0 };
@@ -265,17 +266,17 @@ impl Params {
     /// Reads the bytes that [`Params::encode`] wrote.
     ///
     /// # Errors
-    /// The bytes, or the values in them, are wrong. The text says how.
-    pub fn decode(bytes: &[u8]) -> Result<Self, String> {
+    /// The bytes, or the values in them, are wrong.
+    pub fn decode(bytes: &[u8]) -> Result<Self, ParamsError> {
         let (rotation_degrees, mapping, bytes) = match bytes.strip_prefix(&STYLE_MAGIC) {
-            Some(bytes) => split_style(bytes).ok_or("invalid rotation or color mapping")?,
+            Some(bytes) => split_style(bytes).ok_or(ParamsError::Invalid { field: "rotation or color mapping" })?,
             None => (0.0, Mapping::DEFAULT, bytes),
         };
-        let length = || format!("expected at least {ENCODED_BYTES} bytes, got {}", bytes.len());
-        let (bytes, mut place) = bytes.split_first_chunk::<ENCODED_BYTES>().ok_or_else(length)?;
+        let too_short = ParamsError::TooShort { minimum: ENCODED_BYTES, actual: bytes.len() };
+        let (bytes, mut place) = bytes.split_first_chunk::<ENCODED_BYTES>().ok_or(too_short)?;
         let magic = field(bytes, 0);
         let colours = match magic == GRADIENT_MAGIC {
-            true => Colours::Own(split_stops(&mut place).ok_or("invalid gradient")?),
+            true => Colours::Own(split_stops(&mut place).ok_or(ParamsError::Invalid { field: "gradient" })?),
             false => Colours::Named(known(bytes[48], palettes::NAMES.len(), "palette")?),
         };
         let flags = known(bytes[49], 8, "flag")? as u8;
@@ -284,30 +285,27 @@ impl Params {
             (MAGIC, None) if place.is_empty() && flags & HAS_FROM_COUNT == 0 => (1, None),
             (LONG_MAGIC | GRADIENT_MAGIC, Some((samples, mut place))) => {
                 if flags & HAS_FROM_COUNT > 0 {
-                    let (count, rest) = place.split_first_chunk().ok_or("unexpected end of data")?;
+                    let (count, rest) = place.split_first_chunk().ok_or(ParamsError::Truncated)?;
                     (from_count, place) = (Some(u32::from_le_bytes(*count)), rest);
                 }
                 let place = Some(place).filter(|place| !place.is_empty());
-                let place = place.map(|place| Place::decode(place).ok_or("invalid location")).transpose()?;
+                let place = place
+                    .map(|place| Place::decode(place).ok_or(ParamsError::Invalid { field: "location" }))
+                    .transpose()?;
                 (u32::from_le_bytes(*samples), place)
             }
-            _ => {
-                return Err(
-                    "the mandelbrot kernel does not recognize the parameter format (possibly from another version of \
-                     Titan)"
-                        .to_owned(),
-                );
-            }
+            _ => return Err(ParamsError::UnknownFormat { kernel: "mandelbrot" }),
         };
         if !(1..=MOST_ACROSS).contains(&samples) {
-            return Err(format!("invalid sample grid size {samples}"));
+            return Err(ParamsError::Samples(samples));
         }
         let float = |i: usize| f64::from_le_bytes(field(bytes, 4 + 8 * i));
         let int = |i: usize| u32::from_le_bytes(field(bytes, 28 + 4 * i));
+        let size = |i: usize| Size::new(int(i), int(i + 1));
         let params = Self {
-            center: (float(0), float(1)),
+            center: Point::new(float(0), float(1)),
             width: float(2),
-            tiling: Tiling { size: (int(0), int(1)), tiles: (int(2), int(3)), has_bands: flags & HAS_BANDS > 0 },
+            tiling: Tiling { size: size(0), tiles: size(2), has_bands: flags & HAS_BANDS > 0 },
             iterations: int(4),
             colours,
             has_counts: flags & HAS_COUNTS > 0,
@@ -317,7 +315,7 @@ impl Params {
             rotation_degrees,
             mapping,
         };
-        params.check().map_err(|error| error.to_string())?;
+        params.check()?;
         Ok(params)
     }
 }
@@ -347,14 +345,8 @@ fn split_stops(bytes: &mut &[u8]) -> Option<Vec<Stop>> {
     ((1..=MOST_STOPS).contains(&count) && is_one).then_some(stops)
 }
 
-/// The bytes of a field of that length at that place.
-fn field<const LENGTH: usize>(bytes: &[u8; ENCODED_BYTES], at: usize) -> [u8; LENGTH] {
-    std::array::from_fn(|i| bytes[at + i])
-}
-
-fn known(value: u8, values: usize, what: &str) -> Result<usize, String> {
-    let value = usize::from(value);
-    if value < values { Ok(value) } else { Err(format!("unknown {what} {value}")) }
+fn known(value: u8, values: usize, field: &'static str) -> Result<usize, ParamsError> {
+    if usize::from(value) < values { Ok(value.into()) } else { Err(ParamsError::Unknown { field, value }) }
 }
 
 #[cfg(test)]
@@ -365,9 +357,9 @@ pub(super) mod tests {
     /// A small picture to vary.
     pub(in crate::mandelbrot) fn small() -> Params {
         Params {
-            center: (-0.5, 0.0),
+            center: Point::new(-0.5, 0.0),
             width: 3.0,
-            tiling: Tiling::new((40, 30), (3, 2)),
+            tiling: Tiling::new(Size::new(40, 30), Size::new(3, 2)),
             iterations: 100,
             colours: Colours::Named(0),
             has_counts: true,
@@ -397,26 +389,28 @@ pub(super) mod tests {
         assert!(problem(|p| p.width = -1.0).starts_with("--width: -1"));
         assert!(problem(|p| p.width = f64::INFINITY).starts_with("--width: inf"));
         assert!(problem(|p| p.width = 1e-15).starts_with("--width: 1e-15 is too narrow"), "without an exact place");
-        assert!(problem(|p| p.center.1 = f64::NAN).starts_with("--center: -0.5,NaN"));
-        assert!(problem(|p| p.tiling.size.1 = 0).starts_with("--size: width and height"));
-        assert!(problem(|p| p.tiling.size.0 = (1 << 20) + 1).starts_with("--size: width and height"));
-        assert!(problem(|p| p.tiling.size = (1 << 20, 1 << 20)).contains("pixels, but the maximum is"));
+        assert!(problem(|p| p.center.im = f64::NAN).starts_with("--center: -0.5,NaN"));
+        assert!(problem(|p| p.tiling.size.height = 0).starts_with("--size: width and height"));
+        assert!(problem(|p| p.tiling.size.width = (1 << 20) + 1).starts_with("--size: width and height"));
+        assert!(problem(|p| p.tiling.size = Size::square(1 << 20)).contains("pixels, but the maximum is"));
         assert!(problem(|p| p.iterations = 0).starts_with("--iterations: 0"));
         assert!(problem(|p| p.iterations = u32::MAX).starts_with("--iterations: 4294967295"));
-        assert!(problem(|p| p.tiling.tiles.0 = 0).starts_with("--tiles: the tile grid 0x2"));
-        assert!(problem(|p| p.tiling.tiles.1 = 31).starts_with("--tiles: 3x31 tiles do not fit"));
+        assert!(problem(|p| p.tiling.tiles.width = 0).starts_with("--tiles: the tile grid 0x2"));
+        assert!(problem(|p| p.tiling.tiles.height = 31).starts_with("--tiles: 3x31 tiles do not fit"));
     }
 
     #[test]
     fn tiles_that_are_too_many_or_too_large_are_refused() {
-        assert!(problem(|p| p.tiling = Tiling::new((4096, 4096), (4096, 4096))).contains("1048576 tiles"));
-        assert!(problem(|p| p.tiling = Tiling::new((65536, 65536), (2, 2))).contains("one tile's result"));
+        assert!(problem(|p| p.tiling = Tiling::new(Size::square(4096), Size::square(4096))).contains("1048576 tiles"));
+        assert!(
+            problem(|p| p.tiling = Tiling::new(Size::square(65536), Size::square(2))).contains("one tile's result")
+        );
     }
 
     #[test]
     fn at_the_finest_width_all_pixels_are_different_points() {
         let mut params = small();
-        params.center = (-0.75, 0.9999);
+        params.center = Point::new(-0.75, 0.9999);
         params.width = 40.0 * 2.0 * f64::EPSILON;
         params.check().unwrap();
         let grid = params.grid();

@@ -1,5 +1,9 @@
 //! Plan of a picture: all that is known before any of it is computed.
 
+use std::collections::BTreeSet;
+use std::io;
+use std::sync::Arc;
+
 use super::deep::Orbit;
 use super::options::{COUNTS, PICTURE, SAVE_LOCATION, TILES_DIR};
 use super::params::Params;
@@ -9,9 +13,6 @@ use super::tile::{COUNT_BYTES, RGB_BYTES};
 use crate::picture::npy::{self, Element};
 use crate::picture::png;
 use crate::{Outputs, Plan, Sink};
-use std::collections::BTreeSet;
-use std::io;
-use std::sync::Arc;
 
 /// Memory that a computation takes beside its result: the palette's table, the queues, the stack.
 const COMPUTE_BYTES: u64 = 512 * 1024;
@@ -44,7 +45,8 @@ impl Plan for Picture {
     }
 
     fn image_size(&self, output: &str) -> Option<(u32, u32)> {
-        (output == PICTURE).then_some(self.params.tiling.size)
+        let size = self.params.tiling.size;
+        (output == PICTURE).then_some((size.width, size.height))
     }
 
     fn tasks(&self) -> u32 {
@@ -87,7 +89,7 @@ impl Plan for Picture {
     fn output_bytes(&self) -> Vec<(&'static str, u64)> {
         let size = self.params.tiling.size;
         let tile = self.params.tiling.largest();
-        let tiles = u64::from(self.tasks()) * png::most_bytes((tile.width, tile.height));
+        let tiles = u64::from(self.tasks()) * png::most_bytes(tile.size());
         let description = self.description.as_ref().map_or(0, |text| text.len() as u64);
         let estimates = [
             (PICTURE, png::most_bytes(size) + description),

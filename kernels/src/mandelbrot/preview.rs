@@ -7,7 +7,7 @@ use super::params::Params;
 use super::tile::RGB_BYTES;
 use super::{bands, grid::Rect};
 use crate::picture::png::{self, PngWriter};
-use crate::picture::small;
+use crate::picture::{Size, small};
 use crate::{Piece, Results};
 
 /// Pixels across and down of which each pixel of a small picture is the mean.
@@ -15,21 +15,21 @@ const SAMPLES: u32 = 4;
 
 /// Returns the part of a small picture that a tile fills; None: no pixel of the small picture is in it. The small picture has at most so many
 /// pixels across and down. Each of them is the mean of some pixels all over what it stands for.
-pub(super) fn piece(params: &Params, tile: u32, results: &dyn Results, most: (u32, u32)) -> io::Result<Option<Piece>> {
+pub(super) fn piece(params: &Params, tile: u32, results: &dyn Results, most: Size) -> io::Result<Option<Piece>> {
     let (size, rect) = (params.tiling.size, params.tiling.rect(tile));
     let whole = fitted(size, most);
-    let columns = inside(whole.0, size.0, rect.left..rect.left + rect.width);
-    let rows = inside(whole.1, size.1, rect.top..rect.top + rect.height);
+    let columns = inside(whole.width, size.width, rect.left..rect.left + rect.width);
+    let rows = inside(whole.height, size.height, rect.top..rect.top + rect.height);
     if columns.is_empty() || rows.is_empty() {
         return Ok(None);
     }
     let (mut rgb, mut source) = (Vec::new(), Rows { params, tile, rect, results, band: None });
     for y in rows.clone() {
         let mut sums = vec![[0_u32; RGB_BYTES as usize]; columns.len()];
-        for y in samples(y, whole.1, size.1) {
+        for y in samples(y, whole.height, size.height) {
             let row = source.row(y.clamp(rect.top, rect.top + rect.height - 1) - rect.top)?;
             for (x, sum) in columns.clone().zip(&mut sums) {
-                for x in samples(x, whole.0, size.0) {
+                for x in samples(x, whole.width, size.width) {
                     let at = (x.clamp(rect.left, rect.left + rect.width - 1) - rect.left) as usize * RGB_BYTES as usize;
                     // Squares are nearly proportional to light.
                     sum.iter_mut().zip(&row[at..]).for_each(|(sum, value)| *sum += u32::from(*value).pow(2));
@@ -38,14 +38,16 @@ pub(super) fn piece(params: &Params, tile: u32, results: &dyn Results, most: (u3
         }
         rgb.extend(sums.iter().flatten().map(|sum| (sum / SAMPLES.pow(2)).isqrt() as u8));
     }
+    let whole = (whole.width, whole.height);
     Ok(Some(Piece { whole, at: (columns.start, rows.start), size: (columns.len() as u32, rows.len() as u32), rgb }))
 }
 
 /// Returns the largest size within `most` that has the shape of `size`.
-fn fitted(size: (u32, u32), most: (u32, u32)) -> (u32, u32) {
-    let factor = (f64::from(most.0) / f64::from(size.0)).min(f64::from(most.1) / f64::from(size.1)).min(1.0);
+fn fitted(size: Size, most: Size) -> Size {
+    let factor =
+        (f64::from(most.width) / f64::from(size.width)).min(f64::from(most.height) / f64::from(size.height)).min(1.0);
     let scaled = |pixels: u32| ((f64::from(pixels) * factor) as u32).max(1);
-    (scaled(size.0), scaled(size.1))
+    Size::new(scaled(size.width), scaled(size.height))
 }
 
 /// Returns the pixel in the middle of what pixel `at` of `few` stands for, among `many`.
@@ -96,8 +98,8 @@ impl Rows<'_> {
     fn read_band(&self, number: u32, rows: u32) -> io::Result<Vec<u8>> {
         let rows = rows.min(self.rect.height - number * rows);
         let mut file = Vec::new();
-        let mut picture = PngWriter::new(&mut file, (self.rect.width, rows))?;
-        bands::write_one(self.params, self.tile, number, self.results, &mut picture)?;
+        let mut picture = PngWriter::new(&mut file, Size::new(self.rect.width, rows))?;
+        bands::write(self.params, self.tile, Some(number), self.results, &mut picture)?;
         picture.finish()?;
         small::read(&file, u64::from(self.rect.width) * u64::from(rows) * RGB_BYTES)
     }
@@ -114,6 +116,7 @@ mod tests {
             let filled: Vec<u32> = cuts.windows(2).flat_map(|cut| inside(few, many, cut[0]..cut[1])).collect();
             assert_eq!(filled, (0..few).collect::<Vec<_>>());
         }
-        assert_eq!([fitted((4096, 2048), (100, 100)), fitted((8, 8), (100, 100))], [(100, 50), (8, 8)]);
+        let fitted = [Size::new(4096, 2048), Size::square(8)].map(|size| fitted(size, Size::square(100)));
+        assert_eq!(fitted, [Size::new(100, 50), Size::square(8)]);
     }
 }

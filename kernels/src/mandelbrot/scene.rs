@@ -4,14 +4,17 @@ use std::sync::Arc;
 
 use super::coloring::Coloring;
 use super::deep::{Decimal, Orbit, Place};
+use super::grid::Point;
 use super::limit::Sample;
-use super::location::{Location, saved};
-use super::options::{COUNTS, TILES_DIR};
+use super::location::Location;
+use super::location::saved::{self, Coordinates};
+use super::options::{COUNTS, FORMAT_2, TILES_DIR};
 use super::palettes::{Colours, Transfer};
 use super::params::Params;
 use super::samples::MOST_ACROSS;
 use super::tiles::Tiling;
-use super::{FORMAT_2, palette_file, tile, views};
+use super::{palette_file, tile, views};
+use crate::picture::Size;
 use crate::typed::{given, named, number, pair, refused, unreadable};
 use crate::{OptionError, Request};
 
@@ -78,9 +81,9 @@ impl Scene {
     fn resolve(request: &Request, typed: &Request, mut notices: Vec<String>) -> Result<Self, OptionError> {
         let view = &views::VIEWS[named(request, "view", views::NAMES)?];
         let text = |name: &str, preset| request.options.get(name).map_or(preset, |text: &String| text.trim());
-        let (center, width) = (text("center", view.center), text("width", view.width));
+        let at = Coordinates { center: text("center", view.center), width: text("width", view.width) };
         let coloring = Coloring::of(request)?;
-        let mut params = params(request, (center, width), &coloring, view.iterations)?;
+        let mut params = params(request, at, &coloring, view.iterations)?;
         let is_format_2 = request.options.contains_key(FORMAT_2);
         let sets_location =
             |request: &Request| ["center", "width"].iter().any(|name| request.options.contains_key(*name));
@@ -109,8 +112,9 @@ impl Scene {
         let orbit = sample.orbit;
         params.iterations = limit;
         params.check()?;
-        let description = (!is_format_2).then(|| saved::text((center, width), &params, &coloring.options()));
-        Ok(Self { center: center.to_owned(), width: width.to_owned(), params, coloring, description, notices, orbit })
+        let description = (!is_format_2).then(|| saved::text(at, &params, &coloring.options()));
+        let [center, width] = [at.center, at.width].map(str::to_owned);
+        Ok(Self { center, width, params, coloring, description, notices, orbit })
     }
 
     /// True if the palette is not the default.
@@ -144,12 +148,8 @@ fn iterations(request: &Request, typed: &Request) -> Result<Option<Limit>, Optio
     }
 }
 
-fn params(
-    request: &Request,
-    (center, width): (&str, &str),
-    coloring: &Coloring,
-    iterations: u32,
-) -> Result<Params, OptionError> {
+fn params(request: &Request, at: Coordinates<'_>, coloring: &Coloring, iterations: u32) -> Result<Params, OptionError> {
+    let Coordinates { center, width } = at;
     let (mapping, angle) = (coloring.mapping(), |text: &str| number(text).filter(|angle: &f64| angle.is_finite()));
     // Kalles Fraktaler maps absolute counts to colors.
     let absolute = (mapping.transfer != Transfer::Logarithm).then_some(0);
@@ -158,7 +158,7 @@ fn params(
         width: number(width).ok_or_else(|| {
             unreadable("width", width, "expected a positive number; a width of 3 shows the whole set")
         })?,
-        tiling: Tiling::new(size(request)?, (1, 1)),
+        tiling: Tiling::whole(size(request)?),
         iterations,
         colours: coloring.palette.colours.clone(),
         has_counts: request.outputs.contains(COUNTS),
@@ -170,14 +170,14 @@ fn params(
     };
     params.tiling = tiling(request, &params)?;
     if params.is_too_narrow() || params.needs_perturbation() && !request.options.contains_key(FORMAT_2) {
-        params.deep = place(center, width, params.points().0)?;
+        params.deep = place(center, width, params.points().width)?;
     }
     params.check()?;
     Ok(params)
 }
 
-fn size(request: &Request) -> Result<(u32, u32), OptionError> {
-    Ok(given(request, "size", pair, "expected WIDTHxHEIGHT, such as 4096x4096")?.unwrap_or((4096, 4096)))
+fn size(request: &Request) -> Result<Size, OptionError> {
+    Ok(given(request, "size", pair, "expected WIDTHxHEIGHT, such as 4096x4096")?.unwrap_or(Size::square(4096)))
 }
 
 /// Reads the exact location of an image. Returns `None` if the center is not a pair of finite numbers, or the width is not positive.
@@ -220,9 +220,9 @@ fn side(text: &str) -> Option<u32> {
 }
 
 /// Reads `RE,IM`.
-fn point(text: &str) -> Option<(f64, f64)> {
+fn point(text: &str) -> Option<Point> {
     let (re, im) = text.split_once(',')?;
-    Some((number(re.trim())?, number(im.trim())?))
+    Some(Point::new(number(re.trim())?, number(im.trim())?))
 }
 
 #[cfg(test)]
@@ -235,8 +235,7 @@ mod tests {
     }
 
     fn request(options: &[(&str, &str)]) -> Request {
-        let options = options.iter().map(|&(name, value)| (name.to_owned(), value.to_owned())).collect();
-        Request { options, outputs: [PICTURE.to_owned()].into(), slots: 2 }
+        crate::typed::request(options, &[PICTURE])
     }
 
     fn parsed(options: &[(&str, &str)]) -> Params {
@@ -251,22 +250,23 @@ mod tests {
     #[test]
     fn nothing_said_is_the_whole_set() {
         let params = parsed(&[]);
-        assert_eq!((params.center, params.width, params.iterations), ((-0.5, 0.0), 3.0, 1000));
-        assert_eq!((params.tiling.size, params.tiling.tiles), ((4096, 4096), (1, 64)));
+        assert_eq!((params.center, params.width, params.iterations), (Point::new(-0.5, 0.0), 3.0, 1000));
+        assert_eq!((params.tiling.size, params.tiling.tiles), (Size::square(4096), Size::new(1, 64)));
         assert_eq!((params.colours, params.has_counts), (Colours::Named(0), false));
     }
 
     #[test]
     fn options_override_what_a_view_says() {
         let params = parsed(&[("view", "titan"), ("width", "1e-3"), ("iterations", "77")]);
-        assert_eq!((params.center, params.width, params.iterations), ((-0.746, 0.102), 1e-3, 77));
-        assert_eq!(parsed(&[("center", " -1, .25 ")]).center, (-1.0, 0.25));
+        assert_eq!((params.center, params.width, params.iterations), (Point::new(-0.746, 0.102), 1e-3, 77));
+        assert_eq!(parsed(&[("center", " -1, .25 ")]).center, Point::new(-1.0, 0.25));
     }
 
     #[test]
     fn sizes_and_tiles_are_pairs() {
         let params = parsed(&[("size", "640x480"), ("tiles", "3x2"), ("palette", "titan")]);
-        assert_eq!((params.tiling.size, params.tiling.tiles, params.colours), ((640, 480), (3, 2), Colours::Named(1)));
+        assert_eq!((params.tiling.size, params.tiling.tiles), (Size::new(640, 480), Size::new(3, 2)));
+        assert_eq!(params.colours, Colours::Named(1));
     }
 
     #[test]
@@ -373,7 +373,7 @@ mod tests {
     fn options_and_an_edited_zoom_override_a_description() {
         let text = Scene::of(&request(&[("color-density", "2"), ("size", "64x64")])).unwrap().description.unwrap();
         let params = parsed(&[("location", &text), ("color-density", "3"), ("size", "32x16")]);
-        assert_eq!((params.mapping.density, params.tiling.size, params.width), (3.0, (32, 16), 3.0));
+        assert_eq!((params.mapping.density, params.tiling.size, params.width), (3.0, Size::new(32, 16), 3.0));
         assert_eq!(parsed(&[("palette", &text)]).mapping.density, 2.0);
         assert_eq!(parsed(&[("location", &text), ("palette", "titan")]).mapping.density, 1.0);
         assert_eq!(parsed(&[("location", &text.replace("Zoom: 1.33333E0", "Zoom: 8"))]).width, 0.5);

@@ -2,25 +2,28 @@
 //! tells the distance, at any depth and without a derivative.
 
 use super::grid::Rect;
+use super::params::Params;
 use super::tile::{COUNT_BYTES, HEADER_BYTES, Layout, RGB_BYTES};
 use crate::ComputeError;
+use crate::picture::Size;
 
 /// Rise of the continuous count from pixel to pixel at which a point has half of its light: the set is half a pixel away then.
 const HALF: f64 = 3.0;
 
 /// Computes the points of a rectangle, and darkens those near the set. `paint` computes points into a result of their own, and their continuous
-/// counts, infinite inside the set. `size` is the picture's, in points, and `across` the number of points across a pixel.
+/// counts, infinite inside the set.
 pub(super) fn shade(
-    (size, across): ((u32, u32), u32),
+    params: &Params,
     rect: Rect,
     layout: Layout,
     result: &mut [u8],
     paint: impl FnOnce(Rect, Layout, &mut [u8], &mut [f64]) -> Result<u64, ComputeError>,
 ) -> Result<u64, ComputeError> {
+    let across = params.samples;
     // Points of one pixel are compared with each other, since they are computed together.
-    let group = if across > 1 { (across, across) } else { size };
-    let (left, width) = with_neighbours(rect.left, rect.width, group.0);
-    let (top, height) = with_neighbours(rect.top, rect.height, group.1);
+    let group = if across > 1 { Size::square(across) } else { params.points() };
+    let (left, width) = with_neighbours(rect.left, rect.width, group.width);
+    let (top, height) = with_neighbours(rect.top, rect.height, group.height);
     let all = Rect { left, top, width, height };
     let of_all = Layout { pixels: all.pixels(), has_counts: true };
     let (mut painted, mut heights) = (vec![0; of_all.bytes() as usize], vec![0.0; all.pixels() as usize]);
@@ -31,7 +34,8 @@ pub(super) fn shade(
         for column in rect.left..rect.left + rect.width {
             let point = place(column, row);
             let rise = |other: u64| heights[other as usize] - heights[point as usize];
-            let (x, y) = (rise(place(neighbour(column, group.0), row)), rise(place(column, neighbour(row, group.1))));
+            let (x, y) =
+                (rise(place(neighbour(column, group.width), row)), rise(place(column, neighbour(row, group.height))));
             let light = HALF / (HALF + (x * x + y * y).sqrt() * f64::from(across));
             let pixel = u64::from(row - rect.top) * u64::from(rect.width) + u64::from(column - rect.left);
             let colour = &painted[of_all.rgb_at(point) as usize..][..RGB_BYTES as usize];
@@ -72,6 +76,8 @@ fn with_neighbours(start: u32, length: u32, group: u32) -> (u32, u32) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::mandelbrot::params::tests::small;
+    use crate::mandelbrot::tiles::Tiling;
 
     #[test]
     fn points_are_compared_within_their_group() {
@@ -88,7 +94,8 @@ mod tests {
     fn what_rises_is_dark_and_what_is_level_keeps_its_colour() {
         let (rect, layout) = (Rect { left: 0, top: 0, width: 4, height: 1 }, Layout { pixels: 4, has_counts: false });
         let mut result = vec![0; layout.bytes() as usize];
-        let sum = shade(((4, 1), 1), rect, layout, &mut result, |all, of_all, painted, heights| {
+        let params = Params { tiling: Tiling::whole(rect.size()), ..small() };
+        let sum = shade(&params, rect, layout, &mut result, |all, of_all, painted, heights| {
             assert_eq!(all, rect);
             painted[of_all.rgb_at(0) as usize..].fill(200);
             painted[of_all.count_at(2) as usize] = 7;

@@ -10,6 +10,8 @@ use super::heights::Heights;
 use super::params::Params;
 use super::scene::{self, Scene};
 use super::tiles::Tiling;
+use crate::decode::ParamsError;
+use crate::picture::Size;
 use crate::{Cancel, Compute, ComputeError, OptionError, Prepared, Request};
 
 /// Pixels of a sheet, across and down: some screens, so that moving about needs no new one.
@@ -76,7 +78,7 @@ impl Sheet {
         let picture = Scene::of(&Request { options, ..Request::default() })?.params;
         let mut params = Params {
             width: picture.width * (f64::from(SIDE) / f64::from(columns)),
-            tiling: Tiling::new((SIDE, SIDE), (1, 1)),
+            tiling: Tiling::whole(Size::square(SIDE)),
             ..picture
         };
         if params.deep.is_none() && params.is_too_narrow() {
@@ -98,7 +100,7 @@ impl Sheet {
     }
 
     /// Returns the number of the part that is this tile. None: it can't be had.
-    pub fn part(grain: Grain, (column, row): (u32, u32)) -> Option<u32> {
+    pub fn part(grain: Grain, column: u32, row: u32) -> Option<u32> {
         let kind = GRAINS.iter().position(|known| *known == grain)?;
         let before: u32 = GRAINS[..kind].iter().map(|grain| grain.tiles().pow(2)).sum();
         (column.max(row) < grain.tiles()).then_some(before + row * grain.tiles() + column)
@@ -127,13 +129,13 @@ pub(super) struct Surface {
 
 impl Surface {
     /// Reads what [`Sheet::params`] wrote. None: these are other parameters.
-    pub(super) fn load(bytes: &[u8]) -> Option<Result<Self, ComputeError>> {
+    pub(super) fn load(bytes: &[u8]) -> Option<Result<Self, ParamsError>> {
         let params = Params::decode(bytes.strip_prefix(&MAGIC)?).and_then(|params| {
-            let is_sheet = params.tiling == Tiling::new((SIDE, SIDE), (1, 1)) && params.samples == FINEST;
-            if is_sheet { Ok(params) } else { Err("the data does not describe a view for 'titan explore'".to_owned()) }
+            let is_sheet = params.tiling == Tiling::whole(Size::square(SIDE)) && params.samples == FINEST;
+            if is_sheet { Ok(params) } else { Err(ParamsError::NotASheet) }
         });
         let surface = |params| Self { params, deep: Prepared::default(), simd: Simd::chosen() };
-        Some(params.map(surface).map_err(|reason| ComputeError::BadParams { reason }))
+        Some(params.map(surface))
     }
 }
 
@@ -141,7 +143,7 @@ impl Compute for Surface {
     fn compute(&self, task: u32, cancel: &Cancel) -> Result<Vec<u8>, ComputeError> {
         let (grain, (column, row)) = Sheet::tile(task).map_err(|tasks| ComputeError::NoSuchTask { task, tasks })?;
         let (across, limit) = (grain.points, self.params.iterations);
-        let size = (across * grain.tiles(), across * grain.tiles());
+        let size = Size::square(across * grain.tiles());
         let rect = Rect { left: column * across, top: row * across, width: across, height: across };
         let mut heights = Heights::new(across, limit);
         match &self.params.deep {
@@ -153,14 +155,8 @@ impl Compute for Surface {
                 let make = || Ok(Deep::of(place, self.params.points(), self.params.orbit_length(limit), cancel)?);
                 let deep = self.deep.get(cancel, make)?;
                 let place = place.coarser(f64::from(FINEST * grain.pixels) / f64::from(across));
-                deep::compute(
-                    self.simd,
-                    &deep,
-                    &place,
-                    Part { size, rotation: self.params.rotation(), rect, limit },
-                    &mut heights,
-                    cancel,
-                )?;
+                let part = Part { size, rotation: self.params.rotation(), rect, limit };
+                deep::compute(self.simd, &deep, &place, part, &mut heights, cancel)?;
             }
         }
         Ok(heights.encode())
@@ -173,10 +169,12 @@ mod tests {
     use super::*;
     use crate::Kernel;
     use crate::mandelbrot::Mandelbrot;
+    use crate::mandelbrot::options::PICTURE;
+    use crate::typed::request;
 
     /// Computes the tile above and left of the centre, and colours it.
     fn tile(sheet: &Sheet, grain: Grain, look: &Look) -> Vec<u8> {
-        let part = Sheet::part(grain, (63, 63)).unwrap();
+        let part = Sheet::part(grain, 63, 63).unwrap();
         let result = Mandelbrot.load(&sheet.params()).unwrap().compute(part, &Cancel::default()).unwrap();
         let pixels = look.colour(&Heights::decode(&result, grain.points, sheet.0.iterations).unwrap(), grain.samples());
         pixels.as_chunks::<4>().0.iter().flat_map(|pixel| pixel[..3].to_vec()).collect()
@@ -184,20 +182,14 @@ mod tests {
 
     /// Computes the same pixels as a picture of its own: the four tiles around the centre.
     fn picture(options: &[(&str, &str)]) -> Vec<u8> {
-        let options = options.iter().chain(&[("size", "256x256"), ("tiles", "2x2")]);
-        let options = options.map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
-        let plan = Mandelbrot.plan(&Request {
-            options,
-            outputs: [crate::mandelbrot::options::PICTURE.to_owned()].into(),
-            slots: 1,
-        });
+        let options = [options, &[("size", "256x256"), ("tiles", "2x2")]].concat();
+        let plan = Mandelbrot.plan(&request(&options, &[PICTURE]));
         let tiles = Mandelbrot.load(&plan.unwrap().params()).unwrap();
         tiles.compute(0, &Cancel::default()).unwrap()[8..].to_vec()
     }
 
     fn look(palette: &str) -> Look {
-        Look::new(&Request { options: [("palette".to_owned(), palette.to_owned())].into(), ..Request::default() })
-            .unwrap()
+        Look::new(&request(&[("palette", palette)], &[])).unwrap()
     }
 
     #[test]
@@ -231,10 +223,10 @@ mod tests {
 
     #[test]
     fn parts_that_cannot_be_had_are_refused() {
-        assert_eq!(Sheet::part(GLANCE, (16, 0)), None);
-        assert_eq!(Sheet::part(Grain { pixels: 128, points: 77 }, (0, 0)), None);
+        assert_eq!(Sheet::part(GLANCE, 16, 0), None);
+        assert_eq!(Sheet::part(Grain { pixels: 128, points: 77 }, 0, 0), None);
         let all = GRAINS.map(|grain| (grain, (grain.tiles() - 1, 0)));
-        assert!(all.iter().all(|tile| Sheet::tile(Sheet::part(tile.0, tile.1).unwrap()) == Ok(*tile)));
+        assert!(all.iter().all(|&tile @ (grain, (x, y))| Sheet::tile(Sheet::part(grain, x, y).unwrap()) == Ok(tile)));
         let sheet = Sheet::new("0,0", "3", 800, 100).unwrap();
         let surface = Mandelbrot.load(&sheet.params()).unwrap();
         let none = surface.compute(u32::MAX, &Cancel::default()).unwrap_err();

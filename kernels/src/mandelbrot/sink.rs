@@ -4,18 +4,19 @@
 //! results only then, so that memory holds one group of bands, however late the first tile comes. If tiles have whole bands, hosts have
 //! compressed them already.
 
-use super::bands;
-use super::options::{COUNTS, PICTURE, SAVE_LOCATION, TILES_DIR};
-use super::params::Params;
-use super::preview;
-use super::tile::{HEADER_BYTES, Layout, RGB_BYTES};
-use super::tile_files;
-use crate::picture::npy::{self, Element};
-use crate::picture::png::{self, PngWriter};
-use crate::{Outputs, Piece, Results, Sink, SinkReport};
 use std::collections::BTreeSet;
 use std::io::{self, BufWriter, Write};
 use std::ops::Range;
+
+use super::options::{COUNTS, PICTURE, SAVE_LOCATION, TILES_DIR};
+use super::params::Params;
+use super::tile::{HEADER_BYTES, Layout, RGB_BYTES};
+use super::{bands, preview, tile_files};
+use crate::picture::Size;
+use crate::picture::npy::{self, Element};
+use crate::picture::png::{self, PngWriter};
+use crate::task_state::TaskState;
+use crate::{Outputs, Piece, Results, Sink, SinkReport};
 
 /// Most bytes that a group of bands takes, unless a single band takes more. They hold the pixels, the memory that these
 /// were read into, and the compressed pixels.
@@ -38,14 +39,6 @@ const MISSING_COUNT: [u8; 4] = u32::MAX.to_le_bytes();
 
 type File = BufWriter<Box<dyn Write + Send>>;
 
-/// State of a tile.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Tile {
-    Awaited,
-    Completed,
-    Missing,
-}
-
 /// Sink that writes a picture.
 pub(super) struct PictureSink {
     params: Params,
@@ -53,7 +46,7 @@ pub(super) struct PictureSink {
     has_tile_files: bool,
     picture: Option<PngWriter<File>>,
     counts: Option<File>,
-    tiles: Vec<Tile>,
+    tiles: Vec<TaskState>,
     /// The first row that is not yet written.
     next_row: u32,
     /// Buffers for the bands of a group. They are used again, so that memory needn't be allocated and cleared again.
@@ -87,7 +80,7 @@ impl PictureSink {
             has_tile_files: wanted.contains(TILES_DIR),
             picture,
             counts,
-            tiles: vec![Tile::Awaited; params.tiling.count() as usize],
+            tiles: vec![TaskState::Awaited; params.tiling.count() as usize],
             next_row: 0,
             bands: Vec::new(),
             pixels: 0,
@@ -109,7 +102,7 @@ impl PictureSink {
 
     /// The rows of the next bands that are complete, at most a group.
     fn complete_bands(&self) -> Vec<Range<u32>> {
-        let size @ (_, height) = self.params.tiling.size;
+        let size @ Size { height, .. } = self.params.tiling.size;
         let band_rows = png::band_rows(size);
         let mut bands = Vec::new();
         let mut start = self.next_row;
@@ -126,7 +119,8 @@ impl PictureSink {
 
     fn is_complete(&self, rows: Range<u32>) -> bool {
         let mut tile_rows = self.params.tiling.rows_touching(rows);
-        tile_rows.all(|row| self.params.tiling.tiles_of_row(row).all(|tile| self.tiles[tile as usize] != Tile::Awaited))
+        tile_rows
+            .all(|row| self.params.tiling.tiles_of_row(row).all(|tile| self.tiles[tile as usize] != TaskState::Awaited))
     }
 
     fn write_group(&mut self, group: &[Range<u32>], results: &dyn Results) -> io::Result<()> {
@@ -162,11 +156,11 @@ impl PictureSink {
         let mut stripes = Vec::new();
         for rows in group {
             let tile = self.params.tiling.rows_touching(rows.clone()).start;
-            if self.tiles[tile as usize] == Tile::Missing {
+            if self.tiles[tile as usize] == TaskState::Missing {
                 reader.rgb(rows.clone(), &mut stripes)?;
                 picture.write_bands(&[&stripes])?;
             } else if self.params.tiling.rect(tile).top == rows.start {
-                bands::write(&self.params, tile, results, picture)?;
+                bands::write(&self.params, tile, None, results, picture)?;
             }
         }
         Ok(())
@@ -182,21 +176,21 @@ impl Sink for PictureSink {
         if self.has_tile_files {
             tile_files::write(&self.params, task, results, self.outputs.as_mut(), TILES_DIR)?;
         }
-        self.tiles[task as usize] = Tile::Completed;
+        self.tiles[task as usize] = TaskState::Completed;
         self.write_complete_bands(results)
     }
 
     fn missing(&mut self, task: u32, results: &dyn Results) -> io::Result<()> {
-        self.tiles[task as usize] = Tile::Missing;
+        self.tiles[task as usize] = TaskState::Missing;
         self.write_complete_bands(results)
     }
 
     fn preview(&self, task: u32, results: &dyn Results, most: (u32, u32)) -> io::Result<Option<Piece>> {
-        preview::piece(&self.params, task, results, most)
+        preview::piece(&self.params, task, results, Size::new(most.0, most.1))
     }
 
     fn finish(self: Box<Self>) -> io::Result<SinkReport> {
-        debug_assert_eq!(self.next_row, self.params.tiling.size.1, "every task was announced");
+        debug_assert_eq!(self.next_row, self.params.tiling.size.height, "every task was announced");
         if let Some(picture) = self.picture {
             picture.finish()?;
         }
@@ -208,8 +202,8 @@ impl Sink for PictureSink {
 }
 
 /// Returns the number of bands that are compressed side by side.
-fn group_bands(size: (u32, u32)) -> usize {
-    let band_bytes = u64::from(size.0) * RGB_BYTES * u64::from(png::band_rows(size));
+fn group_bands(size: Size) -> usize {
+    let band_bytes = u64::from(size.width) * RGB_BYTES * u64::from(png::band_rows(size));
     let by_threads = BANDS_PER_THREAD * rayon::current_num_threads() as u64;
     by_threads.min(GROUP_BYTES / (COPIES * band_bytes)).max(1) as usize
 }
@@ -217,7 +211,7 @@ fn group_bands(size: (u32, u32)) -> usize {
 /// Reads whole rows of the picture from the results of the tiles that they touch.
 struct BandReader<'a> {
     params: &'a Params,
-    tiles: &'a [Tile],
+    tiles: &'a [TaskState],
     results: &'a dyn Results,
 }
 
@@ -242,7 +236,7 @@ impl BandReader<'_> {
         missing: impl Fn(u32, u32) -> [u8; BYTES],
     ) -> io::Result<()> {
         let tiling = &self.params.tiling;
-        let row_bytes = tiling.size.0 as usize * BYTES;
+        let row_bytes = tiling.size.width as usize * BYTES;
         // Tiles cover the whole band, so that none of its old bytes stay.
         band.resize(row_bytes * rows.len(), 0);
         let mut part = Vec::new();
@@ -251,7 +245,7 @@ impl BandReader<'_> {
             let (top, end) = (rect.top.max(rows.start), (rect.top + rect.height).min(rows.end));
             let part_bytes = rect.width as usize * BYTES;
             part.resize(part_bytes * (end - top) as usize, 0);
-            if self.tiles[tile as usize] == Tile::Completed {
+            if self.tiles[tile as usize] == TaskState::Completed {
                 let first = u64::from(top - rect.top) * u64::from(rect.width);
                 self.results.read_at(tile, at(&self.params.layout(tile), first), &mut part)?;
             } else {

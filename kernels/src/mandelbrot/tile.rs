@@ -3,6 +3,8 @@
 //! The bytes are a header (the sum of the tile's counts, u64, little-endian), then, if counts are wanted, each pixel's
 //! count (u32, little-endian), then each pixel's red, green and blue; pixels row by row from the top.
 
+use std::ops::Range;
+
 use super::escape::{Batch, Paint};
 use super::palettes::{MOST_POINTS, Palette, continuous_count};
 
@@ -54,15 +56,16 @@ pub(super) struct TilePainter<'a> {
 }
 
 impl<'a> TilePainter<'a> {
-    /// A painter into `result`, which has the layout's length and is all zeros. Colours begin at the count `floor`. If there are `heights`, they
-    /// get each point's continuous count, infinite inside the set.
+    /// A painter into `result`, which has the layout's length and is all zeros. The palette starts at the first count of `colored`, and its end
+    /// is the iteration limit. If there are `heights`, they get each point's continuous count, infinite inside the set.
     pub(super) fn new(
         palette: &'a Palette,
-        (limit, floor): (u32, u32),
+        colored: Range<u32>,
         layout: Layout,
         result: &'a mut [u8],
         heights: &'a mut [f64],
     ) -> Self {
+        let Range { start: floor, end: limit } = colored;
         let (front, rgb) = result.split_at_mut(layout.rgb_at(0) as usize);
         let (counts, _) = front[HEADER_BYTES as usize..].as_chunks_mut();
         Self { palette, limit, floor: f64::from(floor), sum: 0, counts, rgb: rgb.as_chunks_mut().0, heights }
@@ -148,7 +151,7 @@ mod tests {
     fn points_are_painted_in_their_places() {
         let (palette, layout) = (Palette::Counted, Layout { pixels: 3, has_counts: true });
         let mut result = vec![0; layout.bytes() as usize];
-        let mut painter = TilePainter::new(&palette, (9, 0), layout, &mut result, &mut []);
+        let mut painter = TilePainter::new(&palette, 0..9, layout, &mut result, &mut []);
         painter.inside(0);
         painter.batch(Batch { index: &[2], count: &[3], steps: &[4.0], magnitude: &[1e6] });
         assert_eq!(painter.sum(), 12);

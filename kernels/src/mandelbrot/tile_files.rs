@@ -22,6 +22,6 @@ pub(super) fn write(
     results.read_at(tile, layout.rgb_at(0), &mut rgb)?;
     let (column, row) = params.tiling.place(tile);
     let mut file = BufWriter::new(outputs.create(output, Some(&format!("tile-{row}-{column}.png")))?);
-    small::write(&mut file, (rect.width, rect.height), &rgb)?;
+    small::write(&mut file, rect.size(), &rgb)?;
     file.flush()
 }

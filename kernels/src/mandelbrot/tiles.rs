@@ -1,9 +1,10 @@
 //! Cuts a picture into tiles: columns and rows as equal as whole pixels allow, numbered row by row. Or into tiles of whole bands, which hosts can
 //! compress.
 
-use super::grid::Rect;
-use crate::picture::png;
 use std::ops::Range;
+
+use super::grid::Rect;
+use crate::picture::{Size, png};
 
 /// Most tiles of a picture: each is a task, and batches are made for so many.
 pub(super) const MOST_TILES: u64 = 1 << 20;
@@ -30,31 +31,36 @@ const AUTO_TILE_BYTES: u64 = 12_000_000;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Tiling {
     /// Pixels across and down.
-    pub size: (u32, u32),
+    pub size: Size,
     /// Tiles across and down; not more than there are pixels.
-    pub tiles: (u32, u32),
+    pub tiles: Size,
     /// True if each tile has whole bands of the picture's file.
     pub has_bands: bool,
 }
 
 impl Tiling {
     /// A picture that is cut into so many tiles across and down.
-    pub fn new(size: (u32, u32), tiles: (u32, u32)) -> Self {
+    pub fn new(size: Size, tiles: Size) -> Self {
         Self { size, tiles, has_bands: false }
     }
 
+    /// An image that is a single tile.
+    pub(super) fn whole(size: Size) -> Self {
+        Self::new(size, Size::square(1))
+    }
+
     /// Chooses a good tiling for this many slots. Tiles have whole bands if they may and if that makes enough of them.
-    pub fn auto(size: (u32, u32), slots: u32, bytes_per_pixel: u64, may_have_bands: bool) -> Self {
-        let mut tiling = Self { size, tiles: (1, 1), has_bands: may_have_bands };
+    pub fn auto(size: Size, slots: u32, bytes_per_pixel: u64, may_have_bands: bool) -> Self {
+        let mut tiling = Self { size, tiles: Size::square(1), has_bands: may_have_bands };
         let bands = tiling.units();
-        tiling.tiles.1 = bands.min(LEAST_AUTO * LEAST_AUTO);
-        while may_have_bands && tiling.tiles.1 < bands && tiling.is_too_coarse(slots, bytes_per_pixel) {
-            tiling.tiles.1 = (tiling.tiles.1 * 2).min(bands);
+        tiling.tiles.height = bands.min(LEAST_AUTO * LEAST_AUTO);
+        while may_have_bands && tiling.tiles.height < bands && tiling.is_too_coarse(slots, bytes_per_pixel) {
+            tiling.tiles.height = (tiling.tiles.height * 2).min(bands);
         }
         if may_have_bands && !tiling.is_too_coarse(slots, bytes_per_pixel) {
             return tiling;
         }
-        let mut tiling = Self::new(size, (LEAST_AUTO.min(size.0), LEAST_AUTO.min(size.1)));
+        let mut tiling = Self::new(size, Size::new(LEAST_AUTO.min(size.width), LEAST_AUTO.min(size.height)));
         while tiling.is_too_coarse(slots, bytes_per_pixel) {
             tiling.cut();
         }
@@ -74,9 +80,9 @@ impl Tiling {
         let largest = self.largest();
         let by_rows = largest.height > 1 && largest.height > largest.width / 4;
         if by_rows {
-            self.tiles.1 = (self.tiles.1 * 2).min(self.size.1);
+            self.tiles.height = (self.tiles.height * 2).min(self.size.height);
         } else {
-            self.tiles.0 = (self.tiles.0 * 2).min(self.size.0);
+            self.tiles.width = (self.tiles.width * 2).min(self.size.width);
         }
     }
 
@@ -87,17 +93,17 @@ impl Tiling {
 
     /// Number of units of rows, of which the last may be lower.
     pub(super) fn units(&self) -> u32 {
-        self.size.1.div_ceil(self.unit())
+        self.size.height.div_ceil(self.unit())
     }
 
     /// Number of tiles.
     pub fn count(&self) -> u32 {
-        self.tiles.0 * self.tiles.1
+        self.tiles.width * self.tiles.height
     }
 
     /// Column and row of a tile.
     pub fn place(&self, tile: u32) -> (u32, u32) {
-        (tile % self.tiles.0, tile / self.tiles.0)
+        (tile % self.tiles.width, tile / self.tiles.width)
     }
 
     /// A tile's pixels.
@@ -109,14 +115,14 @@ impl Tiling {
 
     /// A rectangle as large as the largest tile.
     pub fn largest(&self) -> Rect {
-        let (width, units) = (self.size.0.div_ceil(self.tiles.0), self.units().div_ceil(self.tiles.1));
-        Rect { left: 0, top: 0, width, height: (units * self.unit()).min(self.size.1) }
+        let (width, units) = (self.size.width.div_ceil(self.tiles.width), self.units().div_ceil(self.tiles.height));
+        Rect { left: 0, top: 0, width, height: (units * self.unit()).min(self.size.height) }
     }
 
     /// The rows of tiles that these rows of pixels touch; neither is empty.
     pub fn rows_touching(&self, pixels: Range<u32>) -> Range<u32> {
         let row_of = |pixel: u32| {
-            let upto = (u64::from(pixel / self.unit()) + 1) * u64::from(self.tiles.1);
+            let upto = (u64::from(pixel / self.unit()) + 1) * u64::from(self.tiles.height);
             ((upto - 1) / u64::from(self.units())) as u32
         };
         row_of(pixels.start)..row_of(pixels.end - 1) + 1
@@ -124,15 +130,15 @@ impl Tiling {
 
     /// The tiles of a row of tiles.
     pub fn tiles_of_row(&self, row: u32) -> Range<u32> {
-        row * self.tiles.0..(row + 1) * self.tiles.0
+        row * self.tiles.width..(row + 1) * self.tiles.width
     }
 
     fn left(&self, column: u32) -> u32 {
-        edge(column, self.size.0, self.tiles.0)
+        edge(column, self.size.width, self.tiles.width)
     }
 
     fn top(&self, row: u32) -> u32 {
-        (edge(row, self.units(), self.tiles.1) * self.unit()).min(self.size.1)
+        (edge(row, self.units(), self.tiles.height) * self.unit()).min(self.size.height)
     }
 }
 
@@ -148,24 +154,24 @@ mod tests {
 
     fn tilings() -> impl Strategy<Value = Tiling> {
         let bands = (1..80u32, 1..200u32, 1..20u32).prop_map(|(w, h, rows)| {
-            let whole = Tiling { size: (w, h), tiles: (1, 1), has_bands: true };
-            Tiling { tiles: (1, rows.min(whole.units())), ..whole }
+            let whole = Tiling { size: Size::new(w, h), tiles: Size::square(1), has_bands: true };
+            Tiling { tiles: Size::new(1, rows.min(whole.units())), ..whole }
         });
         let plain = (1..80u32, 1..80u32, 1..80u32, 1..80u32)
-            .prop_map(|(w, h, columns, rows)| Tiling::new((w, h), (columns.min(w), rows.min(h))));
+            .prop_map(|(w, h, columns, rows)| Tiling::new(Size::new(w, h), Size::new(columns.min(w), rows.min(h))));
         prop_oneof![plain, bands]
     }
 
     proptest! {
         #[test]
         fn tiles_cover_each_pixel_once(tiling in tilings()) {
-            let mut covered = vec![0; (tiling.size.0 * tiling.size.1) as usize];
+            let mut covered = vec![0; (tiling.size.width * tiling.size.height) as usize];
             for tile in 0..tiling.count() {
                 let rect = tiling.rect(tile);
                 prop_assert!(rect.width <= tiling.largest().width && rect.height <= tiling.largest().height);
                 for y in rect.top..rect.top + rect.height {
                     for x in rect.left..rect.left + rect.width {
-                        covered[(y * tiling.size.0 + x) as usize] += 1;
+                        covered[(y * tiling.size.width + x) as usize] += 1;
                     }
                 }
             }
@@ -174,36 +180,36 @@ mod tests {
 
         #[test]
         fn rows_of_tiles_are_found_by_their_pixels(tiling in tilings(), a in 0..80u32, b in 0..80u32) {
-            let start = a % tiling.size.1;
-            let end = start + 1 + b % (tiling.size.1 - start);
+            let start = a % tiling.size.height;
+            let end = start + 1 + b % (tiling.size.height - start);
             let touching = |row: u32| {
-                let rect = tiling.rect(row * tiling.tiles.0);
+                let rect = tiling.rect(row * tiling.tiles.width);
                 rect.top < end && rect.top + rect.height > start
             };
-            let expected: Vec<u32> = (0..tiling.tiles.1).filter(|&row| touching(row)).collect();
+            let expected: Vec<u32> = (0..tiling.tiles.height).filter(|&row| touching(row)).collect();
             prop_assert_eq!(tiling.rows_touching(start..end).collect::<Vec<_>>(), expected);
         }
 
         #[test]
         fn auto_is_within_its_bounds(w in 1..=1u32 << 20, h in 1..=1u32 << 14, slots in 0..100_000u32, bands in any::<bool>()) {
-            let tiling = Tiling::auto((w, h), slots, 7, bands);
-            prop_assert!(tiling.tiles.0 <= w && tiling.tiles.1 <= h && u64::from(tiling.count()) <= MOST_TILES);
+            let tiling = Tiling::auto(Size::new(w, h), slots, 7, bands);
+            prop_assert!(tiling.tiles.width <= w && tiling.tiles.height <= h && u64::from(tiling.count()) <= MOST_TILES);
             prop_assert!(tiling.largest().pixels() * 7 <= AUTO_TILE_BYTES);
         }
     }
 
     #[test]
     fn auto_follows_the_picture_and_the_slots() {
-        assert_eq!(Tiling::auto((4096, 4096), 2, 3, false).tiles, (4, 16));
-        assert_eq!(Tiling::auto((640, 480), 2, 3, false).tiles, (4, 4));
-        assert_eq!(Tiling::auto((640, 480), 20, 3, true).count(), 128);
-        assert_eq!(Tiling::auto((2, 3), 64, 3, false).tiles, (2, 3));
-        assert_eq!(Tiling::auto((65536, 65536), 4, 3, false).largest().pixels(), 1 << 21);
+        assert_eq!(Tiling::auto(Size::square(4096), 2, 3, false).tiles, Size::new(4, 16));
+        assert_eq!(Tiling::auto(Size::new(640, 480), 2, 3, false).tiles, Size::square(4));
+        assert_eq!(Tiling::auto(Size::new(640, 480), 20, 3, true).count(), 128);
+        assert_eq!(Tiling::auto(Size::new(2, 3), 64, 3, false).tiles, Size::new(2, 3));
+        assert_eq!(Tiling::auto(Size::square(65536), 4, 3, false).largest().pixels(), 1 << 21);
         let bands = |size, slots| {
-            Some(Tiling::auto(size, slots, 3, true)).filter(|tiling| tiling.has_bands).map(|it| it.tiles.1)
+            Some(Tiling::auto(size, slots, 3, true)).filter(|tiling| tiling.has_bands).map(|it| it.tiles.height)
         };
         assert_eq!(
-            [bands((4096, 4096), 2), bands((1920, 1080), 16), bands((4096, 4096), 100)],
+            [bands(Size::square(4096), 2), bands(Size::new(1920, 1080), 16), bands(Size::square(4096), 100)],
             [Some(64), Some(64), None]
         );
     }

@@ -2,6 +2,8 @@
 
 use std::io::{self, Write};
 
+use super::Size;
+
 /// The first bytes: the format's name and version.
 const MAGIC: [u8; 8] = *b"\x93NUMPY\x01\x00";
 
@@ -39,15 +41,15 @@ impl Element {
 }
 
 /// Returns the length of a file with this many columns and rows, in bytes.
-pub fn bytes(element: Element, (width, height): (u32, u32)) -> u64 {
-    HEADER_BYTES as u64 + u64::from(width) * u64::from(height) * element.bytes()
+pub fn bytes(element: Element, size: Size) -> u64 {
+    HEADER_BYTES as u64 + size.area() * element.bytes()
 }
 
 /// Writes the header of an array of that many columns and rows; its elements have to follow, row by row.
 ///
 /// # Errors
 /// Writing failed.
-pub fn write_header(out: &mut impl Write, element: Element, (width, height): (u32, u32)) -> io::Result<()> {
+pub fn write_header(out: &mut impl Write, element: Element, Size { width, height }: Size) -> io::Result<()> {
     let name = element.name();
     let dictionary = format!("{{'descr': '{name}', 'fortran_order': False, 'shape': ({height}, {width}), }}");
     let length = HEADER_BYTES - MAGIC.len() - 2;
@@ -60,7 +62,7 @@ pub fn write_header(out: &mut impl Write, element: Element, (width, height): (u3
 mod tests {
     use super::*;
 
-    fn header(element: Element, size: (u32, u32)) -> Vec<u8> {
+    fn header(element: Element, size: Size) -> Vec<u8> {
         let mut header = Vec::new();
         write_header(&mut header, element, size).unwrap();
         header
@@ -69,7 +71,7 @@ mod tests {
     #[test]
     fn the_header_is_what_numpy_reads_and_writes() {
         for (element, name) in [(Element::U32, "<u4"), (Element::F64, "<f8")] {
-            let header = header(element, (640, 480));
+            let header = header(element, Size::new(640, 480));
             assert_eq!(header[..10], *b"\x93NUMPY\x01\x00\x76\x00");
             let text = std::str::from_utf8(&header[10..]).unwrap();
             let dictionary = format!("{{'descr': '{name}', 'fortran_order': False, 'shape': (480, 640), }}");
@@ -80,11 +82,11 @@ mod tests {
 
     #[test]
     fn data_is_aligned_whatever_the_shape() {
-        for size in [(1, 1), (65536, 65536), (u32::MAX, u32::MAX)] {
+        for size in [Size::new(1, 1), Size::new(65536, 65536), Size::new(u32::MAX, u32::MAX)] {
             assert_eq!(header(Element::U32, size).len(), HEADER_BYTES);
             assert_eq!(header(Element::F64, size).len() % ALIGNMENT, 0);
         }
-        assert_eq!(bytes(Element::U32, (10, 20)), 128 + 800);
-        assert_eq!(bytes(Element::F64, (10, 20)), 128 + 1600);
+        assert_eq!(bytes(Element::U32, Size::new(10, 20)), 128 + 800);
+        assert_eq!(bytes(Element::F64, Size::new(10, 20)), 128 + 1600);
     }
 }

@@ -4,12 +4,14 @@
 //! to one zlib stream; a band is one IDAT chunk. So hosts can compress the bands that they have computed, and the file's bytes depend on the
 //! pixels alone. The crate `png` is as fast on one core, but one picture then keeps the others idle.
 
+use std::io::{self, Write};
+
+use rayon::prelude::*;
+
 use super::adler::Adler;
 use super::deflate::{LAST_BLOCK, PartWriter};
-use super::filter;
+use super::{Size, filter};
 use crate::simd::Simd;
-use rayon::prelude::*;
-use std::io::{self, Write};
 
 /// Bytes of a pixel.
 const PIXEL_BYTES: u64 = 3;
@@ -53,15 +55,15 @@ pub fn comment(file: &[u8]) -> Option<String> {
 }
 
 /// Rows of a band in pictures with that many pixels across and down; the last band may have fewer.
-pub fn band_rows((width, height): (u32, u32)) -> u32 {
+pub fn band_rows(Size { width, height }: Size) -> u32 {
     let rows = (u64::from(height) / BANDS).clamp(LEAST_ROWS, MOST_ROWS);
     (BAND_BYTES / (u64::from(width) * PIXEL_BYTES)).clamp(1, rows) as u32
 }
 
 /// The most bytes of a file with that many pixels across and down: chunks and blocks add little to rows as they are.
-pub fn most_bytes((width, height): (u32, u32)) -> u64 {
-    let raw = (u64::from(width) * PIXEL_BYTES + 1) * u64::from(height);
-    raw + raw / 1000 + 1024 * (u64::from(height) / u64::from(band_rows((width, height))) + 1)
+pub fn most_bytes(size: Size) -> u64 {
+    let raw = (u64::from(size.width) * PIXEL_BYTES + 1) * u64::from(size.height);
+    raw + raw / 1000 + 1024 * (u64::from(size.height) / u64::from(band_rows(size)) + 1)
 }
 
 /// A band that is ready for the file, and room to make it.
@@ -87,7 +89,7 @@ impl<W: Write> PngWriter<W> {
     ///
     /// # Errors
     /// Writing failed.
-    pub fn new(out: W, size: (u32, u32)) -> io::Result<Self> {
+    pub fn new(out: W, size: Size) -> io::Result<Self> {
         Self::with_comment(out, size, None)
     }
 
@@ -95,7 +97,7 @@ impl<W: Write> PngWriter<W> {
     ///
     /// # Errors
     /// Writing failed.
-    pub fn with_comment(mut out: W, (width, height): (u32, u32), comment: Option<&str>) -> io::Result<Self> {
+    pub fn with_comment(mut out: W, Size { width, height }: Size, comment: Option<&str>) -> io::Result<Self> {
         out.write_all(&SIGNATURE)?;
         let mut header = [0; 13];
         header[..4].copy_from_slice(&width.to_be_bytes());
@@ -226,10 +228,10 @@ mod tests {
     use proptest::prelude::*;
 
     /// A file of these pixels, its bands given in groups of that many.
-    fn file((width, height): (u32, u32), rgb: &[u8], group: usize) -> Vec<u8> {
-        let bands: Vec<&[u8]> = rgb.chunks(width as usize * 3 * band_rows((width, height)) as usize).collect();
+    fn file(size: Size, rgb: &[u8], group: usize) -> Vec<u8> {
+        let bands: Vec<&[u8]> = rgb.chunks(size.width as usize * 3 * band_rows(size) as usize).collect();
         let mut bytes = Vec::new();
-        let mut writer = PngWriter::new(&mut bytes, (width, height)).unwrap();
+        let mut writer = PngWriter::new(&mut bytes, size).unwrap();
         bands.chunks(group).for_each(|group| writer.write_bands(group).unwrap());
         writer.finish().unwrap();
         bytes
@@ -248,9 +250,10 @@ mod tests {
 
         #[test]
         fn files_are_decoded_to_their_pixels(width in 1..300u32, height in 1..200u32, seed in any::<u32>()) {
+            let size = Size { width, height };
             let rgb = pixels(width, height, seed >> 16);
-            let bytes = file((width, height), &rgb, 2);
-            prop_assert!(bytes.len() as u64 <= most_bytes((width, height)));
+            let bytes = file(size, &rgb, 2);
+            prop_assert!(bytes.len() as u64 <= most_bytes(size));
             let decoded = image::load_from_memory_with_format(&bytes, image::ImageFormat::Png).unwrap();
             prop_assert_eq!((decoded.width(), decoded.height()), (width, height));
             prop_assert!(decoded.into_rgb8().into_raw() == rgb);
@@ -260,13 +263,13 @@ mod tests {
     #[test]
     fn groups_of_bands_make_no_difference() {
         let rgb = pixels(70, 500, 12345);
-        assert_eq!(file((70, 500), &rgb, 1), file((70, 500), &rgb, 5));
+        assert_eq!(file(Size::new(70, 500), &rgb, 1), file(Size::new(70, 500), &rgb, 5));
     }
 
     #[test]
     fn bands_of_several_blocks_are_decoded_to_their_pixels() {
         let rgb = pixels(9000, 40, 12345);
-        let decoded = image::load_from_memory_with_format(&file((9000, 40), &rgb, 2), image::ImageFormat::Png);
+        let decoded = image::load_from_memory_with_format(&file(Size::new(9000, 40), &rgb, 2), image::ImageFormat::Png);
         assert!(9000 * 16 * 3 > BLOCK_BYTES && decoded.unwrap().into_rgb8().into_raw() == rgb);
     }
 
@@ -284,13 +287,13 @@ mod tests {
 
     #[test]
     fn small_and_very_wide_pictures_have_lower_bands() {
-        let rows = [(640, 480), (1920, 1080), (4096, 4096), (65536, 65536), (1 << 20, 100)].map(band_rows);
-        assert_eq!(rows, [16, 16, 64, 61, 3]);
+        let sizes = [(640, 480), (1920, 1080), (4096, 4096), (65536, 65536), (1 << 20, 100)];
+        assert_eq!(sizes.map(|(width, height)| band_rows(Size { width, height })), [16, 16, 64, 61, 3]);
     }
 
     #[test]
     fn bands_from_elsewhere_make_the_same_file() {
-        let (rgb, size) = (pixels(70, 100, 12345), (70, 100));
+        let (rgb, size) = (pixels(70, 100, 12345), Size::new(70, 100));
         let mut bytes = Vec::new();
         let mut writer = PngWriter::new(&mut bytes, size).unwrap();
         for band in rgb.chunks(16 * 70 * 3) {

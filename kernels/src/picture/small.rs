@@ -2,14 +2,16 @@
 
 use std::io::{self, Write};
 
+use super::Size;
+
 /// Writes 8-bit pixels of one or three bytes with the settings that the `image` crate has, without its colour management: that takes longer
 /// to compile than all kernels.
 ///
 /// # Errors
 /// The file couldn't be written.
-pub(crate) fn write(file: impl Write, (width, height): (u32, u32), pixels: &[u8]) -> io::Result<()> {
-    let mut encoder = png::Encoder::new(file, width, height);
-    let is_gray = pixels.len() as u64 == u64::from(width) * u64::from(height);
+pub(crate) fn write(file: impl Write, size: Size, pixels: &[u8]) -> io::Result<()> {
+    let mut encoder = png::Encoder::new(file, size.width, size.height);
+    let is_gray = pixels.len() as u64 == size.area();
     encoder.set_color(if is_gray { png::ColorType::Grayscale } else { png::ColorType::Rgb });
     encoder.set_depth(png::BitDepth::Eight);
     encoder.set_compression(png::Compression::Fast);
@@ -48,11 +50,12 @@ mod tests {
     #[test]
     fn what_was_written_is_read_back_and_is_not_too_long() {
         let noise = |bytes: u32| (0..bytes).map(|i| (i.wrapping_mul(2_654_435_761) >> 13) as u8).collect::<Vec<_>>();
-        for (size, bytes) in [((7, 5), 35), ((7, 5), 105), ((300, 200), 60_000), ((300, 200), 180_000)] {
+        let [tiny, large] = [Size::new(7, 5), Size::new(300, 200)];
+        for (size, bytes) in [(tiny, 35), (tiny, 105), (large, 60_000), (large, 180_000)] {
             let (pixels, mut file) = (noise(bytes), Vec::new());
             write(&mut file, size, &pixels).unwrap();
             assert_eq!(read(&file, bytes.into()).unwrap(), pixels);
-            assert!(file.len() as u64 <= most_bytes(size.1.into(), u64::from(bytes / size.1)));
+            assert!(file.len() as u64 <= most_bytes(size.height.into(), u64::from(bytes / size.height)));
             assert!(read(&file, u64::from(bytes) + 1).is_err() && read(&file[..file.len() / 2], bytes.into()).is_err());
         }
     }

@@ -19,7 +19,7 @@ mod statistics;
 
 use crate::simd::Simd;
 use crate::{Cancel, Compute, ComputeError, Kernel, OptionError, OptionSpec, OutputSpec, Plan, Request};
-use model::{Cancelled, Model};
+use model::Model;
 use params::Params;
 use plan::Ensemble;
 
@@ -59,8 +59,7 @@ impl Kernel for Weather {
     }
 
     fn load(&self, params: &[u8]) -> Result<Box<dyn Compute>, ComputeError> {
-        let params = Params::decode(params).map_err(|reason| ComputeError::BadParams { reason })?;
-        Ok(Box::new(Members { params, simd: Simd::chosen() }))
+        Ok(Box::new(Members { params: Params::decode(params)?, simd: Simd::chosen() }))
     }
 }
 
@@ -77,10 +76,9 @@ impl Compute for Members {
         if task >= tasks {
             return Err(ComputeError::NoSuchTask { task, tasks });
         }
-        let cancelled = |Cancelled| ComputeError::Cancelled;
-        let mut model = Model::new(&self.params, task, cancel).map_err(cancelled)?;
+        let mut model = Model::new(&self.params, task, cancel)?;
         for step in 0..self.params.steps {
-            model.step(step, self.simd, cancel).map_err(cancelled)?;
+            model.step(step, self.simd, cancel)?;
             if (step + 1).is_multiple_of(STEPS_PER_LOOK) {
                 check(&model, task, step + 1)?;
             }

@@ -8,7 +8,7 @@
 use super::flux::{Lines, fluxes};
 use super::params::Params;
 use super::start;
-use crate::Cancel;
+use crate::kernel::{Cancel, Cancelled};
 use crate::simd::Simd;
 
 /// Longest way that a wave may go in a step, in cells; 1 is the bound of Courant, Friedrichs and Lewy.
@@ -19,10 +19,6 @@ pub(super) const CORIOLIS: f64 = 4.0;
 
 /// Cells beyond each end of a row, copies of those at its other end.
 const GHOSTS: usize = 2;
-
-/// The computation was told to stop.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Cancelled;
 
 /// Water in motion: depth and momentum of each cell, row by row, and room for what a step needs.
 pub(super) struct Model {
@@ -66,7 +62,7 @@ impl Model {
     pub(super) fn new(params: &Params, member: u32, cancel: &Cancel) -> Result<Self, Cancelled> {
         let h = start::depths(params, member, cancel).ok_or(Cancelled)?;
         let cells = h.len();
-        let (columns, rows) = (params.grid.0 as usize, params.grid.1 as usize);
+        let (columns, rows) = (params.grid.width as usize, params.grid.height as usize);
         let step = step_length(params);
         let half_turn = 0.5 * CORIOLIS * step;
         let whole = 1.0 + half_turn * half_turn;

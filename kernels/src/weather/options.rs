@@ -1,6 +1,7 @@
 //! Options of the kernel, and their meaning.
 
 use super::params::Params;
+use crate::picture::Size;
 use crate::typed::{given, number, pair};
 use crate::{OptionError, OptionSpec, OutputKind, OutputSpec, Request};
 
@@ -63,7 +64,7 @@ pub(super) fn params(request: &Request) -> Result<Params, OptionError> {
     let whole = "expected an integer";
     let params = Params {
         members: given(request, "members", number, &format!("{whole}, such as 20"))?.unwrap_or(20),
-        grid: given(request, "grid", pair, "expected WIDTHxHEIGHT, such as 256x256")?.unwrap_or((256, 256)),
+        grid: given(request, "grid", pair, "expected WIDTHxHEIGHT, such as 256x256")?.unwrap_or(Size::new(256, 256)),
         steps: given(request, "steps", number, &format!("{whole}, such as 1000"))?.unwrap_or(1000),
         seed: given(request, "seed", number, &format!("{whole} from 0 to {}", u64::MAX))?.unwrap_or(1),
         perturb: given(request, "perturb", number, "expected a number from 0 to 1, such as 0.01")?.unwrap_or(0.01),
@@ -75,31 +76,27 @@ pub(super) fn params(request: &Request) -> Result<Params, OptionError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn request(options: &[(&str, &str)]) -> Request {
-        let options = options.iter().map(|&(name, value)| (name.to_owned(), value.to_owned())).collect();
-        Request { options, outputs: [FOLDER.to_owned()].into(), slots: 2 }
-    }
+    use crate::typed::request;
 
     fn parsed(options: &[(&str, &str)]) -> Params {
-        params(&request(options)).unwrap()
+        params(&request(options, &[FOLDER])).unwrap()
     }
 
     fn refused(option: &str, value: &str) -> (String, String) {
-        let error = params(&request(&[(option, value)])).unwrap_err();
+        let error = params(&request(&[(option, value)], &[FOLDER])).unwrap_err();
         (error.to_string(), error.hint.unwrap())
     }
 
     #[test]
     fn nothing_said_is_a_small_ensemble() {
-        assert_eq!(parsed(&[]), Params { members: 20, grid: (256, 256), steps: 1000, seed: 1, perturb: 0.01 });
+        assert_eq!(parsed(&[]), Params { members: 20, grid: Size::new(256, 256), steps: 1000, seed: 1, perturb: 0.01 });
     }
 
     #[test]
     fn every_option_is_read() {
         let seed = u64::MAX.to_string();
         let options = [("members", "3"), ("grid", " 64X32 "), ("steps", "0"), ("seed", &seed), ("perturb", "1e-3")];
-        let expected = Params { members: 3, grid: (64, 32), steps: 0, seed: u64::MAX, perturb: 1e-3 };
+        let expected = Params { members: 3, grid: Size::new(64, 32), steps: 0, seed: u64::MAX, perturb: 1e-3 };
         assert_eq!(parsed(&options), expected);
     }
 

@@ -1,8 +1,11 @@
 //! Parameters that define an ensemble, their bounds, and their fixed binary encoding.
 
-use crate::OptionError;
-use crate::typed::refused;
 use std::ops::RangeInclusive;
+
+use crate::OptionError;
+use crate::decode::{ParamsError, field};
+use crate::picture::Size;
+use crate::typed::refused;
 
 /// The first bytes of the encoding: its name and version.
 const MAGIC: [u8; 4] = *b"WTH1";
@@ -28,7 +31,7 @@ pub struct Params {
     /// Number of members.
     pub members: u32,
     /// Cells across and down.
-    pub grid: (u32, u32),
+    pub grid: Size,
     /// Steps of time.
     pub steps: u32,
     /// Seed of all numbers that are drawn.
@@ -40,7 +43,7 @@ pub struct Params {
 impl Params {
     /// Cells of the grid.
     pub(super) fn cells(&self) -> u64 {
-        u64::from(self.grid.0) * u64::from(self.grid.1)
+        self.grid.area()
     }
 
     /// Length of a member's result: the height of each cell, row by row.
@@ -53,7 +56,7 @@ impl Params {
     /// # Errors
     /// The first option that isn't, and what to type instead.
     pub fn check(&self) -> Result<(), OptionError> {
-        let Self { members, grid: (columns, rows), steps, perturb, .. } = *self;
+        let Self { members, grid, steps, perturb, .. } = *self;
         if !MEMBERS.contains(&members) {
             let reason = format!("{members} is not between {} and {}", MEMBERS.start(), MEMBERS.end());
             return Err(refused(
@@ -62,9 +65,9 @@ impl Params {
                 "use a number in that range; 20 members are enough to show the spread",
             ));
         }
-        if !SIDE_CELLS.contains(&columns) || !SIDE_CELLS.contains(&rows) {
+        if !SIDE_CELLS.contains(&grid.width) || !SIDE_CELLS.contains(&grid.height) {
             let (least, most) = (SIDE_CELLS.start(), SIDE_CELLS.end());
-            let reason = format!("width and height must be between {least} and {most} cells, got {columns}x{rows}");
+            let reason = format!("width and height must be between {least} and {most} cells, got {grid}");
             return Err(refused("grid", reason, "expected WIDTHxHEIGHT, such as 256x256"));
         }
         if steps > MOST_STEPS {
@@ -82,7 +85,7 @@ impl Params {
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(ENCODED_BYTES);
         bytes.extend(MAGIC);
-        for number in [self.members, self.grid.0, self.grid.1, self.steps] {
+        for number in [self.members, self.grid.width, self.grid.height, self.steps] {
             bytes.extend(number.to_le_bytes());
         }
         bytes.extend(self.seed.to_le_bytes());
@@ -93,32 +96,24 @@ impl Params {
     /// Reads the bytes that [`Params::encode`] wrote.
     ///
     /// # Errors
-    /// The bytes, or the values in them, are wrong. The text says how.
-    pub fn decode(bytes: &[u8]) -> Result<Self, String> {
+    /// The bytes, or the values in them, are wrong.
+    pub fn decode(bytes: &[u8]) -> Result<Self, ParamsError> {
         let bytes: &[u8; ENCODED_BYTES] =
-            bytes.try_into().map_err(|_| format!("expected {ENCODED_BYTES} bytes, got {}", bytes.len()))?;
+            bytes.try_into().map_err(|_| ParamsError::WrongLength { expected: ENCODED_BYTES, actual: bytes.len() })?;
         if bytes[..4] != MAGIC {
-            return Err(
-                "the weather kernel does not recognize the parameter format (possibly from another version of Titan)"
-                    .to_owned(),
-            );
+            return Err(ParamsError::UnknownFormat { kernel: "weather" });
         }
         let int = |i: usize| u32::from_le_bytes(field(bytes, 4 + 4 * i));
         let params = Self {
             members: int(0),
-            grid: (int(1), int(2)),
+            grid: Size::new(int(1), int(2)),
             steps: int(3),
             seed: u64::from_le_bytes(field(bytes, 20)),
             perturb: f64::from_le_bytes(field(bytes, 28)),
         };
-        params.check().map_err(|error| error.to_string())?;
+        params.check()?;
         Ok(params)
     }
-}
-
-/// The bytes of a field of that length at that place.
-fn field<const LENGTH: usize>(bytes: &[u8; ENCODED_BYTES], at: usize) -> [u8; LENGTH] {
-    std::array::from_fn(|i| bytes[at + i])
 }
 
 #[cfg(test)]
@@ -128,7 +123,7 @@ pub(super) mod tests {
 
     /// A small ensemble to vary.
     pub(in crate::weather) fn small() -> Params {
-        Params { members: 3, grid: (24, 16), steps: 20, seed: 7, perturb: 0.01 }
+        Params { members: 3, grid: Size::new(24, 16), steps: 20, seed: 7, perturb: 0.01 }
     }
 
     fn problem(change: impl FnOnce(&mut Params)) -> String {
@@ -143,8 +138,11 @@ pub(super) mod tests {
     fn values_outside_their_bounds_are_refused_by_name() {
         assert_eq!(problem(|p| p.members = 0), "--members: 0 is not between 1 and 10000");
         assert!(problem(|p| p.members = 10_001).starts_with("--members: 10001"));
-        assert_eq!(problem(|p| p.grid.0 = 7), "--grid: width and height must be between 8 and 4096 cells, got 7x16");
-        assert!(problem(|p| p.grid.1 = 4097).starts_with("--grid: width and height"));
+        assert_eq!(
+            problem(|p| p.grid.width = 7),
+            "--grid: width and height must be between 8 and 4096 cells, got 7x16"
+        );
+        assert!(problem(|p| p.grid.height = 4097).starts_with("--grid: width and height"));
         assert_eq!(problem(|p| p.steps = 1_000_001), "--steps: 1000001 exceeds the maximum of 1000000");
         assert_eq!(problem(|p| p.perturb = 1.5), "--perturb: 1.5 is not between 0 and 1");
         assert!(problem(|p| p.perturb = f64::NAN).starts_with("--perturb: NaN"));

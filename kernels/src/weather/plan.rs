@@ -1,12 +1,13 @@
 //! Plan of an ensemble: all that is known before any of it is computed.
 
+use std::io;
+
 use super::options::FOLDER;
 use super::params::{HEIGHT_BYTES, Params};
 use super::sink::EnsembleSink;
 use crate::picture::npy::{self, Element};
 use crate::picture::png;
 use crate::{Outputs, Plan, Sink};
-use std::io;
 
 /// Fields that a member is made of: depth and two momenta, of f64 as a result is.
 const FIELDS: u64 = 3;
@@ -32,8 +33,8 @@ impl Plan for Ensemble {
     }
 
     fn describe(&self, task: u32) -> String {
-        let Params { grid: (columns, rows), steps, .. } = self.params;
-        format!("{task}\tmember {task}\t{columns}x{rows} cells, {steps} steps")
+        let Params { grid, steps, .. } = self.params;
+        format!("{task}\tmember {task}\t{grid} cells, {steps} steps")
     }
 
     fn result_bytes(&self, _task: u32) -> u64 {
@@ -41,7 +42,7 @@ impl Plan for Ensemble {
     }
 
     fn task_memory_bytes(&self) -> u64 {
-        let line = u64::from(self.params.grid.0) * HEIGHT_BYTES;
+        let line = u64::from(self.params.grid.width) * HEIGHT_BYTES;
         (FIELDS + 1) * self.params.result_bytes() + LINES * line + COMPUTE_BYTES
     }
 

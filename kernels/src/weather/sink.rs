@@ -4,14 +4,17 @@
 //! read a few rows at a time: the sums' bits depend on the order, and memory holds two fields, however many members there
 //! are.
 
+use std::io::{self, BufWriter, Write};
+
 use super::colours::Scale;
 use super::options::FOLDER;
 use super::params::{HEIGHT_BYTES, Params};
 use super::statistics::Statistics;
+use crate::picture::Size;
 use crate::picture::npy::{self, Element};
 use crate::picture::png::{self, PngWriter};
+use crate::task_state::TaskState;
 use crate::{Outputs, Results, Sink, SinkReport};
-use std::io::{self, BufWriter, Write};
 
 /// Bytes of a member that are read at once.
 const READ_BYTES: u64 = 1 << 20;
@@ -21,18 +24,10 @@ const STILL: f64 = 1.0;
 
 type File = BufWriter<Box<dyn Write + Send>>;
 
-/// State of a member.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Member {
-    Awaited,
-    Completed,
-    Missing,
-}
-
 /// Sink that writes the mean and the spread of an ensemble.
 pub(super) struct EnsembleSink {
     params: Params,
-    members: Vec<Member>,
+    members: Vec<TaskState>,
     /// The first member that is neither added nor known to be missing.
     next: usize,
     statistics: Statistics,
@@ -53,11 +48,11 @@ impl Files {
     }
 
     /// Writes a field of that many columns and rows.
-    fn write(mut self, size: (u32, u32), values: &[f64], scale: Scale) -> io::Result<()> {
+    fn write(mut self, size: Size, values: &[f64], scale: Scale) -> io::Result<()> {
         npy::write_header(&mut self.array, Element::F64, size)?;
         values.iter().try_for_each(|value| self.array.write_all(&value.to_le_bytes()))?;
         self.array.flush()?;
-        let columns = size.0 as usize;
+        let columns = size.width as usize;
         let mut picture = PngWriter::new(self.picture, size)?;
         for band in values.chunks(png::band_rows(size) as usize * columns) {
             let rgb: Vec<u8> = band.iter().flat_map(|value| scale.colour(*value)).collect();
@@ -70,7 +65,7 @@ impl Files {
 impl EnsembleSink {
     pub(super) fn new(params: &Params, mut outputs: Box<dyn Outputs>) -> io::Result<Self> {
         Ok(Self {
-            members: vec![Member::Awaited; params.members as usize],
+            members: vec![TaskState::Awaited; params.members as usize],
             next: 0,
             statistics: Statistics::new(params.cells() as usize),
             mean: Files::create("mean", outputs.as_mut())?,
@@ -83,9 +78,9 @@ impl EnsembleSink {
     fn add_known(&mut self, results: &dyn Results) -> io::Result<()> {
         while let Some(member) = self.members.get(self.next) {
             match member {
-                Member::Awaited => break,
-                Member::Completed => self.add(self.next as u32, results)?,
-                Member::Missing => {}
+                TaskState::Awaited => break,
+                TaskState::Completed => self.add(self.next as u32, results)?,
+                TaskState::Missing => {}
             }
             self.next += 1;
         }
@@ -108,12 +103,12 @@ impl EnsembleSink {
 
 impl Sink for EnsembleSink {
     fn completed(&mut self, task: u32, results: &dyn Results) -> io::Result<()> {
-        self.members[task as usize] = Member::Completed;
+        self.members[task as usize] = TaskState::Completed;
         self.add_known(results)
     }
 
     fn missing(&mut self, task: u32, results: &dyn Results) -> io::Result<()> {
-        self.members[task as usize] = Member::Missing;
+        self.members[task as usize] = TaskState::Missing;
         self.add_known(results)
     }
 

@@ -5,6 +5,7 @@
 use super::params::Params;
 use super::random::Random;
 use crate::Cancel;
+use crate::picture::Size;
 
 /// Bumps of the common start.
 const BUMPS: usize = 3;
@@ -28,15 +29,15 @@ pub(super) const MOST_WAVES_HEIGHT: f64 = 0.9;
 const COMMON_STREAM: u64 = 0;
 
 /// The length of a cell: the shorter side is 1 long.
-pub(super) fn cell_length((columns, rows): (u32, u32)) -> f64 {
-    1.0 / f64::from(columns.min(rows))
+pub(super) fn cell_length(grid: Size) -> f64 {
+    1.0 / f64::from(grid.width.min(grid.height))
 }
 
 /// The depth of each cell at a member's start, row by row; None if cancelled.
 pub(super) fn depths(params: &Params, member: u32, cancel: &Cancel) -> Option<Vec<f64>> {
     let bumps = bumps(params);
     let waves = waves(params, member);
-    let (columns, rows) = params.grid;
+    let Size { width: columns, height: rows } = params.grid;
     let length = cell_length(params.grid);
     let place = |i: u32| (f64::from(i) + 0.5) * length;
     let mut depths = Vec::with_capacity(params.cells() as usize);
@@ -80,7 +81,7 @@ fn around(distance: f64, length: f64) -> f64 {
 fn bumps(params: &Params) -> Vec<Bump> {
     let mut random = Random::new(params.seed, COMMON_STREAM);
     let length = cell_length(params.grid);
-    let sides = (f64::from(params.grid.0) * length, f64::from(params.grid.1) * length);
+    let sides = (f64::from(params.grid.width) * length, f64::from(params.grid.height) * length);
     let most = MOST_BUMPS_HEIGHT / BUMPS as f64;
     let mut bump = |_| Bump {
         at: (random.between(0.0, sides.0), random.between(0.0, sides.1)),
@@ -107,7 +108,7 @@ fn waves(params: &Params, member: u32) -> Vec<Wave> {
             let at = |i: u32| height * arch(crests * ((f64::from(i) + 0.5) / f64::from(cells)) + phase);
             (0..cells).map(at).collect()
         };
-        Wave { across: side(params.grid.0, height), down: side(params.grid.1, 1.0) }
+        Wave { across: side(params.grid.width, height), down: side(params.grid.height, 1.0) }
     };
     (0..WAVES).map(&mut wave).collect()
 }

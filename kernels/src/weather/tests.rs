@@ -1,7 +1,9 @@
 //! Properties that a member must have, whatever else changes.
 
-use super::*;
 use params::tests::small;
+
+use super::*;
+use crate::picture::Size;
 
 /// The depths of a member.
 fn member(params: &Params, number: u32) -> Vec<f64> {
@@ -31,7 +33,7 @@ fn bits(depths: &[f64]) -> Vec<u64> {
 
 #[test]
 fn water_is_neither_made_nor_lost_in_a_thousand_steps() {
-    for (grid, perturb) in [((32, 32), 0.01), ((40, 24), 0.5), ((8, 31), 0.0)] {
+    for (grid, perturb) in [(Size::new(32, 32), 0.01), (Size::new(40, 24), 0.5), (Size::new(8, 31), 0.0)] {
         let params = Params { grid, steps: 1000, perturb, ..small() };
         let before = mass(&member(&Params { steps: 0, ..params.clone() }, 1));
         let after = mass(&member(&params, 1));
@@ -49,7 +51,7 @@ fn the_same_parameters_give_the_same_bits_and_these_are_known() {
 
 #[test]
 fn every_instruction_set_gives_the_same_bits() {
-    for grid in [(24, 16), (33, 9), (8, 8)] {
+    for grid in [Size::new(24, 16), Size::new(33, 9), Size::new(8, 8)] {
         let params = Params { grid, ..small() };
         let portable = bits(&member_with(Simd::Portable, &params, 0));
         for simd in Simd::available() {
@@ -90,7 +92,7 @@ fn still_water_stays_still() {
 fn a_low_wave_swings_as_theory_says_in_both_directions() {
     // A cosine of wave number k from rest is (f² + k² cos ωt) / ω² times itself, where ω² = f² + k² (Vallis, Atmospheric
     // and Oceanic Fluid Dynamics, 2017, ch. 3).
-    let params = Params { grid: (64, 64), ..small() };
+    let params = Params { grid: Size::new(64, 64), ..small() };
     let (k, f) = (2.0 * std::f64::consts::PI, model::CORIOLIS);
     let omega = (f * f + k * k).sqrt();
     let shape = |i: usize| (k * (i as f64 + 0.5) / 64.0).cos();
@@ -109,7 +111,7 @@ fn a_low_wave_swings_as_theory_says_in_both_directions() {
 
 #[test]
 fn waves_go_on_without_ever_growing() {
-    let grid = (64, 64);
+    let grid = Size::new(64, 64);
     let start = member(&Params { steps: 0, grid, ..small() }, 0);
     let later = member(&Params { steps: 400, grid, ..small() }, 0);
     let range = |depths: &[f64]| depths.iter().fold((f64::MAX, 0.0f64), |(low, high), &d| (low.min(d), high.max(d)));
@@ -120,7 +122,7 @@ fn waves_go_on_without_ever_growing() {
 #[test]
 fn the_wildest_starts_are_computed_to_their_end() {
     for seed in 0..20 {
-        let params = Params { grid: (48, 32), steps: 300, seed, perturb: 1.0, ..small() };
+        let params = Params { grid: Size::new(48, 32), steps: 300, seed, perturb: 1.0, ..small() };
         for number in 0..3 {
             assert!(member(&params, number).iter().all(|&depth| depth > 0.0));
         }

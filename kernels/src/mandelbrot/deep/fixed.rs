@@ -1,7 +1,8 @@
 //! Arbitrary-precision fixed-point numbers for the reference orbit.
 //!
 //! Integer arithmetic gives the same bits everywhere. The iteration needs only squares without their low half, which take a quarter of
-//! the multiplications of the full product that a general big-number crate computes.
+//! the multiplications of the full product that a general big-number crate computes. At the greatest depths they are about
+//! as fast as such a crate, and they do not allocate.
 
 use serde::{Deserialize, Serialize};
 

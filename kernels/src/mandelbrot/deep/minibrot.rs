@@ -4,8 +4,7 @@ use super::fixed::Fixed;
 use super::orbit::{ITERATIONS_PER_CHECK, Iteration};
 use super::wide::Wide;
 use super::{Decimal, EXPONENTS, limbs, limbs_of_widths};
-use crate::Cancel;
-use crate::mandelbrot::escape::Cancelled;
+use crate::kernel::{Cancel, Cancelled};
 
 /// Search radii as fractions of the view's width. The first that contains a minibrot is used.
 const RADII: [f64; 5] = [1.0 / 16.0, 1.0 / 4.0, 1.0, 1.0 / 128.0, 1.0 / 1024.0];

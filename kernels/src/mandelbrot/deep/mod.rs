@@ -17,12 +17,13 @@ mod pixel;
 mod tests;
 mod wide;
 
-use super::escape::{Batch, Cancelled, Paint};
-use super::grid::{Rect, Rotation};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
+use super::escape::{Batch, Cancelled, Paint};
+use super::grid::{Rect, Rotation};
 use crate::Cancel;
+use crate::picture::Size;
 use crate::simd::Simd;
 pub(super) use bla::Bla;
 use bla::BlaTable;
@@ -57,15 +58,10 @@ impl Place {
         Self::at(center, width.to_fixed(limbs_of_widths())?.to_wide().times(1.0 / f64::from(columns), 0.0))
     }
 
-    /// Returns the place of a picture with this many columns, whose width is halved that many times, and of that has a part.
-    pub(super) fn nearer(
-        center: [&Decimal; 2],
-        width: &Decimal,
-        columns: u32,
-        (halvings, part): (u32, f64),
-    ) -> Option<Self> {
-        let width = width.to_fixed(limbs_of_widths())?.to_wide().times(1.0 / f64::from(columns), 0.0);
-        Self::at(center, width.product(Wide::new(part, 0.0, -i32::try_from(halvings).ok()?)))
+    /// Like [`Place::of`], with the width multiplied by `scale`.
+    pub(super) fn nearer(center: [&Decimal; 2], width: &Decimal, columns: u32, scale: Wide) -> Option<Self> {
+        let step = width.to_fixed(limbs_of_widths())?.to_wide().times(1.0 / f64::from(columns), 0.0);
+        Self::at(center, step.product(scale))
     }
 
     fn at(center: [&Decimal; 2], step: Wide) -> Option<Self> {
@@ -82,8 +78,8 @@ impl Place {
     }
 
     /// Returns the distance of the corners from the centre, in a picture with this many points across and down.
-    pub(super) fn reach(&self, (across, down): (u32, u32)) -> Wide {
-        self.step.times((f64::from(across) + f64::from(down)) / 2.0, 0.0)
+    pub(super) fn reach(&self, size: Size) -> Wide {
+        self.step.times((f64::from(size.width) + f64::from(size.height)) / 2.0, 0.0)
     }
 
     /// Computes at most `limit` iterations of the reference orbit. If `known` is the start of that orbit, it is continued.
@@ -100,9 +96,9 @@ impl Place {
     }
 
     /// Returns the distance of a pixel from the centre.
-    pub(super) fn distance(&self, (column, row): (u32, u32), size: (u32, u32), rotation: Rotation) -> Wide {
+    pub(super) fn distance(&self, column: u32, row: u32, size: Size, rotation: Rotation) -> Wide {
         let offset = |pixel: u32, pixels: u32| f64::from(pixel) + 0.5 - f64::from(pixels) / 2.0;
-        let (re, im) = rotation.to_plane(offset(column, size.0), -offset(row, size.1));
+        let (re, im) = rotation.to_plane(offset(column, size.width), -offset(row, size.height));
         self.step.times(re, im)
     }
 
@@ -139,7 +135,7 @@ pub(super) struct Deep {
 
 impl Deep {
     /// Computes at most `limit` iterations of the reference orbit of an image with this many points across and down.
-    pub(super) fn of(place: &Place, size: (u32, u32), limit: u32, cancel: &Cancel) -> Result<Self, Cancelled> {
+    pub(super) fn of(place: &Place, size: Size, limit: u32, cancel: &Cancel) -> Result<Self, Cancelled> {
         Ok(Self::along(place.orbit(None, limit, cancel)?, place.reach(size), limit))
     }
 
@@ -152,7 +148,7 @@ impl Deep {
 /// A rectangle within an image of this size and rotation, and the iteration limit.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Part {
-    pub(super) size: (u32, u32),
+    pub(super) size: Size,
     pub(super) rotation: Rotation,
     pub(super) rect: Rect,
     pub(super) limit: u32,
@@ -172,7 +168,7 @@ pub(super) fn compute<P: Paint>(
     for rows in blocks(rect.height, BLOCK.1) {
         for columns in blocks(rect.width, BLOCK.0) {
             let pixels = columns.flat_map(|column| rows.clone().map(move |row| (column, row)));
-            let offset = |(column, row)| place.distance((rect.left + column, rect.top + row), size, rotation);
+            let offset = |(column, row)| place.distance(rect.left + column, rect.top + row, size, rotation);
             let escapes = deep.escapes(simd, pixels.clone().map(offset), limit, cancel)?;
             let index = |(column, row)| u64::from(row) * u64::from(rect.width) + u64::from(column);
             paint.batch(Batch {

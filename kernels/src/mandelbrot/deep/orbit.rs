@@ -1,4 +1,6 @@
 //! The reference orbit: the orbit of the image's center in full precision, stored as f64.
+//!
+//! Each agent computes it once, because sending it would often take longer. Only local agents get the one from planning.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -6,8 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::fixed::Fixed;
 use super::wide::Wide;
-use crate::Cancel;
-use crate::mandelbrot::escape::Cancelled;
+use crate::kernel::{Cancel, Cancelled};
 
 /// Iterations between two checks of `cancel`.
 pub(super) const ITERATIONS_PER_CHECK: usize = 1 << 10;

@@ -9,10 +9,10 @@ use rayon::prelude::*;
 use super::orbit::Iteration;
 use super::*;
 use crate::mandelbrot::escape::reference::{self, Escape};
-use crate::mandelbrot::grid::Grid;
+use crate::mandelbrot::grid::{Grid, Point};
 use crate::mandelbrot::views;
 
-const SIZE: (u32, u32) = (1280, 720);
+const SIZE: Size = Size::new(1280, 720);
 
 fn decimal(text: &str) -> Decimal {
     Decimal::parse(text).unwrap()
@@ -20,16 +20,16 @@ fn decimal(text: &str) -> Decimal {
 
 fn place(center: &str, width: &str) -> Place {
     let (re, im) = center.split_once(',').unwrap();
-    Place::of([&decimal(re), &decimal(im)], &decimal(width), SIZE.0).unwrap()
+    Place::of([&decimal(re), &decimal(im)], &decimal(width), SIZE.width).unwrap()
 }
 
 /// Pixels all over the image.
 fn pixels(count: u32) -> impl Iterator<Item = (u32, u32)> {
-    (0..count).map(|i| (i * 7919 % SIZE.0, i * 104_729 % SIZE.1))
+    (0..count).map(|i| (i * 7919 % SIZE.width, i * 104_729 % SIZE.height))
 }
 
 fn offsets(place: &Place, count: u32) -> Vec<Wide> {
-    pixels(count).map(|pixel| place.distance(pixel, SIZE, Rotation::NONE)).collect()
+    pixels(count).map(|(column, row)| place.distance(column, row, SIZE, Rotation::NONE)).collect()
 }
 
 fn escapes(place: &Place, offsets: &[Wide], limit: u32) -> Vec<Escape> {
@@ -64,7 +64,7 @@ fn wrong(name: &str, count: u32) -> usize {
 }
 
 /// Finds a minibrot near i that is about 10^(-2 * `digits`) wide.
-fn minibrot_near_i(digits: u32, (re, im): (u32, u32)) -> Minibrot {
+fn minibrot_near_i(digits: u32, re: u32, im: u32) -> Minibrot {
     let center = format!("{re}e-{digits},1.{im:0>width$}", width = digits as usize);
     Minibrot::near(&center, &format!("400e-{digits}"), 100_000, &Cancel::default()).unwrap().unwrap()
 }
@@ -92,8 +92,8 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 12, max_shrink_iters: 0, rng_seed: RngSeed::Fixed(39), ..ProptestConfig::default() })]
 
     #[test]
-    fn counts_around_minibrots_of_any_depth_are_exact(digits in 10..550_u32, offset in (1..99_u32, 1..99_u32)) {
-        let Minibrot { center, width, period } = minibrot_near_i(digits, offset);
+    fn counts_around_minibrots_of_any_depth_are_exact(digits in 10..550_u32, (re, im) in (1..99_u32, 1..99_u32)) {
+        let Minibrot { center, width, period } = minibrot_near_i(digits, re, im);
         let (place, limit) = (place(&center, &width), 25 * period);
         prop_assert_eq!(wrong_at(&place, limit, 48), 0, "{} wide", width);
     }
@@ -123,8 +123,9 @@ proptest! {
 fn there_is_no_seam_where_64_bit_numbers_suffice() {
     let (place, limit) = (place("-0.7435669,0.1314023", "0.0022878"), 3000);
     for rotation in [0.0, 33.0].map(Rotation::degrees) {
-        let grid = Grid::new((-0.743_566_9, 0.131_402_3), 0.002_287_8, SIZE).rotated(rotation);
-        let offsets: Vec<Wide> = pixels(2000).map(|pixel| place.distance(pixel, SIZE, rotation)).collect();
+        let grid = Grid::new(Point::new(-0.743_566_9, 0.131_402_3), 0.002_287_8, SIZE).rotated(rotation);
+        let offsets: Vec<Wide> =
+            pixels(2000).map(|(column, row)| place.distance(column, row, SIZE, rotation)).collect();
         let others = pixels(2000).zip(escapes(&place, &offsets, limit)).filter(|((column, row), escape)| {
             let (re, im) = grid.point(*column, *row);
             escape.count != reference::escape(re, im, limit, &Cancel::default()).unwrap().count
@@ -156,7 +157,7 @@ fn a_set_cancel_ends_the_orbit() {
 #[test]
 fn a_pixel_depends_neither_on_its_group_nor_on_the_instruction_set() {
     let named = ["spiral", "amulet", "starfish", "flake"].map(|name| views::find(name).unwrap());
-    let minibrots = [100, 180, 330].map(|digits| minibrot_near_i(digits, (10, 1)));
+    let minibrots = [100, 180, 330].map(|digits| minibrot_near_i(digits, 10, 1));
     let named = named.iter().map(|view| (place(view.center, view.width), view.iterations));
     for (place, limit) in named.chain(minibrots.iter().map(|it| (place(&it.center, &it.width), 40 * it.period))) {
         let (offsets, cancel) = (offsets(&place, 100), Cancel::default());
@@ -174,7 +175,7 @@ fn the_interior_of_a_minibrot_is_detected_at_every_depth() {
     // Nobody could wait for this many iterations.
     let limit = u32::MAX - 1;
     for digits in [10, 100, 180, 330] {
-        let Minibrot { center, width, period } = minibrot_near_i(digits, (10, 1));
+        let Minibrot { center, width, period } = minibrot_near_i(digits, 10, 1);
         let at_nucleus = place(&center, &width);
         assert_eq!(at_nucleus.orbit(None, limit, &Cancel::default()).unwrap().last(), period as usize);
         // A center that is inside, but far from the nucleus.

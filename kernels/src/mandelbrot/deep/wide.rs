@@ -18,7 +18,7 @@ impl Wide {
     pub(super) const ONE: Self = Self { re: 1.0, im: 0.0, exponent: 0 };
 
     /// Makes a number of parts that are 0 or well within the range of f64.
-    pub(super) fn new(re: f64, im: f64, exponent: i32) -> Self {
+    pub(in crate::mandelbrot) fn new(re: f64, im: f64, exponent: i32) -> Self {
         let size = re.abs().max(im.abs());
         if size == 0.0 {
             return Self::ZERO;

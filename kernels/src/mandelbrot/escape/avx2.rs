@@ -222,42 +222,15 @@ fn merge(mask: Mask, yes: Vector, no: Vector) -> Vector {
 }
 
 /// One step of a vector. Takes its x and y, the place of its c, and two registers for values in between.
+#[rustfmt::skip]
 macro_rules! step {
     ($x:literal, $y:literal, $at:literal, $t:literal, $u:literal) => {
         concat!(
-            "vmovapd {",
-            $t,
-            "}, {",
-            $y,
-            "}\n",
-            "vaddpd {",
-            $u,
-            "}, {",
-            $x,
-            "}, {",
-            $x,
-            "}\n",
-            "vfnmadd213pd {",
-            $t,
-            "}, {",
-            $y,
-            "}, ymmword ptr [{re} + ",
-            $at,
-            "]\n",
-            "vfmadd213pd {",
-            $y,
-            "}, {",
-            $u,
-            "}, ymmword ptr [{im} + ",
-            $at,
-            "]\n",
-            "vfmadd213pd {",
-            $x,
-            "}, {",
-            $x,
-            "}, {",
-            $t,
-            "}\n",
+            "vmovapd {", $t, "}, {", $y, "}\n",
+            "vaddpd {", $u, "}, {", $x, "}, {", $x, "}\n",
+            "vfnmadd213pd {", $t, "}, {", $y, "}, ymmword ptr [{re} + ", $at, "]\n",
+            "vfmadd213pd {", $y, "}, {", $u, "}, ymmword ptr [{im} + ", $at, "]\n",
+            "vfmadd213pd {", $x, "}, {", $x, "}, {", $t, "}\n",
         )
     };
 }

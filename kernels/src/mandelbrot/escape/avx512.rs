@@ -164,37 +164,14 @@ fn merge(mask: Mask, yes: Vector, no: Vector) -> Vector {
 }
 
 /// One step of a vector. Takes its x and y, a register for its next y, and the place of its c. The register of y is free then.
+#[rustfmt::skip]
 macro_rules! step {
     ($x:literal, $y:literal, $next:literal, $at:literal) => {
         concat!(
-            "vaddpd {",
-            $next,
-            "}, {",
-            $x,
-            "}, {",
-            $x,
-            "}\n",
-            "vfmadd213pd {",
-            $next,
-            "}, {",
-            $y,
-            "}, zmmword ptr [{im} + ",
-            $at,
-            "]\n",
-            "vfnmadd213pd {",
-            $y,
-            "}, {",
-            $y,
-            "}, zmmword ptr [{re} + ",
-            $at,
-            "]\n",
-            "vfmadd213pd {",
-            $x,
-            "}, {",
-            $x,
-            "}, {",
-            $y,
-            "}\n",
+            "vaddpd {", $next, "}, {", $x, "}, {", $x, "}\n",
+            "vfmadd213pd {", $next, "}, {", $y, "}, zmmword ptr [{im} + ", $at, "]\n",
+            "vfnmadd213pd {", $y, "}, {", $y, "}, zmmword ptr [{re} + ", $at, "]\n",
+            "vfmadd213pd {", $x, "}, {", $x, "}, {", $y, "}\n",
         )
     };
 }

@@ -28,11 +28,12 @@ pub(crate) mod reference;
 #[cfg(test)]
 mod tests;
 
+pub use crate::kernel::Cancelled;
 pub use crate::simd::Simd;
 
 use super::deep::{Deep, Group};
 use super::grid::{Grid, Rect};
-use crate::{Cancel, ComputeError};
+use crate::Cancel;
 use feed::Feed;
 
 /// The nearest integer, for numbers from 0 to 2^51: adding 2^52 leaves it in the low bits. Faster than `as`, which
@@ -53,16 +54,6 @@ pub(super) const SMOOTH_ESCAPE: f64 = 65536.0;
 
 /// The most steps that are made after an escape for colours.
 pub(super) const SMOOTH_STEPS: u32 = 8;
-
-/// The computation was told to stop.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Cancelled;
-
-impl From<Cancelled> for ComputeError {
-    fn from(Cancelled: Cancelled) -> Self {
-        Self::Cancelled
-    }
-}
 
 /// Points that are finished; all slices have the same length.
 #[derive(Debug, Clone, Copy)]

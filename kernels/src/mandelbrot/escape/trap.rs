@@ -9,10 +9,10 @@
 //! is a multiple of the cycle's period. An orbit that passes |z|² > 4 would leave every bound (`shortcuts::is_on_rim`), so
 //! this one never does, and didn't in these n steps: it could not have come back near z.
 //!
-//! Since neighbours are alike, this is tried for points next to one that is thought to be inside, with its period. They are
-//! followed in groups of their own, without tests, from one [`age`] to the next. A point that has escaped meanwhile, or
-//! isn't proved to stay at last, goes the ordinary way from the start. For a point that an ordinary lane found inside, by
-//! the limit or by a cycle, the period is searched.
+//! Since neighbours are alike, this is tried for points next to one that is thought to be inside, with its period: elsewhere,
+//! a proof would cost about a hundred iterations in vain. They are followed in groups of their own, without tests, from one
+//! [`age`] to the next. A point that has escaped meanwhile, or isn't proved to stay at last, goes the ordinary way from the
+//! start. For a point that an ordinary lane found inside, by the limit or by a cycle, the period is searched.
 
 /// Most stages that a point goes through. A point that isn't proved to stay after the last one, at an age of 6144, is left
 /// to the search for cycles: it is on the edge, or its period is another.

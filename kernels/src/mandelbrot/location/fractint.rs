@@ -3,6 +3,7 @@
 use super::{Location, Region, invalid, other_formula};
 use crate::OptionError;
 use crate::mandelbrot::deep::{Decimal, Wide};
+use crate::picture::Size;
 use crate::typed::{choose, refused};
 
 /// Fractint's images are this many times as wide as they are high.
@@ -24,7 +25,7 @@ pub(super) fn is_parameter_file(text: &str) -> bool {
 }
 
 /// Reads the named entry, or the first one that shows the Mandelbrot set.
-pub(super) fn read(text: &str, name: Option<&str>, size: (u32, u32)) -> Result<Location, OptionError> {
+pub(super) fn read(text: &str, name: Option<&str>, size: Size) -> Result<Location, OptionError> {
     let entries = entries(text);
     let names: Vec<&str> = entries.iter().map(|entry| entry.name.as_str()).collect();
     let entry = match name {

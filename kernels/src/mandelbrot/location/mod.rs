@@ -11,6 +11,7 @@ mod tests;
 
 use std::collections::BTreeMap;
 
+use crate::picture::Size;
 use crate::typed::refused;
 use crate::{OptionError, Request};
 pub(super) use settings::Settings;
@@ -41,7 +42,7 @@ struct Region {
 
 impl Location {
     /// Reads the `--location` file of a request, for an image whose size defaults to `size`.
-    pub(super) fn of(request: &Request, size: (u32, u32)) -> Result<Self, OptionError> {
+    pub(super) fn of(request: &Request, size: Size) -> Result<Self, OptionError> {
         let entry = request.options.get("entry").map(|entry| entry.trim());
         match request.options.get("location") {
             Some(text) if fractint::is_parameter_file(text) => fractint::read(text, entry, size),
@@ -55,11 +56,11 @@ impl Location {
     }
 
     /// Converts a region for an image of this size. Returns `None` if its zoom is not a positive number.
-    fn of_region(region: Region, (columns, rows): (u32, u32)) -> Option<Self> {
+    fn of_region(region: Region, size: Size) -> Option<Self> {
         let Region { re, im, height, zoom, degrees, is_mirrored } = region;
         let (digits, exponent) = zoom.split_once(['e', 'E']).unwrap_or((&zoom, "0"));
         let (digits, exponent): (f64, i32) = (digits.parse().ok()?, exponent.parse().ok()?);
-        let width = height * f64::from(columns) / f64::from(rows) / digits;
+        let width = height * f64::from(size.width) / f64::from(size.height) / digits;
         // The set is symmetric, so its mirror image is the region on the other side of the real axis.
         let im = if is_mirrored { negated(&im) } else { im };
         let mut options =

@@ -2,6 +2,7 @@
 
 use super::{Location, Region, Settings, invalid, other_formula, saved};
 use crate::OptionError;
+use crate::picture::Size;
 use crate::typed::refused;
 
 /// The names that a program gives to its settings.
@@ -57,7 +58,7 @@ const RUST_FRACTAL: Program = Program {
 };
 
 /// Reads the location of an image of this size.
-pub(super) fn read(text: &str, size: (u32, u32)) -> Result<Location, OptionError> {
+pub(super) fn read(text: &str, size: Size) -> Result<Location, OptionError> {
     let (program, settings) = recognize(text)?;
     check_formula(program, &settings)?;
     let [re, im, zoom, iterations] = program.location;
@@ -96,7 +97,9 @@ fn recognize(text: &str) -> Result<(&'static Program, Settings), OptionError> {
         (Ok(toml), _) if toml.get("program") == Some("fraktaler-3") => return Ok((&FRAKTALER_3, toml)),
         (Err(_), lines) if is_by(&KALLES_FRAKTALER, &lines) => return Ok((&KALLES_FRAKTALER, lines)),
         (Err(error), _) if text.contains("real") && text.contains('=') => {
-            (format!("invalid TOML: {error}"), "correct that line of the file")
+            let line =
+                error.span().map_or(0, |span| text.as_bytes()[..span.start].split(|byte| *byte == b'\n').count());
+            (format!("invalid TOML: line {line}: {}", error.message()), "correct that line of the file")
         }
         _ => (
             "the file does not contain a location".to_owned(),

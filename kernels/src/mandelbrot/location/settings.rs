@@ -13,13 +13,9 @@ impl Settings {
         Self(settings.map(|(name, value)| (name.trim().to_owned(), value.trim().to_owned())).collect())
     }
 
-    /// Reads the values of all tables, with dotted names such as `location.real`. The error is TOML's message.
-    pub(super) fn of_toml(text: &str) -> Result<Self, String> {
-        let table = DeTable::parse(text).map_err(|error| {
-            let line =
-                error.span().map_or(0, |span| text.as_bytes()[..span.start].split(|byte| *byte == b'\n').count());
-            format!("line {line}: {}", error.message())
-        })?;
+    /// Reads the values of all tables, with dotted names such as `location.real`.
+    pub(super) fn of_toml(text: &str) -> Result<Self, toml::de::Error> {
+        let table = DeTable::parse(text)?;
         let mut settings = Self::default();
         table.get_ref().iter().for_each(|(name, value)| settings.add(name.get_ref(), value.get_ref()));
         Ok(settings)

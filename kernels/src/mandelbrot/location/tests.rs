@@ -5,7 +5,7 @@ use super::*;
 fn location(text: &str, entry: Option<&str>) -> Result<Location, String> {
     let options = [("location", Some(text)), ("entry", entry)];
     let options = options.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?.to_owned()))).collect();
-    Location::of(&Request { options, ..Request::default() }, (1600, 1000)).map_err(|error| error.to_string())
+    Location::of(&Request { options, ..Request::default() }, Size::new(1600, 1000)).map_err(|error| error.to_string())
 }
 
 /// Returns the options as a command line.

@@ -7,6 +7,18 @@ const HALVES: f64 = 2.0;
 /// Part of the film in which a soft one speeds up, and in which it slows down.
 const RAMP: f64 = 0.1;
 
+/// The maximum number of frames of a video: over nine hours.
+pub(super) const MOST_FRAMES: f64 = 1e6;
+
+/// How far a frame is zoomed in.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(super) struct Depth {
+    /// Number of the half octave that the frame is in.
+    pub(super) half_octave: u32,
+    /// The frame's width, relative to the width at which that half octave starts.
+    pub(super) fraction: f64,
+}
+
 /// Depths of all frames.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct Course {
@@ -24,18 +36,17 @@ impl Course {
         self.octaves * if self.is_soft { soft(time) } else { time }
     }
 
-    /// Returns the number of the half octave that a frame is in, and its width as a part of that where the half octave begins.
-    pub(super) fn place(&self, frame: u32) -> (u32, f64) {
+    pub(super) fn place(&self, frame: u32) -> Depth {
         let halves = self.depth(frame) * HALVES;
         let half = halves.floor();
-        (half as u32, libm::exp2((half - halves) / HALVES))
+        Depth { half_octave: half as u32, fraction: libm::exp2((half - halves) / HALVES) }
     }
 
     /// Returns the frames of each task: neighbours in one half octave, at most so many.
     pub(super) fn tasks(&self, most: u32) -> Vec<Range<u32>> {
         let mut tasks: Vec<(u32, Range<u32>)> = Vec::new();
         for frame in 0..self.frames {
-            let (half, _) = self.place(frame);
+            let half = self.place(frame).half_octave;
             match tasks.last_mut() {
                 Some((last, frames)) if *last == half && frames.len() < most as usize => frames.end += 1,
                 _ => tasks.push((half, frame..frame + 1)),
@@ -69,7 +80,8 @@ mod tests {
             let fastest = if is_soft { 1.0 / (1.0 - RAMP) } else { 1.0 };
             assert!(steps.iter().all(|step| *step > 0.0 && *step < 10.25 / 999.0 * fastest * 1.0001));
         }
-        assert_eq!(Course { octaves: 3.0, frames: 1, is_soft: true }.place(0), (6, 1.0), "one frame is the last");
+        let only = Course { octaves: 3.0, frames: 1, is_soft: true }.place(0);
+        assert_eq!(only, Depth { half_octave: 6, fraction: 1.0 }, "one frame is the last");
     }
 
     #[test]
@@ -85,11 +97,10 @@ mod tests {
         assert_eq!(tasks.last().unwrap().end, 100);
         for frames in tasks {
             assert!(frames.len() <= 7);
-            let places: Vec<(u32, f64)> = frames.map(|frame| course.place(frame)).collect();
-            assert!(
-                places.iter().all(|(half, part)| *half == places[0].0 && *part > 0.7 && *part <= 1.0),
-                "{places:?}"
-            );
+            let places: Vec<Depth> = frames.map(|frame| course.place(frame)).collect();
+            let is_near =
+                |it: &Depth| it.half_octave == places[0].half_octave && it.fraction > 0.7 && it.fraction <= 1.0;
+            assert!(places.iter().all(is_near), "{places:?}");
         }
     }
 }

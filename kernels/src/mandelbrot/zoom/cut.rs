@@ -5,13 +5,14 @@
 use std::sync::LazyLock;
 
 use crate::mandelbrot::samples::LIGHT;
+use crate::picture::Size;
 
 /// Amount of light of a pixel's channels; 65535 is all of it.
 type Light = [u16; 3];
 
 /// A picture to cut frames from.
 pub(super) struct Key {
-    size: (u32, u32),
+    size: Size,
     light: Vec<Light>,
 }
 
@@ -24,21 +25,21 @@ static VALUES: LazyLock<[u8; 4096]> =
 
 impl Key {
     /// Takes a picture's pixels, three bytes each.
-    pub(super) fn new(size: (u32, u32), rgb: &[u8]) -> Self {
+    pub(super) fn new(size: Size, rgb: &[u8]) -> Self {
         let light = |pixel: &[u8; 3]| pixel.map(|value| LIGHT[usize::from(value)] as u16);
         Self { size, light: rgb.as_chunks().0.iter().map(light).collect() }
     }
 
     /// Returns the pixels of a frame that spans this part of the key's width.
-    pub(super) fn frame(&self, part: f64, size: (u32, u32)) -> Vec<[u8; 3]> {
-        let scale = part * f64::from(self.size.0) / f64::from(size.0);
-        let (across, down) = (covers(self.size.0, size.0, scale), covers(self.size.1, size.1, scale));
-        let columns = self.size.0 as usize;
+    pub(super) fn frame(&self, part: f64, size: Size) -> Vec<[u8; 3]> {
+        let scale = part * f64::from(self.size.width) / f64::from(size.width);
+        let (across, down) = (covers(self.size.width, size.width, scale), covers(self.size.height, size.height, scale));
+        let columns = self.size.width as usize;
         let mut frame = Vec::with_capacity(across.len() * down.len());
         let mut row = vec![[0.0; 3]; columns + 2];
         for (first, parts) in down {
             let rows =
-                |number: usize| &self.light[(first + number).min(self.size.1 as usize - 1) * columns..][..columns];
+                |number: usize| &self.light[(first + number).min(self.size.height as usize - 1) * columns..][..columns];
             blend([rows(0), rows(1), rows(2)], parts, &mut row);
             frame.extend(across.iter().map(|(first, parts)| {
                 let [one, two, three] = row[*first..].first_chunk().expect("the row has two more");
@@ -82,7 +83,7 @@ pub(super) enum Matrix {
 }
 
 /// Converts a frame to the planes of limited-range YUV 4:2:0.
-pub(super) fn yuv(frame: &[[u8; 3]], (columns, rows): (u32, u32), matrix: Matrix) -> Vec<u8> {
+pub(super) fn yuv(frame: &[[u8; 3]], size: Size, matrix: Matrix) -> Vec<u8> {
     // The weights of red, green and blue, in 65536ths.
     let [luma, blue, red] = match matrix {
         Matrix::Bt601 => [[16829, 33039, 6416], [-9714, -19070, 28784], [28784, -24103, -4681]],
@@ -94,9 +95,9 @@ pub(super) fn yuv(frame: &[[u8; 3]], (columns, rows): (u32, u32), matrix: Matrix
     };
     let mut bytes = Vec::with_capacity(frame.len() * 3 / 2);
     bytes.extend(frame.iter().map(|pixel| value((luma, 16), pixel.map(i32::from), 1)));
-    let columns = columns as usize;
+    let columns = size.width as usize;
     for difference in [(blue, 128), (red, 128)] {
-        for pair in 0..rows as usize / 2 {
+        for pair in 0..size.height as usize / 2 {
             let (above, below) = frame[pair * 2 * columns..][..columns * 2].split_at(columns);
             bytes.extend(above.as_chunks::<2>().0.iter().zip(below.as_chunks::<2>().0).map(|(above, below)| {
                 let sum = std::array::from_fn(|i| above.iter().chain(below).map(|pixel| i32::from(pixel[i])).sum());
@@ -116,9 +117,9 @@ mod tests {
         let (white, red) = ([255, 255, 255], [200, 0, 0]);
         let pixel = |i: u32| if (i % 12).abs_diff(5) < 3 && (i / 12).abs_diff(5) < 3 { red } else { white };
         let rgb: Vec<u8> = (0..144).flat_map(pixel).collect();
-        let key = Key::new((12, 12), &rgb);
-        assert!(key.frame(1.0, (12, 12)).iter().flatten().copied().eq(rgb), "the whole key, as it is");
-        let frame = key.frame(0.75, (8, 8));
+        let key = Key::new(Size::square(12), &rgb);
+        assert!(key.frame(1.0, Size::square(12)).iter().flatten().copied().eq(rgb), "the whole key, as it is");
+        let frame = key.frame(0.75, Size::square(8));
         assert_eq!(frame.len(), 64);
         assert!(frame.iter().all(|pixel| pixel[0] >= 199 && pixel[1] == pixel[2]));
         assert_eq!((frame[0], frame[27]), (white, red));
@@ -126,8 +127,8 @@ mod tests {
 
     #[test]
     fn colours_of_films_are_those_of_the_standard() {
-        assert_eq!(yuv(&[[255, 0, 0]; 4], (2, 2), Matrix::Bt601), [81, 81, 81, 81, 90, 240]);
-        let yuv = |pixel| *yuv(&[pixel; 4], (2, 2), Matrix::Bt709).last_chunk().expect("it has six bytes");
+        assert_eq!(yuv(&[[255, 0, 0]; 4], Size::square(2), Matrix::Bt601), [81, 81, 81, 81, 90, 240]);
+        let yuv = |pixel| *yuv(&[pixel; 4], Size::square(2), Matrix::Bt709).last_chunk().expect("it has six bytes");
         assert_eq!([yuv([0; 3]), yuv([255; 3])], [[16, 128, 128], [235, 128, 128]]);
         assert_eq!([yuv([255, 0, 0]), yuv([0, 0, 255])], [[63, 102, 240], [32, 240, 118]]);
     }

@@ -4,15 +4,16 @@ use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::Course;
+use super::course::{Course, Depth, MOST_FRAMES};
 use super::cut::{Matrix, yuv};
-use crate::mandelbrot::deep::{Decimal, Orbit, Place};
+use crate::decode::ParamsError;
+use crate::mandelbrot::deep::{Decimal, Orbit, Place, Wide};
 use crate::mandelbrot::palettes::Palette;
 use crate::mandelbrot::params::Params;
 use crate::mandelbrot::ramp::Ramp;
 use crate::mandelbrot::tile::RGB_BYTES;
 use crate::mandelbrot::tiles::Tiling;
-use crate::picture::small;
+use crate::picture::{Size, small};
 use crate::{Cancel, ComputeError, Results};
 
 /// The first bytes of the encoded parameters, for each [`Format`].
@@ -34,18 +35,17 @@ pub(super) struct Middle {
 }
 
 impl Middle {
-    /// Returns the place of a picture with this many columns. Its width is the first one, halved so many times, and of that a part.
-    fn place(&self, columns: u32, narrower: (u32, f64)) -> Result<Place, String> {
-        let (re, im) = self.center.split_once(',').ok_or("the center must have the form RE,IM")?;
+    /// Returns the place of a picture with this many columns. Its width is the first one times `scale`.
+    fn place(&self, columns: u32, scale: Wide) -> Result<Place, ParamsError> {
+        let (re, im) = self.center.split_once(',').ok_or(ParamsError::CenterForm)?;
         let [re, im, from] =
-            [re, im, &self.from].map(|text| Decimal::parse(text.trim()).ok_or("the center or width is not a number"));
-        Place::nearer([&re?, &im?], &from?, columns, narrower)
-            .ok_or_else(|| "the last frame is narrower than 1e-5000".to_owned())
+            [re, im, &self.from].map(|text| Decimal::parse(text.trim()).ok_or(ParamsError::NotANumber));
+        Place::nearer([&re?, &im?], &from?, columns, scale).ok_or(ParamsError::TooNarrow)
     }
 
     /// Returns the place of the last frame, which is so many octaves deeper than the first.
-    pub(super) fn end(&self, size: (u32, u32), octaves: f64) -> Result<Place, String> {
-        self.place(size.0, (octaves as u32, libm::exp2(-octaves.fract())))
+    pub(super) fn end(&self, size: Size, octaves: f64) -> Result<Place, ParamsError> {
+        self.place(size.width, Wide::new(libm::exp2(-octaves.fract()), 0.0, -(octaves as i32)))
     }
 }
 
@@ -59,6 +59,13 @@ pub(super) enum Format {
     V3(Ramp, Matrix),
 }
 
+/// The outputs that will be written: the video, and an image of each frame.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(super) struct Wanted {
+    pub(super) film: bool,
+    pub(super) frames: bool,
+}
+
 /// All that a host needs to compute any frame.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Film {
@@ -68,22 +75,14 @@ pub(super) struct Film {
     format: Format,
     fps: u32,
     middle: Middle,
-    /// Frames are wanted for a film, and as pictures.
-    pub(super) has_film: bool,
-    pub(super) has_frames: bool,
+    pub(super) wanted: Wanted,
     /// Frames of each task.
     tasks: Vec<Range<u32>>,
 }
 
 impl Film {
-    pub(super) fn new(
-        last: Params,
-        (course, format): (Course, Format),
-        fps: u32,
-        middle: Middle,
-        (has_film, has_frames): (bool, bool),
-    ) -> Self {
-        let mut film = Self { last, course, format, fps, middle, has_film, has_frames, tasks: Vec::new() };
+    pub(super) fn new(last: Params, course: Course, format: Format, fps: u32, middle: Middle, wanted: Wanted) -> Self {
+        let mut film = Self { last, course, format, fps, middle, wanted, tasks: Vec::new() };
         // Frames depend on their task's key, so tasks are the same whatever is written.
         film.tasks = course.tasks((MOST_BYTES / film.yuv_bytes().max(1)).clamp(1, 1 << 16) as u32);
         film
@@ -94,7 +93,7 @@ impl Film {
         yuv(frame, self.size(), if let Format::V3(_, matrix) = self.format { matrix } else { Matrix::Bt709 })
     }
 
-    pub(super) fn size(&self) -> (u32, u32) {
+    pub(super) fn size(&self) -> Size {
         self.last.tiling.size
     }
 
@@ -111,7 +110,7 @@ impl Film {
     }
 
     pub(super) fn pixels(&self) -> u64 {
-        u64::from(self.size().0) * u64::from(self.size().1)
+        self.size().area()
     }
 
     /// Bytes of a frame in a film.
@@ -121,20 +120,20 @@ impl Film {
 
     /// The most bytes of a frame in a task's result.
     pub(super) fn frame_bytes(&self) -> u64 {
-        let (columns, rows) = (u64::from(self.size().0), u64::from(self.size().1));
-        let file = if self.has_frames { (rows, columns * RGB_BYTES) } else { (rows * 3 / 2, columns) };
+        let (columns, rows) = (u64::from(self.size().width), u64::from(self.size().height));
+        let file = if self.wanted.frames { (rows, columns * RGB_BYTES) } else { (rows * 3 / 2, columns) };
         LENGTH_BYTES as u64 + small::most_bytes(file.0, file.1)
     }
 
     /// Size of the image that stores a frame: RGB if image files are wanted, otherwise the video's YUV planes as one gray image.
-    fn stored_size(&self) -> (u32, u32) {
-        let (columns, rows) = self.size();
-        (columns, if self.has_frames { rows } else { rows * 3 / 2 })
+    fn stored_size(&self) -> Size {
+        let Size { width: columns, height: rows } = self.size();
+        Size::new(columns, if self.wanted.frames { rows } else { rows * 3 / 2 })
     }
 
     /// Appends a frame to a task's result.
     pub(super) fn pack(&self, frame: &[[u8; 3]], result: &mut Vec<u8>) -> io::Result<()> {
-        let pixels = if self.has_frames { frame.as_flattened() } else { &self.yuv(frame) };
+        let pixels = if self.wanted.frames { frame.as_flattened() } else { &self.yuv(frame) };
         if self.format == Format::V2 {
             result.extend(pixels);
             return Ok(());
@@ -150,7 +149,7 @@ impl Film {
     /// Reads the picture of a frame that begins there in a task's result, and moves on to the next.
     pub(super) fn picture_at(&self, task: u32, at: &mut u64, results: &dyn Results) -> io::Result<Vec<u8>> {
         if self.format == Format::V2 {
-            let bytes = if self.has_frames { self.pixels() * RGB_BYTES } else { self.yuv_bytes() };
+            let bytes = if self.wanted.frames { self.pixels() * RGB_BYTES } else { self.yuv_bytes() };
             let (mut pixels, mut image) = (vec![0; bytes as usize], Vec::new());
             results.read_at(task, *at, &mut pixels)?;
             *at += bytes;
@@ -171,42 +170,43 @@ impl Film {
 
     /// Returns what the film needs of a frame's picture.
     pub(super) fn yuv_of(&self, picture: &[u8]) -> io::Result<Vec<u8>> {
-        match self.has_frames {
+        match self.wanted.frames {
             true => Ok(self.yuv(small::read(picture, self.pixels() * RGB_BYTES)?.as_chunks().0)),
             false => small::read(picture, self.yuv_bytes()),
         }
     }
 
     /// Size of a key whose narrowest frame spans this part of it.
-    pub(super) fn key_size(&self, part: f64) -> (u32, u32) {
-        let (columns, rows) = self.size();
+    pub(super) fn key_size(&self, part: f64) -> Size {
+        let Size { width: columns, height: rows } = self.size();
         let width = (f64::from(columns) * (FINENESS / part).min(std::f64::consts::SQRT_2)).ceil() as u32;
-        (width, (u64::from(rows) * u64::from(width)).div_ceil(u64::from(columns)) as u32)
+        Size::new(width, (u64::from(rows) * u64::from(width)).div_ceil(u64::from(columns)) as u32)
     }
 
     /// Returns the picture of this size at a place of the course.
-    pub(super) fn picture(&self, (number, part): (u32, f64), size: (u32, u32)) -> Result<Params, String> {
+    pub(super) fn picture(&self, depth: Depth, size: Size) -> Result<Params, ParamsError> {
+        let Depth { half_octave: number, fraction: part } = depth;
         let halved = (0..number / 2).fold(self.middle.from.parse().unwrap_or(0.0), |width: f64, _| width / 2.0);
         let rest = if number.is_multiple_of(2) { part } else { part * std::f64::consts::FRAC_1_SQRT_2 };
         let mut picture = Params {
             width: halved * rest,
-            tiling: Tiling::new(size, (1, 1)),
+            tiling: Tiling::whole(size),
             has_counts: false,
             deep: None,
             from_count: Some(0),
             ..self.last.clone()
         };
         if picture.is_too_narrow() || picture.needs_perturbation() && self.format != Format::V2 {
-            picture.deep = Some(self.middle.place(picture.points().0, (number / 2, rest))?);
+            picture.deep =
+                Some(self.middle.place(picture.points().width, Wide::new(rest, 0.0, -((number / 2) as i32)))?);
         }
-        picture.check().map_err(|error| error.to_string())?;
+        picture.check()?;
         Ok(picture)
     }
 
     /// Computes the orbit of the middle, as exactly as the last frame needs it.
     pub(super) fn orbit(&self, known: Option<Arc<Orbit>>, cancel: &Cancel) -> Result<Arc<Orbit>, ComputeError> {
-        let place = self.middle.end(self.size(), self.course.octaves);
-        let place = place.map_err(|reason| ComputeError::BadParams { reason })?;
+        let place = self.middle.end(self.size(), self.course.octaves)?;
         Ok(place.orbit(known, self.last.orbit_length(self.last.iterations), cancel)?)
     }
 
@@ -223,10 +223,10 @@ impl Film {
 
     /// Writes the parameters: a line of text, then those of the last frame.
     pub(super) fn encode(&self) -> Vec<u8> {
-        let Self { course: Course { octaves, frames, is_soft }, fps, middle, has_film, has_frames, .. } = self;
+        let Self { course: Course { octaves, frames, is_soft }, fps, middle, wanted, .. } = self;
         let Middle { from, center } = middle;
         let octaves = octaves.to_bits();
-        let line = format!("{octaves} {frames} {is_soft} {fps} {has_film} {has_frames} {from} {center}\n");
+        let line = format!("{octaves} {frames} {is_soft} {fps} {} {} {from} {center}\n", wanted.film, wanted.frames);
         let header = match &self.format {
             Format::V2 => MAGIC_V2.to_owned(),
             Format::V3(ramp, Matrix::Bt601) => format!("{MAGIC_V3}{ramp} 601 "),
@@ -236,8 +236,8 @@ impl Film {
     }
 
     /// Reads the bytes that [`Film::encode`] wrote.
-    pub(super) fn decode(bytes: &[u8]) -> Result<Self, String> {
-        let parts = || {
+    pub(super) fn decode(bytes: &[u8]) -> Result<Self, ParamsError> {
+        let parse = || {
             let end = bytes.iter().position(|byte| *byte == b'\n')?;
             let line = std::str::from_utf8(&bytes[..end]).ok()?;
             let (format, line) = match line.strip_prefix(MAGIC_V2) {
@@ -257,21 +257,14 @@ impl Film {
                 return None;
             };
             let octaves = Some(f64::from_bits(octaves.parse().ok()?)).filter(|octaves| (0.0..1e5).contains(octaves))?;
-            let frames = frames.parse().ok().filter(|frames| (1..=super::MOST_FRAMES as u32).contains(frames))?;
+            let frames = frames.parse().ok().filter(|frames| (1..=MOST_FRAMES as u32).contains(frames))?;
             let course = Course { octaves, frames, is_soft: is_soft.parse().ok()? };
-            let has = (has_film.parse().ok()?, has_frames.parse().ok()?);
-            Some((
-                (course, format),
-                fps.parse().ok()?,
-                Middle { from: from.to_owned(), center: center.to_owned() },
-                has,
-                &bytes[end + 1..],
-            ))
+            let wanted = Wanted { film: has_film.parse().ok()?, frames: has_frames.parse().ok()? };
+            let middle = Middle { from: from.to_owned(), center: center.to_owned() };
+            let fps = fps.parse().ok()?;
+            Some(Params::decode(&bytes[end + 1..]).map(|last| Self::new(last, course, format, fps, middle, wanted)))
         };
-        let (course, fps, middle, has, last) = parts().ok_or(
-            "the zoom kernel does not recognize the parameter format (possibly from another version of Titan)",
-        )?;
-        Ok(Self::new(Params::decode(last)?, course, fps, middle, has))
+        parse().unwrap_or(Err(ParamsError::UnknownFormat { kernel: "zoom" }))
     }
 }
 
@@ -281,13 +274,10 @@ pub(super) mod tests {
 
     use super::super::{FILM, FRAMES, plan};
     use super::*;
-    use crate::Request;
+    use crate::typed::request;
 
     pub(in super::super) fn asked(options: &[(&str, &str)], outputs: &[&str]) -> Film {
-        let options = options.iter().map(|&(name, value)| (name.to_owned(), value.to_owned())).collect();
-        plan(&Request { options, outputs: outputs.iter().map(|&name| name.to_owned()).collect(), slots: 2 })
-            .unwrap()
-            .film
+        plan(&request(options, outputs)).unwrap().film
     }
 
     #[test]
@@ -301,8 +291,8 @@ pub(super) mod tests {
     #[test]
     fn keys_go_from_numbers_of_64_bits_to_longer_ones() {
         let film = asked(&[("size", "64x36"), ("view", "amulet")], &[FILM]);
-        let keys: Vec<Params> =
-            (0..202).map(|number| film.picture((number, 1.0), film.key_size(1.0)).unwrap()).collect();
+        let key = |half_octave| film.picture(Depth { half_octave, fraction: 1.0 }, film.key_size(1.0)).unwrap();
+        let keys: Vec<Params> = (0..202).map(key).collect();
         let first_deep = keys.iter().position(|key| key.deep.is_some()).unwrap();
         assert!((60..80).contains(&first_deep), "{first_deep}");
         assert!(keys[first_deep..].iter().all(|key| key.deep.is_some()));
@@ -314,9 +304,8 @@ pub(super) mod tests {
         let options = [("view", "titan"), ("size", "1920x1080"), ("seconds", "60")];
         let [film, both] = [&[FILM][..], &[FILM, FRAMES]].map(|outputs| asked(&options, outputs));
         assert_eq!(film.tasks, both.tasks);
-        assert!(
-            film.tasks.windows(2).any(|two| film.course.place(two[0].start).0 == film.course.place(two[1].start).0)
-        );
+        let half_octave = |frames: &Range<u32>| film.course.place(frames.start).half_octave;
+        assert!(film.tasks.windows(2).any(|two| half_octave(&two[0]) == half_octave(&two[1])));
     }
 
     #[test]
@@ -324,7 +313,8 @@ pub(super) mod tests {
         for (view, rotate, size) in [("flake", "0", "64x36"), ("elephant", "0", "36x64"), ("spiral", "130", "64x36")] {
             let options = [("view", view), ("rotate", rotate), ("size", size), ("to", "1e-3"), ("iterations", "25")];
             let film = asked(&options, &[FILM]);
-            let (grid, (columns, rows)) = (film.picture((0, 1.0), film.size()).unwrap().grid(), film.size());
+            let grid = film.picture(Depth { half_octave: 0, fraction: 1.0 }, film.size()).unwrap().grid();
+            let Size { width: columns, height: rows } = film.size();
             let edges = (0..columns)
                 .flat_map(|x| [(x, 0), (x, rows - 1)])
                 .chain((0..rows).flat_map(|y| [(0, y), (columns - 1, y)]));
@@ -339,7 +329,7 @@ pub(super) mod tests {
     fn a_preview_has_fewer_frames_where_each_takes_longer() {
         let preview = |view| asked(&[("preview", ""), ("view", view)], &[FILM]);
         let [flake, dragon] = ["flake", "dragon"].map(preview);
-        assert_eq!((flake.size(), flake.fps, dragon.fps), ((160, 90), 10, 1));
+        assert_eq!((flake.size(), flake.fps, dragon.fps), (Size::new(160, 90), 10, 1));
         assert_eq!(dragon.course.frames, 30);
     }
 

@@ -2,11 +2,13 @@
 
 use std::sync::Arc;
 
+use super::course::Depth;
 use super::cut::Key;
 use super::film::Film;
-use crate::mandelbrot::Tiles;
 use crate::mandelbrot::deep::{Deep, Orbit, Preloaded};
 use crate::mandelbrot::palettes::Palette;
+use crate::mandelbrot::render::Tiles;
+use crate::picture::Size;
 use crate::{Cancel, Compute, ComputeError, Prepared};
 
 /// A film, loaded on a host.
@@ -24,8 +26,8 @@ impl Frames {
     }
 
     /// Computes a picture's colours.
-    fn paint(&self, place: (u32, f64), size: (u32, u32), cancel: &Cancel) -> Result<Vec<u8>, ComputeError> {
-        let params = self.film.picture(place, size).map_err(|reason| ComputeError::BadParams { reason })?;
+    fn paint(&self, depth: Depth, size: Size, cancel: &Cancel) -> Result<Vec<u8>, ComputeError> {
+        let params = self.film.picture(depth, size)?;
         let deep = match &params.deep {
             Some(place) => Some(Deep::along(self.orbit(cancel)?, place.reach(params.points()), params.iterations)),
             None => None,
@@ -53,10 +55,10 @@ impl Compute for Frames {
             return Err(ComputeError::NoSuchTask { task, tasks });
         }
         let frames = film.frames(task);
-        let (number, widest) = film.course.place(frames.start);
-        let part = |frame| film.course.place(frame).1 / widest;
+        let widest = film.course.place(frames.start);
+        let part = |frame| film.course.place(frame).fraction / widest.fraction;
         let size = film.key_size(part(frames.end - 1));
-        let key = Key::new(size, &self.paint((number, widest), size, cancel)?);
+        let key = Key::new(size, &self.paint(widest, size, cancel)?);
         let mut result = Vec::new();
         for frame in frames {
             if cancel.is_set() {

@@ -3,8 +3,11 @@
 //! Neighbouring frames show nearly the same points. So a task is some frames of the same half octave of the zoom: a host computes a *key*
 //! picture, larger than a frame, and cuts all of them from it. A frame that has a task of its own is made in the same way.
 //!
+//! Hosts compress frames losslessly, and the local machine encodes the video. Encoding on hosts needs a keyframe per task, which
+//! makes a 30-second video 1.5 times as large and dependent on each host's ffmpeg.
+//!
 //! # Layout
-//! - this file: the kernel and its options.
+//! - this file: the kernel, which turns the `options` into a plan.
 //! - `course`: how wide each frame is, and which frames make a task.
 //! - `film`: parameters; `plan`: what they mean for a batch.
 //! - `spread`: which counts get which colours.
@@ -16,32 +19,26 @@ mod course;
 mod cut;
 mod film;
 mod frames;
+mod options;
 mod plan;
 mod sink;
 mod spread;
 
-use course::Course;
-use cut::Matrix;
-use film::{Film, Format, Middle};
-use frames::Frames;
-use plan::VideoPlan;
-
 use super::deep::Decimal;
 use super::grid::Rotation;
+use super::options::{FORMAT_2, PICTURE};
 use super::params::Params;
 use super::scene::Scene;
-use super::{FORMAT_2, options, views};
+use crate::picture::Size;
 use crate::typed::{given, named, number, refused, unreadable};
-use crate::{Cancel, Compute, ComputeError, Kernel, OptionError, OptionSpec, OutputKind, OutputSpec, Plan, Request};
+use crate::{Cancel, Compute, ComputeError, Kernel, OptionError, OptionSpec, OutputSpec, Plan, Request};
+use course::{Course, MOST_FRAMES};
+use cut::Matrix;
+use film::{Film, Format, Middle, Wanted};
+use frames::Frames;
+use options::{FILM, FRAMES, OPTIONS, OUTPUTS, SPREAD};
+use plan::VideoPlan;
 
-/// Name of the option for the film.
-const FILM: &str = "output";
-/// Name of the option for a folder of frames.
-const FRAMES: &str = "frames";
-/// Name of an option that nobody types: the colours by count that the plan has found.
-const SPREAD: &str = "spread";
-/// The most frames of a film: over nine hours.
-const MOST_FRAMES: f64 = 1e6;
 /// Maximum width of the first frame.
 const MAX_FROM: f64 = 1000.0;
 /// Times by which a preview is smaller on each side.
@@ -54,118 +51,6 @@ const PREVIEW_STEPS: u32 = 600_000;
 /// The kernel for films.
 #[derive(Debug, Clone, Copy)]
 pub struct Zoom;
-
-static OPTIONS: &[OptionSpec] = &[
-    OptionSpec {
-        name: "view",
-        value: "NAME",
-        default: Some("flake"),
-        help: "Preset location where the zoom ends. Use --center, --to or --iterations to override the preset's \
-            settings",
-        choices: views::NAMES,
-    },
-    OptionSpec {
-        name: "location",
-        value: "FILE",
-        default: None,
-        help: "Read the final location from a file, as for `titan run mandelbrot`",
-        choices: &[],
-    },
-    options::ENTRY,
-    OptionSpec {
-        name: "center",
-        value: "RE,IM",
-        default: None,
-        help: "Center of every frame, in arbitrary precision",
-        choices: &[],
-    },
-    OptionSpec {
-        name: "from",
-        value: "W",
-        default: None,
-        help: "Width of the first frame in the complex plane [default: a width that shows the whole set]",
-        choices: &[],
-    },
-    OptionSpec {
-        name: "to",
-        value: "W",
-        default: None,
-        help: "Width of the last frame in the complex plane (minimum: 1e-5000)",
-        choices: &[],
-    },
-    options::ROTATE,
-    OptionSpec { name: "seconds", value: "T", default: Some("30"), help: "Video duration in seconds", choices: &[] },
-    OptionSpec { name: "fps", value: "N", default: Some("30"), help: "Frames per second", choices: &[] },
-    OptionSpec {
-        name: "speed",
-        value: "smooth|constant",
-        default: Some("smooth"),
-        help: "Zoom speed: `smooth` eases in and out; `constant` zooms by the same factor every second",
-        // Validated by `is_smooth`: the command line would reject the aliases if the choices were listed.
-        choices: &[],
-    },
-    OptionSpec {
-        name: "size",
-        value: "WxH",
-        default: Some("1280x720"),
-        help: "Frame size in pixels; width and height must be even",
-        choices: &[],
-    },
-    OptionSpec {
-        name: "preview",
-        value: "",
-        default: None,
-        help: "Render a quick preview at a lower resolution and frame rate",
-        choices: &[],
-    },
-    OptionSpec {
-        name: "iterations",
-        value: "N",
-        default: None,
-        help: "Maximum number of iterations per point, in all frames. Points that reach the limit count as inside the \
-            set. With `auto`, Titan chooses a limit that suits the last frame",
-        choices: &[],
-    },
-    OptionSpec {
-        name: "samples",
-        value: "N",
-        default: Some("1"),
-        help: "Multiplier for the number of samples per pixel. By default, each pixel gets one or two samples. Use 4 \
-            or 9 to reduce flicker in fine detail",
-        choices: &[],
-    },
-    OptionSpec {
-        name: "palette",
-        value: "NAME|FILE",
-        default: Some("ultra"),
-        help: "Built-in palette or gradient file, as for `titan run mandelbrot`. Each point keeps its color throughout \
-               the video",
-        choices: super::palettes::NAMES_FOR_FILMS,
-    },
-    options::GRADIENT,
-    options::COLOR_DENSITY,
-    options::COLOR_OFFSET,
-];
-
-static OUTPUTS: &[OutputSpec] = &[
-    OutputSpec {
-        name: FILM,
-        short: Some('o'),
-        value: "FILE",
-        default: Some("zoom.mp4"),
-        kind: OutputKind::Film { frames: FRAMES },
-        help: "Output video. The extension selects the format: .mp4, .mkv, .webm or .mov (encoded by ffmpeg), or .y4m \
-               (uncompressed and large; does not need ffmpeg)",
-    },
-    OutputSpec {
-        name: FRAMES,
-        short: None,
-        value: "DIR",
-        default: None,
-        kind: OutputKind::Folder,
-        help: "Also write each frame to this directory as 00001.png, 00002.png and so on",
-    },
-];
 
 impl Kernel for Zoom {
     fn name(&self) -> &'static str {
@@ -201,8 +86,7 @@ impl Kernel for Zoom {
     }
 
     fn load(&self, params: &[u8]) -> Result<Box<dyn Compute>, ComputeError> {
-        let film = Film::decode(params).map_err(|reason| ComputeError::BadParams { reason })?;
-        Ok(Box::new(Frames::new(film)))
+        Ok(Box::new(Frames::new(Film::decode(params)?)))
     }
 }
 
@@ -219,7 +103,7 @@ fn is_smooth(request: &Request) -> Result<bool, OptionError> {
 fn plan(request: &Request) -> Result<VideoPlan, OptionError> {
     let is_preview = request.options.contains_key("preview");
     // The last frame is a picture, whose options have the same names but for its width.
-    let mut last = Request { outputs: [options::PICTURE.to_owned()].into(), ..request.clone() };
+    let mut last = Request { outputs: [PICTURE.to_owned()].into(), ..request.clone() };
     last.options.entry("size".to_owned()).or_insert_with(|| "1280x720".to_owned());
     last.options.entry("samples".to_owned()).or_insert_with(|| "1".to_owned());
     last.options.insert("tiles".to_owned(), "1x1".to_owned());
@@ -239,14 +123,14 @@ fn plan(request: &Request) -> Result<VideoPlan, OptionError> {
             "shaded palettes are not supported in videos: the shading would change from frame to frame".to_owned();
         return Err(refused("palette", reason, &format!("use one of {names}")));
     }
-    let (columns, rows) = params.tiling.size;
+    let Size { width: columns, height: rows } = params.tiling.size;
     if columns % 2 + rows % 2 > 0 {
         let hint = format!("use --size {}x{}", columns.next_multiple_of(2), rows.next_multiple_of(2));
         return Err(refused("size", "the width and height of a video must be even".to_owned(), &hint));
     }
     if is_preview {
         let small = |pixels: u32| (pixels / PREVIEW).next_multiple_of(2).max(2);
-        params.tiling.size = (small(columns), small(rows));
+        params.tiling.size = Size::new(small(columns), small(rows));
     }
     let is_format_2 = request.options.contains_key(FORMAT_2);
     let default = if is_format_2 { 3.0 } else { width_of_whole_set(&params) }.to_string();
@@ -289,24 +173,24 @@ fn plan(request: &Request) -> Result<VideoPlan, OptionError> {
         None => {
             let end = middle
                 .end(params.tiling.size, octaves)
-                .map_err(|reason| refused("to", reason, "use a width of at least 1e-5000"))?;
+                .map_err(|error| refused("to", error.to_string(), "use a width of at least 1e-5000"))?;
             let extended = end.orbit(orbit.take(), params.orbit_length(params.iterations), &Cancel::default());
             let orbit = orbit.insert(extended.expect("nobody cancels it"));
-            Format::V3(spread::spread(&end, orbit, (params.tiling.size, octaves), params.iterations), matrix)
+            Format::V3(spread::spread(&end, orbit, &params, octaves), matrix)
         }
     };
-    let has = |name: &str| request.outputs.contains(name);
-    Ok(VideoPlan { film: Film::new(params, (course, format), fps, middle, (has(FILM), has(FRAMES))), notices, orbit })
+    let wanted = Wanted { film: request.outputs.contains(FILM), frames: request.outputs.contains(FRAMES) };
+    Ok(VideoPlan { film: Film::new(params, course, format, fps, middle, wanted), notices, orbit })
 }
 
 /// Returns the width of a frame that shows the whole set, with a margin.
 fn width_of_whole_set(params: &Params) -> f64 {
     /// The upper half of a polygon that encloses the set.
     const HULL: [(f64, f64); 4] = [(-2.1, 0.05), (-0.3, 1.25), (0.2, 1.15), (0.6, 0.5)];
-    let (columns, rows) = params.tiling.size;
+    let Size { width: columns, height: rows } = params.tiling.size;
     let to_image = Rotation::degrees(-params.rotation_degrees);
     let width = |(re, im): (f64, f64)| {
-        let (right, up) = to_image.to_plane(re - params.center.0, im - params.center.1);
+        let (right, up) = to_image.to_plane(re - params.center.re, im - params.center.im);
         2.0 * right.abs().max(up.abs() * f64::from(columns) / f64::from(rows))
     };
     let corners = HULL.into_iter().flat_map(|(re, im)| [(re, im), (re, -im)]);
@@ -319,9 +203,8 @@ mod tests {
 
     fn params(speed: Option<&str>) -> Result<Vec<u8>, OptionError> {
         let options = [("view", "titan"), ("size", "32x18"), ("seconds", "1"), ("iterations", "50")];
-        let options = options.into_iter().chain(speed.map(|speed| ("speed", speed)));
-        let options = options.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
-        Zoom.plan(&Request { options, outputs: [FILM.to_owned()].into(), slots: 1 }).map(|plan| plan.params())
+        let options: Vec<_> = options.into_iter().chain(speed.map(|speed| ("speed", speed))).collect();
+        Zoom.plan(&crate::typed::request(&options, &[FILM])).map(|plan| plan.params())
     }
 
     #[test]

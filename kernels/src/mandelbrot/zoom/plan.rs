@@ -4,8 +4,8 @@ use std::io;
 use std::sync::Arc;
 
 use super::film::Film;
+use super::options::{FILM, FRAMES, SPREAD};
 use super::sink::FilmSink;
-use super::{FILM, FRAMES, SPREAD};
 use crate::mandelbrot::deep::Orbit;
 use crate::mandelbrot::tile::RGB_BYTES;
 use crate::{Outputs, Plan, Sink};
@@ -33,7 +33,7 @@ impl Plan for VideoPlan {
 
     fn describe(&self, task: u32) -> String {
         let frames = self.film.frames(task);
-        let (half, _) = self.film.course.place(frames.start);
+        let half = self.film.course.place(frames.start).half_octave;
         format!("{task}\tframes {} to {}\tzoom 2^{}", frames.start + 1, frames.end, f64::from(half) / 2.0)
     }
 
@@ -42,9 +42,8 @@ impl Plan for VideoPlan {
     }
 
     fn task_memory_bytes(&self) -> u64 {
-        let (columns, rows) = self.film.key_size(0.0);
         let orbit = self.film.last.orbit_bytes();
-        let key = u64::from(columns) * u64::from(rows) * KEY_PIXEL_BYTES;
+        let key = self.film.key_size(0.0).area() * KEY_PIXEL_BYTES;
         let frames = (0..self.tasks()).map(|task| self.result_bytes(task)).max().unwrap_or_default();
         frames + key + self.film.pixels() * RGB_BYTES + orbit + COMPUTE_BYTES
     }
@@ -62,7 +61,7 @@ impl Plan for VideoPlan {
         // An encoded film has at most a tenth of its bytes.
         let film = (FILM, frames * self.film.yuv_bytes() / 10);
         let pictures = (FRAMES, frames * self.film.frame_bytes());
-        [(self.film.has_film, film), (self.film.has_frames, pictures)]
+        [(self.film.wanted.film, film), (self.film.wanted.frames, pictures)]
             .into_iter()
             .filter_map(|(has, of)| has.then_some(of))
             .collect()

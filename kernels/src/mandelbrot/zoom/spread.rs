@@ -13,6 +13,7 @@ use crate::Cancel;
 use crate::mandelbrot::deep::{Deep, Orbit, Place, Wide};
 use crate::mandelbrot::escape::{Cancelled, Simd};
 use crate::mandelbrot::palettes::continuous_count;
+use crate::mandelbrot::params::Params;
 use crate::mandelbrot::ramp::Ramp;
 
 /// Radius of a disc as large as a frame, as a part of the distance that `Place::reach` returns.
@@ -59,13 +60,13 @@ impl Wish {
 }
 
 /// Makes the line for a film that ends at this place, so many octaves deeper than it begins.
-pub(super) fn spread(end: &Place, orbit: &Arc<Orbit>, (size, octaves): ((u32, u32), f64), limit: u32) -> Ramp {
+pub(super) fn spread(end: &Place, orbit: &Arc<Orbit>, last: &Params, octaves: f64) -> Ramp {
     let cancel = Cancel::default();
-    let reach = end.reach(size).times(DISC * libm::exp2(octaves.fract()), 0.0).scaled(octaves as i32);
+    let reach = end.reach(last.tiling.size).times(DISC * libm::exp2(octaves.fract()), 0.0).scaled(octaves as i32);
     let octaves = octaves.ceil() as u32;
-    let spiral = Spiral::follow(orbit, reach, octaves + SEEN, limit, &cancel).expect("nobody cancels it");
+    let spiral = Spiral::follow(orbit, reach, octaves + SEEN, last.iterations, &cancel).expect("nobody cancels it");
     let wishes = (0..=octaves * 2).flat_map(|half| spiral.wishes(half)).collect();
-    line(wishes, f64::from(limit))
+    line(wishes, f64::from(last.iterations))
 }
 
 impl Spiral {

@@ -1,0 +1,44 @@
+//! What the decoders of the built-in kernels' parameters share.
+
+use crate::{ComputeError, OptionError};
+
+/// Reason why bytes are not valid parameters of a built-in kernel.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum ParamsError {
+    #[error("the {kernel} kernel does not recognize the parameter format (possibly from another version of Titan)")]
+    UnknownFormat { kernel: &'static str },
+    #[error("expected {expected} bytes, got {actual}")]
+    WrongLength { expected: usize, actual: usize },
+    #[error("expected at least {minimum} bytes, got {actual}")]
+    TooShort { minimum: usize, actual: usize },
+    #[error("unexpected end of data")]
+    Truncated,
+    #[error("invalid {field}")]
+    Invalid { field: &'static str },
+    #[error("unknown {field} {value}")]
+    Unknown { field: &'static str, value: u8 },
+    #[error("invalid sample grid size {0}")]
+    Samples(u32),
+    #[error("the data does not describe a view for 'titan explore'")]
+    NotASheet,
+    #[error("the center must have the form RE,IM")]
+    CenterForm,
+    #[error("the center or width is not a number")]
+    NotANumber,
+    #[error("the last frame is narrower than 1e-5000")]
+    TooNarrow,
+    #[error(transparent)]
+    OutOfRange(#[from] OptionError),
+}
+
+impl From<ParamsError> for ComputeError {
+    fn from(error: ParamsError) -> Self {
+        Self::BadParams { reason: error.to_string() }
+    }
+}
+
+/// Returns the bytes of the field at an offset.
+pub(crate) fn field<const LENGTH: usize>(bytes: &[u8], offset: usize) -> [u8; LENGTH] {
+    std::array::from_fn(|i| bytes[offset + i])
+}
