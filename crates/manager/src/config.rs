@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use titan_proto::id::Epoch;
 
 use crate::policy::PolicyKind;
+use crate::worker::Worker;
 
 /// Settings that a manager gets once, before its first event.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -108,6 +109,17 @@ impl Config {
     /// Returns true if the load and free memory of a worker must be checked at each start.
     pub(crate) fn has_gate(&self) -> bool {
         self.max_load.is_some() || self.min_free_memory_bytes.is_some()
+    }
+
+    /// Returns true if a worker's machine is too busy for new tasks, or if there is a limit and it hasn't reported its load yet.
+    pub(crate) fn throttles(&self, worker: &Worker) -> bool {
+        let Some(load) = worker.load else { return self.has_gate() };
+        let most_load = self.max_load.map(|limit| match limit {
+            LoadLimit::Absolute(hundredths) => u64::from(hundredths),
+            LoadLimit::PercentOfCores(percent) => u64::from(percent) * u64::from(worker.capacity.cores.max(1)),
+        });
+        let is_short = self.min_free_memory_bytes.is_some_and(|least| load.free_memory_bytes < least);
+        is_short || most_load.is_some_and(|most| u64::from(load.load_hundredths) > most)
     }
 
     /// Returns the silence that ends a session. It is longer than a short lease: with a lease of zero, nothing else

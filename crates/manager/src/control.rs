@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use titan_collections::{SortedMap, SortedSet};
 use titan_proto::id::TaskId;
 
-use crate::event::HostId;
+use crate::id::HostId;
 
 /// Maximum number of tasks in one [`Control`], which must fit into one frame of the journal.
 pub const MAX_CONTROL_TASKS: usize = 50_000;

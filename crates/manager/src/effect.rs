@@ -10,9 +10,9 @@ use titan_proto::message::{ResultSummary, ToAgent};
 use titan_proto::service::Endpoint;
 
 use crate::control::{Control, RequestId, Values};
-use crate::event::{HostId, WorkerId};
-use crate::saved::Saved;
-use crate::task::Lifecycle;
+use crate::id::{HostId, WorkerId};
+use crate::saved::{Saved, Tried};
+use crate::status::Lifecycle;
 
 /// An action that the manager wants its driver to carry out.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -124,6 +124,12 @@ pub struct Kept {
     pub host: HostId,
     pub process: Option<ProcessEnd>,
     pub summary: ResultSummary,
+}
+
+impl From<Kept> for Tried {
+    fn from(Kept { task, attempt, host, process, .. }: Kept) -> Self {
+        Self { task, attempt, host, process }
+    }
 }
 
 /// News for people.

@@ -8,16 +8,10 @@ use titan_collections::SortedSet;
 use titan_proto::id::{JobId, TaskId};
 use titan_proto::message::{Held, ToManager, Work};
 
+use crate::backpressure::Backpressure;
 use crate::control::{Control, RequestId};
 use crate::effect::{End, Record};
-
-/// Number of a host: its place in the driver's list.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct HostId(pub u32);
-
-/// Number of a worker: one running agent, as the manager sees it. A host whose agent is started afresh is a new worker.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct WorkerId(pub u32);
+pub use crate::id::{HostId, WorkerId};
 
 /// Resources of a worker.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -245,7 +239,7 @@ pub enum Event {
     /// recalled, and their replicas move to other hosts once no running task uses them. Replicas of stateful services stay.
     Drain { hosts: SortedSet<HostId> },
     /// Replaces the set of tasks that wait because of unprinted output.
-    Backpressure(crate::Backpressure),
+    Backpressure(Backpressure),
     /// [`crate::Effect::Commit`] has failed through no fault of the task. The next manager repeats it.
     Undelivered { task: TaskId },
     /// This machine cannot store the result of an attempt. The next manager runs its task again.

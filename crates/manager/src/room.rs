@@ -5,10 +5,9 @@ use std::collections::BTreeMap;
 use titan_proto::command::{GPU_RESOURCE, WHOLE_GPU};
 
 use crate::event::{Capacity, Condition, Request};
-use crate::worker::Worker;
 
 /// One GPU in [`Used::gpu_units`]. It is large, so that rounding never admits an extra task.
-const GPU_UNITS: u64 = 1 << 30;
+pub(crate) const GPU_UNITS: u64 = 1 << 30;
 
 /// Resources that the attempts of a worker take.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -52,7 +51,7 @@ impl Used {
         }
     }
 
-    fn of(&self, resource: &str) -> u32 {
+    pub(crate) fn of(&self, resource: &str) -> u32 {
         self.resources.get(resource).copied().unwrap_or(0)
     }
 }
@@ -64,7 +63,7 @@ impl Request {
     }
 
     /// Returns the share of GPUs that an attempt takes. A fraction cannot span devices, so 0.4 counts as a half.
-    fn gpu_units(&self) -> u64 {
+    pub(crate) fn gpu_units(&self) -> u64 {
         match self.gpu_thousandths {
             0 => GPU_UNITS * u64::from(self.resources.get(GPU_RESOURCE).copied().unwrap_or(0)),
             fraction @ ..WHOLE_GPU => GPU_UNITS / u64::from(WHOLE_GPU / fraction),
@@ -113,37 +112,5 @@ impl Capacity {
         let value = self.labels.get(&condition.label);
         let matches = value.is_some_and(|value| condition.value.as_ref().is_none_or(|wanted| wanted == value));
         matches != condition.negated
-    }
-}
-
-impl Worker {
-    /// Returns true if everything that is asked for beside a slot is free at the moment.
-    pub(crate) fn has_free(&self, request: &Request) -> bool {
-        let (used, capacity) = (&self.used, &self.capacity);
-        let has_cores = request.cpus == 0 || used.cores.saturating_add(request.cpus) <= capacity.most_cores();
-        let has = |name: &str, number: u32| number == 0 || used.of(name).saturating_add(number) <= capacity.of(name);
-        has_cores
-            && self.has_free_gpus(request)
-            && used.memory_bytes.saturating_add(request.memory_bytes) <= capacity.memory_bytes
-            && request.resources.iter().all(|(name, &number)| has(name, number))
-    }
-
-    pub(crate) fn has_free_gpus(&self, request: &Request) -> bool {
-        let available = self.capacity.gpus.unwrap_or(0).saturating_sub(self.occupied_gpus.0);
-        request.gpu_thousandths == 0 || self.used.gpu_units + request.gpu_units() <= GPU_UNITS * u64::from(available)
-    }
-
-    /// Returns true if a task with that request may be queued beyond the slots. A queued task starts by itself when a
-    /// slot is free, so a slot must be all that it needs then.
-    pub(crate) fn may_queue(&self, request: &Request) -> bool {
-        !request.is_large() && (request.cpus == 0 || self.used.large == 0)
-    }
-
-    /// Returns the cores and the memory that are missing at the moment.
-    pub(crate) fn missing(&self, request: &Request) -> (u32, u64) {
-        let cores = self.used.cores.saturating_add(request.cpus).saturating_sub(self.capacity.most_cores());
-        let memory_bytes =
-            self.used.memory_bytes.saturating_add(request.memory_bytes).saturating_sub(self.capacity.memory_bytes);
-        (cores, memory_bytes)
     }
 }

@@ -6,11 +6,11 @@
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use titan_proto::command::ProcessEnd;
 use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::service::Endpoint;
 
-use crate::event::HostId;
-use crate::task::Tried;
+use crate::id::HostId;
 
 /// A piece of scheduling state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -61,4 +61,13 @@ pub struct SavedFaults {
     pub(crate) consecutive: u32,
     pub(crate) quarantines: u32,
     pub(crate) quarantine_left: Option<Duration>,
+}
+
+/// An attempt that has ended, with its host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Tried {
+    pub(crate) task: TaskId,
+    pub(crate) attempt: AttemptId,
+    pub(crate) host: HostId,
+    pub(crate) process: Option<ProcessEnd>,
 }

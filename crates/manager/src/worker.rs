@@ -1,14 +1,11 @@
-//! Hosts and workers as the manager sees them.
+//! Workers and their attempts as the manager sees them.
 
-use std::ops::Deref;
-
-use titan_collections::{SortedMap, SortedSet};
+use titan_collections::SortedSet;
 use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::time::Timestamp;
 
-use crate::config::{Config, LoadLimit};
-use crate::event::{Capacity, HostId, WorkerId};
-use crate::room::Used;
+use crate::event::{Capacity, HostId, Request, WorkerId};
+use crate::room::{GPU_UNITS, Used};
 
 /// Most attempts that a worker holds beyond its slots, unless it has more slots than this. The limit keeps two things within their own
 /// bounds: the list of attempts that an agent reports when another titan takes over, and the messages that wait to be sent.
@@ -23,53 +20,13 @@ pub enum Health {
     Unhealthy,
 }
 
-/// State of a host.
+/// The stages of a worker's silence. Any sign of life ends it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum HostState {
-    /// An agent is being started on it, for the first time or afresh.
-    Starting,
-    /// Its agent is this worker.
-    Up(WorkerId),
-    /// The host has been away for so long that the batch doesn't wait for it. It may still come back.
+pub(crate) enum Liveness {
+    Healthy,
+    Unhealthy,
+    /// UNHEALTHY for so long that the batch no longer waits for it.
     Absent,
-    /// Given up for this batch.
-    Down,
-}
-
-/// All hosts, with their states.
-#[derive(Debug, Default)]
-pub(crate) struct Hosts {
-    states: SortedMap<HostId, HostState>,
-    /// Number of hosts that are up or being started.
-    expected: u64,
-}
-
-impl Hosts {
-    /// Sets the state of a host. Returns the one before.
-    pub(crate) fn set(&mut self, host: HostId, state: HostState) -> Option<HostState> {
-        let before = self.states.insert(host, state);
-        self.expected += u64::from(state.is_expected());
-        self.expected -= u64::from(before.is_some_and(HostState::is_expected));
-        before
-    }
-
-    pub(crate) fn expected(&self) -> u64 {
-        self.expected
-    }
-}
-
-impl Deref for Hosts {
-    type Target = SortedMap<HostId, HostState>;
-
-    fn deref(&self) -> &SortedMap<HostId, HostState> {
-        &self.states
-    }
-}
-
-impl HostState {
-    pub(crate) fn is_expected(self) -> bool {
-        matches!(self, Self::Starting | Self::Up(_))
-    }
 }
 
 /// One running agent.
@@ -79,10 +36,8 @@ pub(crate) struct Worker {
     pub(crate) capacity: Capacity,
     /// Number of tasks for which it has room at once: its slots, or fewer.
     pub(crate) room: u32,
-    pub(crate) health: Health,
+    pub(crate) liveness: Liveness,
     pub(crate) last_heard: Timestamp,
-    /// True if it has been silent for so long that the batch doesn't wait for it.
-    pub(crate) is_absent: bool,
     /// Every attempt that it may hold, cancelled ones included.
     pub(crate) attempts: SortedSet<AttemptId>,
     /// Number of these attempts that were asked back and for which no answer has come.
@@ -113,9 +68,8 @@ impl Worker {
             room: capacity.slots,
             until: capacity.loan.as_ref().and_then(|loan| Some(now + loan.left?)),
             capacity,
-            health: Health::Healthy,
+            liveness: Liveness::Healthy,
             last_heard: now,
-            is_absent: false,
             attempts: SortedSet::new(),
             recalled: 0,
             used: Used::default(),
@@ -123,6 +77,10 @@ impl Worker {
             occupied_gpus: (0, String::new()),
             jobs: SortedSet::new(),
         }
+    }
+
+    pub(crate) fn is_healthy(&self) -> bool {
+        self.liveness == Liveness::Healthy
     }
 
     /// Returns the number of its attempts, without those that take no slot.
@@ -156,15 +114,34 @@ impl Worker {
         self.held() < slots + beyond.min(most)
     }
 
-    /// Returns true if its machine is too busy for new tasks, or if there is a limit and it hasn't reported its load yet.
-    pub(crate) fn is_throttled(&self, config: &Config) -> bool {
-        let Some(load) = self.load else { return config.has_gate() };
-        let most_load = config.max_load.map(|limit| match limit {
-            LoadLimit::Absolute(hundredths) => u64::from(hundredths),
-            LoadLimit::PercentOfCores(percent) => u64::from(percent) * u64::from(self.capacity.cores.max(1)),
-        });
-        let is_short = config.min_free_memory_bytes.is_some_and(|least| load.free_memory_bytes < least);
-        is_short || most_load.is_some_and(|most| u64::from(load.load_hundredths) > most)
+    /// Returns true if everything that is asked for beside a slot is free at the moment.
+    pub(crate) fn has_free(&self, request: &Request) -> bool {
+        let (used, capacity) = (&self.used, &self.capacity);
+        let has_cores = request.cpus == 0 || used.cores.saturating_add(request.cpus) <= capacity.most_cores();
+        let has = |name: &str, number: u32| number == 0 || used.of(name).saturating_add(number) <= capacity.of(name);
+        has_cores
+            && self.has_free_gpus(request)
+            && used.memory_bytes.saturating_add(request.memory_bytes) <= capacity.memory_bytes
+            && request.resources.iter().all(|(name, &number)| has(name, number))
+    }
+
+    pub(crate) fn has_free_gpus(&self, request: &Request) -> bool {
+        let available = self.capacity.gpus.unwrap_or(0).saturating_sub(self.occupied_gpus.0);
+        request.gpu_thousandths == 0 || self.used.gpu_units + request.gpu_units() <= GPU_UNITS * u64::from(available)
+    }
+
+    /// Returns true if a task with that request may be queued beyond the slots. A queued task starts by itself when a
+    /// slot is free, so a slot must be all that it needs then.
+    pub(crate) fn may_queue(&self, request: &Request) -> bool {
+        !request.is_large() && (request.cpus == 0 || self.used.large == 0)
+    }
+
+    /// Returns the cores and the memory that are missing at the moment.
+    pub(crate) fn missing(&self, request: &Request) -> (u32, u64) {
+        let cores = self.used.cores.saturating_add(request.cpus).saturating_sub(self.capacity.most_cores());
+        let memory_bytes =
+            self.used.memory_bytes.saturating_add(request.memory_bytes).saturating_sub(self.capacity.memory_bytes);
+        (cores, memory_bytes)
     }
 }
 

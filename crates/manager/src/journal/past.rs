@@ -15,9 +15,8 @@ use super::entry::{AddedHost, Aside, Boot, Entry, JobName, OutputNote, PlacedFil
 use crate::control::{Control, Controls, Values};
 use crate::effect::{End, Kept, Record, TaskEnd, Verdict};
 use crate::event::HostId;
-use crate::manager::Counts;
 use crate::saved::Saved;
-use crate::task::Lifecycle;
+use crate::status::{Counts, Lifecycle};
 pub use mark::ValuesMark;
 use schedule::{PastHosts, PastSchedule};
 use values::Taken;

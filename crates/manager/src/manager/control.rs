@@ -7,9 +7,8 @@ use super::Manager;
 use crate::control::{Control, Controls, RequestId, Values};
 use crate::effect::{Effect, Record, Report};
 use crate::event::{HostId, JobSpec, WorkerId};
-use crate::task::TaskState;
 
-const CANCELLED_BY_USER: &str = "cancelled by 'titan cancel'";
+pub(super) const CANCELLED_BY_USER: &str = "cancelled by 'titan cancel'";
 /// Values can be added only to a batch with one job.
 const ONLY_JOB: JobId = JobId(0);
 
@@ -21,12 +20,12 @@ impl Manager {
 
     /// Returns the jobs, with their current number of tasks.
     pub fn jobs(&self) -> impl Iterator<Item = &JobSpec> {
-        self.jobs.iter().map(|job| &job.spec)
+        self.jobs.ids().map(|job| &self.jobs[job].spec)
     }
 
     /// Returns true if a task has not finished running.
     pub fn can_cancel(&self, task: TaskId) -> bool {
-        !self.task(task).state.is_over()
+        !self.jobs.state(task).is_over()
     }
 
     pub(super) fn on_control(&mut self, request: RequestId, control: Control) {
@@ -37,10 +36,12 @@ impl Manager {
             Control::Retry(tasks) => self.retry(&tasks),
             // The records that follow say what became of the tasks.
             _ if self.config.follows => {}
-            Control::Cancel(tasks) => tasks.into_iter().for_each(|task| self.cancel_for_user(task)),
+            Control::Cancel(tasks) => {
+                tasks.into_iter().for_each(|task| self.on_cancel_task(task, Some(CANCELLED_BY_USER)));
+            }
             Control::Pause => self.recall_queued(|_, _| true),
             Control::Unpause => {}
-            Control::Add(_) if self.job(ONLY_JOB).spec.closed => self.append_added(),
+            Control::Add(_) if self.jobs[ONLY_JOB].spec.closed => self.append_added(),
             Control::Add(_) => {}
             Control::Drain(_) | Control::Undrain(_) => self.review_drain(),
             Control::Down(hosts) => {
@@ -59,19 +60,18 @@ impl Manager {
         while !self.config.follows
             && let Some((request, values)) = self.controls.added.pop_front()
         {
-            let first = TaskId { job: ONLY_JOB, index: self.job(ONLY_JOB).tasks.len() as u32 };
+            let first = TaskId { job: ONLY_JOB, index: self.jobs[ONLY_JOB].spec.tasks };
             self.append(request, first, values);
         }
     }
 
     /// Grows a job by added values, even if it is closed. Does nothing if it has these tasks already.
     pub(super) fn append(&mut self, request: RequestId, first: TaskId, values: Vec<Values>) {
-        if self.jobs.get(first.job.0 as usize).is_none_or(|job| job.tasks.len() != first.index as usize) {
+        if self.jobs.get(first.job).is_none_or(|job| job.spec.tasks != first.index) {
             return;
         }
-        if self.job(first.job).is_over() && !values.is_empty() {
-            self.note_job_reopened(first.job);
-            self.over = 0;
+        if self.jobs[first.job].is_over() && !values.is_empty() {
+            self.services.add_user(first.job, &self.jobs[first.job].spec.after);
         }
         let tasks = values.len() as u32;
         self.controls.note_appended(request);
@@ -79,27 +79,12 @@ impl Manager {
         self.grow(first.job, tasks);
     }
 
-    /// Cancels the tasks in this range that the user cancelled under an earlier manager.
-    pub(super) fn cancel_again(&mut self, job: JobId, tasks: std::ops::Range<u32>) {
-        let range = TaskId { job, index: tasks.start }..TaskId { job, index: tasks.end };
-        for task in self.controls.cancelled.range(range).copied().collect::<Vec<_>>() {
-            self.cancel_for_user(task);
-        }
-    }
-
-    fn cancel_for_user(&mut self, task: TaskId) {
-        if matches!(self.task(task).state, TaskState::Pending | TaskState::Live(_)) {
-            self.queue.remove(task);
-            self.cancel_task(task, Some(CANCELLED_BY_USER.to_owned()));
-        }
-    }
-
     /// Asks for the attempts that have not started and that meet a condition. Replicas of services stay.
     pub(super) fn recall_queued(&mut self, is_wanted: impl Fn(&Self, HostId) -> bool) {
         let workers = self.workers.values().filter(|worker| is_wanted(self, worker.host));
         let attempts = workers.flat_map(|worker| worker.attempts.iter().copied());
-        let is_task = |attempt: &AttemptId| !self.is_service(self.attempts[attempt].task.job);
-        self.take_back(attempts.filter(is_task).collect());
+        let is_task = |attempt: &AttemptId| !self.services.contains(self.workers.attempt(*attempt).task.job);
+        self.workers.recall(attempts.filter(is_task).collect::<Vec<_>>(), &mut self.effects);
     }
 
     fn declare_dead(&mut self, host: HostId) {
@@ -110,13 +95,11 @@ impl Manager {
         self.release_host(host);
     }
 
-    /// Gives a worker the slots that the user has set for its host, if any. Tasks that are running in excess finish.
+    /// Gives a worker the slots that the user has set for its host, if any.
     pub(super) fn set_slots(&mut self, id: WorkerId) {
         let Some(&slots) = self.controls.slots.get(&self.workers[&id].host) else { return };
-        let mut worker = self.workers.remove(id).expect("it was just looked up");
-        (worker.capacity.slots, worker.room) = (slots, slots);
-        self.workers.insert(id, worker);
-        self.recheck = true;
+        self.workers.set_slots(id, slots);
+        self.queue.request_review();
         self.effects.push(Effect::Send { worker: id, message: ToAgent::Slots { slots } });
     }
 }

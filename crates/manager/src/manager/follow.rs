@@ -5,18 +5,19 @@ use std::time::Duration;
 use titan_proto::id::TaskId;
 
 use super::Manager;
-use crate::effect::{Effect, End, Record, Report, TaskEnd};
+use crate::effect::{Effect, Record, Report, TaskEnd};
 use crate::event::HostId;
 use crate::journal::past::{PastState, PastTask, PastTaskEnd};
 use crate::saved::Saved;
-use crate::task::{Lifecycle, TaskState};
+use crate::state::retries::retry_wait;
+use crate::status::Lifecycle;
 
 impl Manager {
     /// Takes over what the other manager has noted, if it says something new.
     pub(super) fn on_noted(&mut self, record: Record) {
         let (task, state, tried) = match &record {
             Record::Kept(kept) if self.is_open(kept.task) => {
-                (kept.task, PastState::Kept(Box::new(*kept)), self.task(kept.task).tried + 1)
+                (kept.task, PastState::Kept(Box::new(*kept)), self.jobs[kept.task].tried + 1)
             }
             Record::Kept(_) => return,
             Record::Ended { end, summary } => {
@@ -30,7 +31,7 @@ impl Manager {
                 return self.effects.extend([Effect::Record(record), Effect::Report(report)]);
             }
             Record::Saved(Saved::Retries { task, state }) if self.is_open(*task) => {
-                let task = self.task_mut(*task);
+                let task = &mut self.jobs[*task];
                 (task.tried, task.failures) = (state.finished_attempts, state.failures);
                 return self.effects.push(Effect::Record(record));
             }
@@ -68,22 +69,14 @@ impl Manager {
 
     /// Returns the report of a failed attempt. It comes from the log, because nobody may have been attached at the time.
     fn count_followed_failure(&mut self, task: TaskId, host: HostId, reason: String) -> Report {
-        self.task_mut(task).failures += 1;
-        let (attempt, of) = (self.task(task).failures, self.job(task.job).spec.retries.saturating_add(1));
-        let wait = if attempt < of { self.retry_wait(task, true) } else { Duration::ZERO };
+        self.jobs[task].failures += 1;
+        let (attempt, of) = (self.jobs[task].failures, self.jobs[task.job].spec.retries.saturating_add(1));
+        let wait = if attempt < of { retry_wait(&self.jobs[task.job].spec, attempt, true) } else { Duration::ZERO };
         Report::AttemptFailed { task, host, reason, attempt, of, wait, process: None }
     }
 
     /// Returns true if nothing is known of the end of a task.
     fn is_open(&self, task: TaskId) -> bool {
-        let job = self.jobs.get(task.job.0 as usize);
-        job.is_some_and(|job| job.tasks.get(task.index).is_some()) && self.task(task).state == TaskState::Pending
-    }
-
-    /// Ends the batch as the other manager has ended it, as soon as all files are in their places.
-    pub(super) fn end_followed(&mut self) -> Option<End> {
-        let end = self.followed.filter(|_| self.commits.is_empty())?;
-        self.cancel_pending();
-        Some(end)
+        self.jobs.contains(task) && self.jobs.is_pending(task)
     }
 }

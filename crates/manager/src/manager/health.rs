@@ -4,41 +4,40 @@ use titan_collections::SortedSet;
 use titan_proto::id::TaskId;
 
 use super::Manager;
-use super::hold::Holder;
 use crate::effect::{Effect, Report};
-use crate::event::{Capacity, HostId, Rerun, WorkerId};
-use crate::worker::{Attempt, Health, HostState, Phase, Worker};
+use crate::event::{Capacity, HostId, WorkerId};
+use crate::state::fencing::Holder;
+use crate::state::hosts::HostState;
+use crate::worker::{Attempt, Liveness, Phase, Worker};
 
 impl Manager {
     pub(super) fn on_host_starting(&mut self, host: HostId) {
         if self.config.waits_at_start {
-            self.wait_for_host(host, self.now);
+            self.hosts.wait_for(host, self.now);
         }
         self.hosts.set(host, HostState::Starting);
-        self.adoption.expect(host);
+        self.recovery.expect_host(host);
     }
 
     pub(super) fn on_host_down(&mut self, host: HostId) {
-        if let Some(HostState::Up(worker)) = self.hosts.get(&host).copied() {
+        if let Some(worker) = self.hosts.worker_on(host) {
             self.lose(worker, false);
         }
         self.hosts.set(host, HostState::Down);
         self.stop_awaiting(host);
-        self.away.remove(&host);
-        self.recheck = true;
+        self.queue.request_review();
     }
 
     pub(super) fn on_worker_joined(&mut self, host: HostId, worker: WorkerId, capacity: Capacity) {
         assert!(capacity.slots > 0, "a worker has a slot");
         if let Some(HostState::Up(before)) = self.hosts.set(host, HostState::Up(worker)) {
             self.lose(before, false);
-            self.hosts.set(host, HostState::Up(worker));
         }
-        self.recheck = true;
-        self.away.remove(&host);
+        self.queue.request_review();
         let joined = Worker::new(host, capacity, self.now);
-        if let Some(task_bytes) = self.smallest_task_bytes.filter(|&bytes| bytes > joined.slot_bytes()) {
-            let slot_bytes = joined.slot_bytes();
+        let slot_bytes = joined.slot_bytes();
+        let task_bytes = self.jobs.min_slot_bytes();
+        if task_bytes > slot_bytes {
             self.effects.push(Effect::Report(Report::TooSmall { host, slot_bytes, task_bytes }));
         }
         self.workers.insert(worker, joined);
@@ -46,50 +45,47 @@ impl Manager {
     }
 
     pub(super) fn on_heard(&mut self, worker: WorkerId) {
-        let before = self.workers.change(worker, |heard| {
-            heard.last_heard = self.now;
-            heard.is_absent = false;
-            std::mem::replace(&mut heard.health, Health::Healthy)
-        });
-        if before != Some(Health::Unhealthy) {
+        if !self.workers.note_heard(worker, self.now) {
             return;
         }
-        let heard = &self.workers[&worker];
-        self.effects.push(Effect::Report(Report::HealthyAgain { host: heard.host }));
+        self.effects.push(Effect::Report(Report::HealthyAgain { host: self.workers[&worker].host }));
         self.stop_replacements_of(worker);
         self.tell_serving_of(worker);
-        let heard = &self.workers[&worker];
-        for held in heard.attempts.iter().map(|attempt| self.attempts[attempt]).collect::<Vec<_>>() {
+        for held in self.workers.attempts_of(&self.workers[&worker]).copied().collect::<Vec<_>>() {
             if held.phase.is_live() {
                 self.withdraw(held.task);
-                self.unsuspend(held.task);
+                self.services.unsuspend(held.task);
             }
         }
     }
 
     pub(super) fn on_tick(&mut self) {
         self.save_skipped_starts();
-        self.forgive_own_gap();
+        if let Some(suspended) = self.workers.tick(self.now, self.config.tick) {
+            self.hosts.discount(suspended, self.now);
+        }
         let is_silent = |worker: &Worker| self.now.since(worker.last_heard) >= self.config.unhealthy_after;
         for worker in self.workers.which(is_silent) {
             self.on_silence(worker);
         }
         self.give_up_unresponsive();
         self.review_absences();
-        self.tell_holds();
+        self.fencing.report_holds(self.now, &mut self.effects);
     }
 
-    /// Adds the time in which this side itself slept to the workers' last signs of life. It is no silence of theirs:
-    /// what they said meanwhile is still to be read.
-    fn forgive_own_gap(&mut self) {
-        let since = self.last_tick.replace(self.now).map_or(self.config.tick, |last| self.now.since(last));
-        if since > self.config.tick * 2 {
-            let span = since - self.config.tick;
-            for worker in self.workers.which(|_| true) {
-                self.workers.change(worker, |worker| worker.last_heard = self.now.min(worker.last_heard + span));
-            }
-            self.forgive_absences(span);
+    /// Stops waiting for workers and hosts that have been away for too long, and checks whether any host is up.
+    fn review_absences(&mut self) {
+        if self.config.follows {
+            return;
         }
+        let timeout = self.config.wait_for_hosts;
+        for worker in self.workers.which(|it| !it.is_healthy() && self.now.since(it.last_heard) >= timeout) {
+            self.workers.set_liveness(worker, Liveness::Absent);
+        }
+        if self.hosts.expire(timeout, self.now) {
+            self.queue.request_review();
+        }
+        self.effects.extend(self.hosts.report_absence(&self.workers, timeout, self.now).map(Effect::Report));
     }
 
     fn on_silence(&mut self, worker: WorkerId) {
@@ -97,7 +93,7 @@ impl Manager {
         if silent >= self.config.silence_limit() {
             self.on_session_lost(worker, false);
             self.effects.push(Effect::EndSession { worker });
-        } else if self.workers[&worker].health == Health::Healthy {
+        } else if self.workers[&worker].is_healthy() {
             let host = self.workers[&worker].host;
             let given_back = self.give_to_others(worker);
             self.effects.push(Effect::Report(Report::Unhealthy { host, silent, given_back }));
@@ -106,33 +102,15 @@ impl Manager {
 
     /// Marks a worker as UNHEALTHY, and queues those of its tasks for other workers that may run twice. Returns how many.
     fn give_to_others(&mut self, worker: WorkerId) -> u32 {
-        self.workers.change(worker, |silent| silent.health = Health::Unhealthy);
+        self.workers.set_liveness(worker, Liveness::Unhealthy);
         self.stop_silent_replacements(worker);
         self.tell_serving_of(worker);
         let mut given = 0;
         for attempt in self.workers[&worker].attempts.clone() {
-            let held = self.attempts[&attempt];
-            let has_one_attempt = self.task(held.task).state.live().count() == 1;
-            if held.phase.is_live() && has_one_attempt && self.may_run_beside_silent(held.task) && !self.is_stopping() {
-                self.queue_again(held.task);
-                given += 1;
-            }
+            let held = *self.workers.attempt(attempt);
+            given += u32::from(held.phase.is_live() && self.wait_beside_silent(held.task));
         }
         given
-    }
-
-    /// Returns true if another attempt may be started at a task that has one.
-    pub(super) fn may_be_helped(&self, task: TaskId) -> bool {
-        self.may_run_twice(task) && self.may_begin(task) && !self.is_service(task.job)
-    }
-
-    /// Returns true if another attempt may start while the only attempt of a task is on a silent worker.
-    pub(super) fn may_run_beside_silent(&self, task: TaskId) -> bool {
-        self.may_be_helped(task) || self.may_be_replaced(task)
-    }
-
-    pub(super) fn may_run_twice(&self, task: TaskId) -> bool {
-        self.job(task.job).spec.rerun != Rerun::Lost
     }
 
     /// Handles the end of a worker's session. Comes again for a worker that is lost already, when it is known to be dead at last.
@@ -140,7 +118,7 @@ impl Manager {
         if let Some(lost) = self.lose(worker, is_dead) {
             let host = lost.host;
             self.hosts.set(host, HostState::Starting);
-            self.wait_for_host(host, lost.last_heard);
+            self.hosts.wait_for(host, lost.last_heard);
             if self.cut_off(&lost).is_none() {
                 self.count_host_fault(host, "the agent was lost");
             }
@@ -153,17 +131,17 @@ impl Manager {
     fn lose(&mut self, worker: WorkerId, is_dead: bool) -> Option<Worker> {
         let lost = self.workers.remove(worker)?;
         let host = lost.host;
-        self.recheck = true;
+        self.queue.request_review();
         let (mut given_back, mut held) = (0, SortedSet::new());
         let cut_off = self.cut_off(&lost);
         for &attempt in &lost.attempts {
-            let cut = cut_off.as_ref().filter(|(whole, _)| self.ran_for_most_of(*whole, &self.attempts[&attempt]));
-            let Attempt { task, phase, .. } = self.attempts[&attempt];
+            let cut = cut_off.as_ref().filter(|(whole, _)| self.ran_for_most_of(*whole, self.workers.attempt(attempt)));
+            let Attempt { task, phase, .. } = *self.workers.attempt(attempt);
             if is_dead {
                 self.note_over(attempt);
             }
             match (self.on_attempt_lost(attempt, host), cut) {
-                (Some(task), Some((_, asked))) if self.is_cut_again(task) => {
+                (Some(task), Some((_, asked))) if self.retries.count_cut(task) && self.jobs.is_pending(task) => {
                     self.fail_task(task, format!("the task takes longer than the allocation allows ({asked})"), None);
                 }
                 (Some(task), _) if !is_dead && self.must_hold(task) => drop(held.insert(task)),
@@ -191,28 +169,12 @@ impl Manager {
         if self.hosts.is_empty() || self.jobs.is_empty() {
             return false;
         }
-        let needed = if self.begun { 1 } else { self.config.min_workers.max(1) as usize };
-        self.usable_hosts().take(needed).count() < needed
-    }
-
-    /// Returns true if there is a host that is up, or may be, and on which not every job's setup has failed.
-    pub(super) fn has_usable_hosts(&self) -> bool {
-        self.hosts.iter().any(|(host, state)| self.is_usable(*state) && !self.fails_all_setups(*host))
-    }
-
-    fn fails_all_setups(&self, host: HostId) -> bool {
-        self.failed_setups.get(&host).is_some_and(|&jobs| jobs == self.jobs.len())
-    }
-
-    /// Returns the hosts that may still end a task. A host on which all setups fail counts as long as it holds
-    /// attempts, because it still reports their outcomes, and replicas from before an update keep running there.
-    fn usable_hosts(&self) -> impl Iterator<Item = HostId> {
-        let holds_some =
-            |state: HostState| matches!(state, HostState::Up(worker) if !self.workers[&worker].attempts.is_empty());
-        let is_left = move |(host, state): &(&HostId, &HostState)| {
-            self.is_usable(**state) && (holds_some(**state) || !self.fails_all_setups(**host))
-        };
-        self.hosts.iter().filter(is_left).map(|(host, _)| *host)
+        let needed = if self.admission.is_open() { 1 } else { self.config.min_workers.max(1) as usize };
+        // A host on which all setups fail counts as long as it holds attempts, because it still reports their outcomes, and
+        // replicas from before an update keep running there.
+        let is_busy = |host| self.hosts.worker_on(host).is_some_and(|worker| !self.is_idle(worker));
+        let left = self.usable_hosts().filter(|host| !self.jobs.fails_all_setups(*host) || is_busy(*host));
+        left.take(needed).count() < needed
     }
 
     /// Returns true if only tasks are left that no host is large enough for, though some hosts were large enough for others. Services that are
@@ -221,25 +183,24 @@ impl Manager {
         if self.hosts.is_empty() || self.jobs.is_empty() {
             return false;
         }
-        let mut waiting = self.queue.heads().filter(|task| !self.is_service(task.job)).peekable();
-        let may_change = self.attempts.values().any(|held| self.endpoint(held.task).is_none())
-            || !self.held.is_empty()
+        let mut waiting = self.queue.heads().filter(|task| !self.services.contains(task.job)).peekable();
+        let may_change = self.workers.attempts().values().any(|held| self.services.ready(held.task).is_none())
+            || self.fencing.has_holds()
             || waiting.peek().is_none()
-            || self.hosts.values().any(|host| *host == HostState::Starting)
-            || !self.delayed.is_empty()
-            || self.open_jobs > 0;
+            || self.hosts.starting().next().is_some()
+            || !self.retries.delayed().is_empty()
+            || self.jobs.counts().is_growing;
         let is_for_nobody = |task: TaskId| !self.workers.values().any(|worker| self.could_take(task, worker));
         !may_change && waiting.all(is_for_nobody)
     }
 
-    fn is_usable(&self, host: HostState) -> bool {
-        match host {
-            HostState::Starting => true,
-            HostState::Absent | HostState::Down => false,
-            HostState::Up(worker) if self.workers[&worker].is_absent => false,
-            HostState::Up(worker) => {
-                self.smallest_task_bytes.is_none_or(|bytes| self.workers[&worker].slot_bytes() >= bytes)
-            }
-        }
+    /// Returns the hosts that are being started, or whose worker is waited for and large enough for some job.
+    pub(super) fn usable_hosts(&self) -> impl Iterator<Item = HostId> {
+        let is_usable = |it: &Worker| it.liveness != Liveness::Absent && it.slot_bytes() >= self.jobs.min_slot_bytes();
+        self.hosts.iter().filter_map(move |(&host, state)| match state {
+            HostState::Starting => Some(host),
+            HostState::Up(worker) => is_usable(&self.workers[worker]).then_some(host),
+            HostState::Absent | HostState::Down => None,
+        })
     }
 }

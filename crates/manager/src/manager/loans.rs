@@ -2,31 +2,21 @@
 
 use std::time::Duration;
 
-use titan_proto::id::{JobId, TaskId};
+use titan_proto::id::JobId;
 use titan_proto::message::Work;
 
 use super::Manager;
 use crate::effect::Effect;
-use crate::event::{Allocation, Capacity, HostId, WorkerId};
-use crate::task::TaskState;
-use crate::worker::{Attempt, HostState, Phase, Worker};
+use crate::event::{Allocation, Capacity, WorkerId};
+use crate::state::hosts::HostState;
+use crate::worker::{Attempt, Phase, Worker};
 
 /// Time that a task's start and end take, beyond the task itself.
 const AROUND: Duration = Duration::from_secs(5);
 /// Part of its time that a fresh worker still has.
 const FRESH: f64 = 0.9;
-/// Number of times that a task may be cut off by the end of its worker.
-const MOST_CUTS: u32 = 2;
 
 impl Manager {
-    pub(super) fn on_host_later(&mut self, host: HostId) {
-        self.lent.insert(host);
-        self.away.remove(&host);
-        if !matches!(self.hosts.get(&host), Some(HostState::Up(_))) {
-            self.hosts.set(host, HostState::Starting);
-        }
-    }
-
     /// Lets a worker go that holds nothing. Another one may come in its place when tasks wait.
     pub(super) fn let_go(&mut self, worker: WorkerId) {
         let Some(host) = self.workers.get(worker).filter(|idle| idle.attempts.is_empty()).map(|idle| idle.host) else {
@@ -39,16 +29,16 @@ impl Manager {
 
     /// Returns true if a worker like this one could take any of the tasks that wait.
     pub fn could_use(&self, like: &Capacity) -> bool {
-        self.queue.heads().any(|task| like.meets(&self.job(task.job).spec.request))
+        self.queue.heads().any(|task| like.meets(&self.jobs[task.job].spec.request))
     }
 
     /// Returns the number of tasks that could begin and for which there is no room, and of workers that are missing to begin at all.
     pub fn wanting(&self) -> (u64, u64) {
-        if self.is_stopping() || self.controls.is_paused || self.queue.heads().all(|task| self.backpressure.holds(task))
-        {
+        let is_held_back = || self.queue.heads().all(|task| self.admission.backpressure().holds(task));
+        if self.is_stopping() || self.controls.is_paused || is_held_back() {
             return (0, 0);
         }
-        let needed = if self.begun { 0 } else { u64::from(self.config.min_workers) };
+        let needed = if self.admission.is_open() { 0 } else { u64::from(self.config.min_workers) };
         (self.queue.len(), needed.saturating_sub(self.workers.healthy() as u64))
     }
 
@@ -75,7 +65,7 @@ impl Manager {
     pub(super) fn has_time_for(&self, number: u32, job: JobId, worker: &Worker) -> bool {
         let loan = worker.capacity.loan.as_ref().and_then(|loan| loan.left);
         let Some((until, whole)) = worker.until.zip(loan) else { return true };
-        let job = self.job(job);
+        let job = &self.jobs[job];
         let limit_ms = match &job.spec.work {
             Work::Command(command) => command.timeout_ms,
             Work::Kernel { timeout_ms, .. } => *timeout_ms,
@@ -100,13 +90,6 @@ impl Manager {
     /// Returns true if an attempt ran for most of the time that its worker was lent for.
     pub(super) fn ran_for_most_of(&self, whole: Duration, attempt: &Attempt) -> bool {
         let ran = attempt.since.map_or(Duration::ZERO, |since| self.now.since(since));
-        attempt.phase == Phase::Running && !self.is_service(attempt.task.job) && ran * 2 >= whole
-    }
-
-    /// Counts that the end of a worker has cut a task off. Returns true if the task would be cut off again and again.
-    pub(super) fn is_cut_again(&mut self, task: TaskId) -> bool {
-        let trouble = self.troubles.entry(task).or_default();
-        trouble.cuts += 1;
-        trouble.cuts >= MOST_CUTS && self.task(task).state == TaskState::Pending
+        attempt.phase == Phase::Running && !self.services.contains(attempt.task.job) && ran * 2 >= whole
     }
 }

@@ -11,31 +11,24 @@ use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::message::{Part, ToAgent};
 
 use super::Manager;
+use crate::backpressure::Backpressure;
 use crate::effect::{Effect, Record};
 use crate::event::{HostId, WorkerId};
-use crate::task::TaskState;
-use crate::worker::{Attempt, Health, Phase, Worker};
+use crate::state::queue::Reservation;
+use crate::worker::{Phase, Worker};
 
 /// Number of a job's tasks in a row that a host has to turn away, because it lacks what they need, before it gets no
 /// more of that job while others can take them. A lower number would give the host up for one odd task, and a higher
 /// one would send it more tasks only to be turned away.
 const LACKS_TO_AVOID: u32 = 3;
 
-/// A worker that is kept for the first task that finds no room.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Reservation {
-    pub(super) task: TaskId,
-    pub(super) worker: WorkerId,
-}
-
 impl Manager {
     /// Gives pending tasks to workers until no worker has room for any, or the next task has to wait.
     pub(super) fn place(&mut self) {
-        self.begun |= self.workers.healthy() as u64 >= u64::from(self.config.min_workers);
-        self.delayed_until = None;
-        while self.begun && !self.is_stopping() && !self.may_be_about_to_halt() && !self.queue.is_empty() {
-            self.delayed_until = self.last_start.map(|last| last + self.config.start_delay).filter(|&at| at > self.now);
-            if self.delayed_until.is_some() {
+        self.admission.review(self.workers.healthy() as u64 >= u64::from(self.config.min_workers));
+        let is_open = self.admission.is_open() && !self.is_stopping() && !self.may_be_about_to_halt();
+        while is_open && !self.queue.is_empty() {
+            if self.admission.must_wait(self.config.start_delay, self.now) {
                 return;
             }
             let Some((task, worker)) = self.next_placement() else { return };
@@ -51,12 +44,14 @@ impl Manager {
             return None;
         }
         let prefill = self.prefill_limit();
-        let has_place = |worker: &Worker| self.gets_tasks(worker) && worker.has_place(prefill, self.deepest());
+        let has_place = |worker: &Worker| self.gets_tasks(worker) && worker.has_place(prefill, self.jobs.max_depth());
         if !self.asked(prefill).any(|(_, worker, _)| has_place(worker)) {
             return None;
         }
         let (placement, reservation) = self.find_placement(prefill);
-        self.reservation = reservation.or(self.reservation);
+        if let Some(reservation) = reservation {
+            self.queue.reserve(reservation);
+        }
         placement
     }
 
@@ -64,7 +59,7 @@ impl Manager {
     /// then those with a short queue. With each comes how many attempts it may hold beyond its slots: none, or `prefill`.
     fn asked(&self, prefill: u32) -> impl Iterator<Item = (WorkerId, &Worker, u32)> {
         let idle = self.workers.idle().map(|(id, worker)| (id, worker, 0));
-        let queues = self.workers.shortest_queues(prefill, self.deepest());
+        let queues = self.workers.shortest_queues(prefill, self.jobs.max_depth());
         idle.chain(queues.map(move |(id, worker)| (id, worker, prefill)))
     }
 
@@ -74,14 +69,14 @@ impl Manager {
         let mut reservation: Option<Reservation> = None;
         let mut without_room: SortedSet<JobId> = SortedSet::new();
         for task in self.queue.heads() {
-            if self.backpressure.holds(task) {
+            if self.admission.backpressure().holds(task) {
                 continue;
             }
-            if without_room.contains(&task.job) || self.is_service(task.job) || !self.is_served(task.job) {
+            if without_room.contains(&task.job) || self.services.contains(task.job) || !self.is_served(task.job) {
                 continue;
             }
             let reserved = reservation.map(|reservation| reservation.worker);
-            let is_second_attempt = self.task(task).state != TaskState::Pending;
+            let is_second_attempt = !self.jobs.is_pending(task);
             let own_prefill = if is_second_attempt { 0 } else { prefill };
             if let Some(worker) = self.find_worker(task, own_prefill, reserved) {
                 return (Some((task, worker)), reservation);
@@ -101,13 +96,13 @@ impl Manager {
 
     /// Reserves the worker that lacks least of what a task asks for. If the task has a reservation that still makes sense, it stays.
     fn reserve(&self, task: TaskId) -> Option<Reservation> {
-        if self.task(task).state != TaskState::Pending {
+        if !self.jobs.is_pending(task) {
             return None;
         }
-        let request = &self.job(task.job).spec.request;
+        let request = &self.jobs[task.job].spec.request;
         let suits = self.suits(task);
-        let is_able = |worker: &Worker| suits(worker) && !worker.is_throttled(&self.config);
-        let before = self.reservation.filter(|before| before.task == task);
+        let is_able = |worker: &Worker| suits(worker) && !self.config.throttles(worker);
+        let before = self.queue.reservation().filter(|before| before.task == task);
         if let Some(before) = before.filter(|before| self.workers.get(before.worker).is_some_and(is_able)) {
             return Some(before);
         }
@@ -139,34 +134,29 @@ impl Manager {
     pub(super) fn suits(&self, task: TaskId) -> impl Fn(&Worker) -> bool {
         // A worker that already holds the task counts too: the task isn't taken from there to go to a host that it avoids.
         let could = |worker: &&Worker| self.gets_tasks(worker) && self.could_take(task, worker);
-        let is_avoiding =
-            self.avoids_any(task) && self.workers.values().filter(could).any(|worker| !self.avoids(task, worker.host));
+        let avoids_any = self.retries.avoided_host(task).is_some() || !self.jobs[task.job].lacks.is_empty();
+        let is_avoiding = avoids_any && self.workers.values().filter(could).any(|it| !self.avoids(task, it.host));
         move |worker| self.fits(task, worker) && !(is_avoiding && self.avoids(task, worker.host))
-    }
-
-    fn avoids_any(&self, task: TaskId) -> bool {
-        self.troubles.get(&task).is_some_and(|trouble| trouble.avoid.is_some()) || !self.job(task.job).lacks.is_empty()
     }
 
     /// Returns true if a task shouldn't go to that host while there is another one.
     fn avoids(&self, task: TaskId, host: HostId) -> bool {
-        let lacks = &self.job(task.job).lacks;
-        self.troubles.get(&task).is_some_and(|trouble| trouble.avoid == Some(host))
-            || lacks.get(&host).is_some_and(|&times| times >= LACKS_TO_AVOID)
+        let lacks = &self.jobs[task.job].lacks;
+        self.retries.avoided_host(task) == Some(host) || lacks.get(&host).is_some_and(|&times| times >= LACKS_TO_AVOID)
     }
 
     /// Returns true if a worker is HEALTHY and its host is neither quarantined nor draining.
     pub(super) fn gets_tasks(&self, worker: &Worker) -> bool {
-        worker.health == Health::Healthy && !self.is_quarantined(worker.host) && !self.is_draining(worker.host)
+        worker.is_healthy() && !self.quarantines.contains(worker.host) && !self.is_draining(worker.host)
     }
 
     /// Returns true if that worker gets tasks, holds neither this one nor one that must not run beside it, and could take it
     /// if nothing else ran there.
     fn fits(&self, task: TaskId, worker: &Worker) -> bool {
-        let holds_it = self.task(task).state.live().any(|attempt| worker.attempts.contains(&attempt));
+        let holds_it = self.jobs.state(task).live().any(|attempt| worker.attempts.contains(&attempt));
         // Tasks that are lost together are retried together. Unless they are separated, one that crashes its agent fails the others too.
         let must_be_separated = self.is_near_crash_limit(task)
-            && worker.attempts.iter().any(|attempt| self.is_near_crash_limit(self.attempts[attempt].task));
+            && self.workers.attempts_of(worker).any(|held| self.is_near_crash_limit(held.task));
         self.gets_tasks(worker)
             && !holds_it
             && !must_be_separated
@@ -176,44 +166,34 @@ impl Manager {
 
     /// Returns true if a task has been lost with its agent, and one more loss fails it. Replicas do not count: they never finish.
     fn is_near_crash_limit(&self, task: TaskId) -> bool {
-        let losses = self.task(task).losses;
-        losses > 0 && losses + 1 >= self.config.crash_limit && !self.is_service(task.job)
+        let losses = self.jobs[task].losses;
+        losses > 0 && losses + 1 >= self.config.crash_limit && !self.services.contains(task.job)
     }
 
     /// Returns true if a worker has a place and everything that tasks of that job ask for, at the moment.
     fn has_room(&self, job: JobId, worker: &Worker, prefill: u32) -> bool {
-        let request = &self.job(job).spec.request;
-        let depth = self.job(job).pace.depth();
+        let request = &self.jobs[job].spec.request;
+        let depth = self.jobs[job].pace.depth();
         // What is queued begins when something else has ended.
         let may_queue = prefill > 0
             && worker.may_queue(request)
             && worker.has_place(prefill, depth)
             && self.has_time_for(depth.saturating_add(1), job, worker);
         let may_start = worker.free_slots() > 0 && worker.has_free(request);
-        (may_start || may_queue) && !worker.is_throttled(&self.config) && self.has_time(job, worker)
+        (may_start || may_queue) && !self.config.throttles(worker) && self.has_time(job, worker)
     }
 
     pub(super) fn start(&mut self, task: TaskId, worker: WorkerId) {
-        self.started += 1;
-        let attempt = AttemptId { epoch: self.config.epoch, number: self.started };
-        self.last_start = Some(self.now);
+        let request = &self.jobs[task.job].spec.request;
+        let (attempt, is_new_job) = self.workers.start(self.config.epoch, task, worker, request);
+        self.admission.note_start(self.now);
         self.queue.remove(task);
-        self.workers.picked(worker);
-        self.attempts.insert(attempt, Attempt { task, worker, phase: Phase::Scheduled, since: None, has_ended: false });
-        let state = self.task_mut(task);
-        state.state = state.state.with(attempt);
-        state.tried += 1;
-        let tried = state.tried;
+        self.jobs.add_attempt(task, attempt);
+        let tried = self.jobs[task].tried;
         let host = self.workers[&worker].host;
-        let spec = &self.jobs[task.job.0 as usize].spec;
-        let is_new = self.workers.change(worker, |holder| {
-            holder.attempts.insert(attempt);
-            holder.used.add(&spec.request);
-            holder.jobs.insert(task.job)
-        });
-        if is_new.expect("who is found is there") {
+        if is_new_job {
             self.introduce_services(worker, task.job);
-            let work = self.job(task.job).spec.work.clone();
+            let work = self.jobs[task.job].spec.work.clone();
             self.effects.push(Effect::Send { worker, message: ToAgent::Job { job: task.job, work } });
         }
         self.effects.push(Effect::Record(Record::Given { task, attempt, host }));
@@ -223,28 +203,32 @@ impl Manager {
     /// Asks workers to give back attempts that they haven't begun, when another worker is idle and nothing that waits can go there.
     pub(super) fn take_back_for_idle(&mut self) {
         let has_queues = self.workers.longest_queues().next().is_some();
-        if !has_queues || self.delayed_until.is_some() || self.is_stopping() || !self.begun {
+        if !has_queues || self.admission.delayed_until().is_some() || self.is_stopping() || !self.admission.is_open() {
             return;
         }
         let idle = self.workers.idle().filter(|(_, worker)| self.gets_tasks(worker));
         let idle: u32 = idle.map(|(_, worker)| worker.free_slots()).sum();
-        for _ in self.recalling..idle {
+        for _ in self.workers.recalling()..idle {
             let Some(attempt) = self.longest_queue_end() else { return };
-            let worker = self.attempts[&attempt].worker;
-            self.set_phase(attempt, Phase::Recalling);
-            self.effects.push(Effect::Send { worker, message: ToAgent::Recall { attempt } });
+            self.workers.recall([attempt], &mut self.effects);
         }
     }
 
     /// Returns the last attempt of the longest queue that a free slot elsewhere could take.
     fn longest_queue_end(&self) -> Option<AttemptId> {
-        let waits = |reservation: &Reservation| self.queue.contains(reservation.task);
-        let reserved = self.reservation.filter(waits).map(|reservation| reservation.worker);
+        let reserved = self.queue.reservation().map(|reservation| reservation.worker);
         self.workers.longest_queues().find_map(|donor| {
             donor.attempts.iter().rev().copied().find(|id| {
-                let attempt = &self.attempts[id];
+                let attempt = self.workers.attempt(*id);
                 attempt.phase == Phase::Scheduled && self.find_worker(attempt.task, 0, reserved).is_some()
             })
         })
+    }
+
+    pub(super) fn on_backpressure(&mut self, backpressure: Backpressure) {
+        self.admission.set_backpressure(backpressure);
+        let is_held_back = |task: TaskId| backpressure.holds(task) && !self.services.contains(task.job);
+        let held = self.workers.attempts_where(|held| is_held_back(held.task));
+        self.workers.recall(held, &mut self.effects);
     }
 }

@@ -7,7 +7,7 @@ use titan_proto::message::MAX_REASON_CHARS;
 
 use super::Manager;
 use crate::event::{Capacity, Condition, HostId, Request};
-use crate::worker::{HostState, Worker};
+use crate::worker::Worker;
 
 /// Most hosts that a reason lists.
 const MOST_LISTED_HOSTS: usize = 8;
@@ -16,7 +16,7 @@ impl Manager {
     /// Fails waiting tasks that can run nowhere. Looks for them only after something has changed that could make them
     /// so. Returns true if anything failed.
     pub(super) fn fail_unmeetable(&mut self) -> bool {
-        if !std::mem::take(&mut self.recheck) || self.is_stopping() {
+        if !self.queue.take_review_request() || self.is_stopping() {
             return false;
         }
         let heads: Vec<TaskId> = self.queue.heads().filter(|&task| self.is_unmeetable(task)).collect();
@@ -34,20 +34,18 @@ impl Manager {
     /// Returns true if no host can ever run a task: hosts are up, none of them can meet its request, and none that
     /// could is being started. Slots that are too small for all tasks are another matter: such a batch has no workers.
     pub(super) fn is_unmeetable(&self, task: TaskId) -> bool {
-        let is_out = |host| self.is_excluded(task, host);
-        let request = &self.job(task.job).spec.request;
-        let may_come = |(&host, state): (_, &HostState)| *state == HostState::Starting && !is_out(host);
+        let request = &self.jobs[task.job].spec.request;
         let is_turned_away = !self.exclusions(task).is_empty();
-        self.has_usable_hosts()
+        self.usable_hosts().any(|host| !self.jobs.fails_all_setups(host))
             && !self.workers.is_empty()
             && !self.workers.values().any(|worker| self.could_take(task, worker))
             && (is_turned_away || !self.workers.values().any(|worker| worker.capacity.meets(request)))
-            && !self.hosts.iter().any(may_come)
+            && self.hosts.starting().all(|host| self.is_excluded(task, host))
     }
 
     /// Returns true if that worker could take that task if nothing else ran.
     pub(super) fn could_take(&self, task: TaskId, worker: &Worker) -> bool {
-        let spec = &self.job(task.job).spec;
+        let spec = &self.jobs[task.job].spec;
         !self.is_excluded(task, worker.host)
             && worker.slot_bytes() >= spec.slot_memory_bytes
             && worker.capacity.meets(&spec.request)
@@ -55,19 +53,19 @@ impl Manager {
 
     /// Returns true if a host has turned that task away, or fails its job's setup.
     pub(super) fn is_excluded(&self, task: TaskId, host: HostId) -> bool {
-        self.job(task.job).unusable.contains_key(&host)
-            || self.troubles.get(&task).is_some_and(|trouble| trouble.lacks.contains_key(&host))
+        self.jobs[task.job].unusable.contains_key(&host)
+            || self.retries.excluded_hosts(task).is_some_and(|hosts| hosts.contains_key(&host))
     }
 
     /// Returns the hosts that are excluded for a task, each with the reason that it gave.
     fn exclusions(&self, task: TaskId) -> SortedMap<HostId, &str> {
-        let own = self.troubles.get(&task).into_iter().flat_map(|trouble| &trouble.lacks);
-        own.chain(&self.job(task.job).unusable).map(|(host, reason)| (*host, reason.as_str())).collect()
+        let own = self.retries.excluded_hosts(task).into_iter().flatten();
+        own.chain(&self.jobs[task.job].unusable).map(|(host, reason)| (*host, reason.as_str())).collect()
     }
 
     /// Returns the reason why a task can run nowhere: what hosts said that they lack, or what no host has.
     pub(super) fn unmet_reason(&self, task: TaskId) -> String {
-        let request = &self.job(task.job).spec.request;
+        let request = &self.jobs[task.job].spec.request;
         let lacks = self.exclusions(task);
         if lacks.is_empty() {
             return self.too_much(request);

@@ -1,50 +1,29 @@
 //! End of a batch: a person cancels it, the condition of `--halt` is met, nobody is left to work, or all is done.
 
-use titan_collections::SortedMap;
-use titan_proto::id::{AttemptId, JobId, TaskId};
+use titan_proto::id::TaskId;
 use titan_proto::message::ToAgent;
 
-use super::{Ended, Manager};
-use crate::config::{Halt, HaltWhy};
-use crate::effect::{Effect, End, Verdict};
+use super::Manager;
+use crate::config::Halt;
+use crate::effect::{Effect, End};
 use crate::saved::Saved;
-use crate::task::TaskState;
-use crate::worker::{Attempt, Health, Phase};
-
-/// Reason why no more tasks start.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Stop {
-    Cancelled,
-    /// The halt policy has triggered.
-    Halted(Halt),
-    /// Results cannot be stored.
-    StorageFailed,
-    /// No host can do what is left.
-    Unable,
-}
-
-/// Least number of ended tasks for which a percentage of them counts.
-const FEWEST_FOR_PERCENT: u64 = 3;
+use crate::state::shutdown::{Stop, is_due};
+use crate::status::Counts;
 
 impl Manager {
     /// Returns true if no more tasks will start, because the batch is cancelled or halted.
     pub fn is_stopping(&self) -> bool {
-        self.stop.is_some()
+        self.shutdown.reason().is_some()
     }
 
     /// Returns true if the running tasks have been told to stop.
     pub fn is_stopping_tasks(&self) -> bool {
-        matches!(self.stop, Some(Stop::Cancelled | Stop::Halted(Halt { now: true, .. })))
-    }
-
-    /// Returns true if the batch stops for a reason that does not apply when it is resumed.
-    pub(super) fn is_interrupted(&self) -> bool {
-        self.stop.is_some_and(|stop| !matches!(stop, Stop::Halted(_)))
+        matches!(self.shutdown.reason(), Some(Stop::Cancelled | Stop::Halted(Halt { now: true, .. })))
     }
 
     /// Returns true once the batch has ended and ignores events, even if [`Effect::Finished`] still waits for the log.
     pub fn has_finished(&self) -> bool {
-        self.verdict.is_some()
+        self.shutdown.verdict().is_some()
     }
 
     pub(super) fn on_cancel(&mut self) {
@@ -53,44 +32,45 @@ impl Manager {
     }
 
     pub(super) fn on_stop_timed_out(&mut self) {
-        let running = self.attempts.values().map(|held| held.task);
-        let awaited = self.held.values().flat_map(|hold| hold.tasks.iter().copied());
+        let running = self.workers.attempts().values().map(|held| held.task);
+        let awaited = self.fencing.holds().flat_map(|hold| hold.tasks.iter().copied());
         // Services are told to stop only after the tasks that use them.
-        let tasks: Vec<TaskId> = running.chain(awaited).filter(|task| !self.is_service(task.job)).collect();
-        tasks.into_iter().for_each(|task| self.on_cancel_task(task));
-        if self.is_interrupted() {
-            self.adoption.give_up();
+        let tasks: Vec<TaskId> = running.chain(awaited).filter(|task| !self.services.contains(task.job)).collect();
+        tasks.into_iter().for_each(|task| self.on_cancel_task(task, None));
+        if self.shutdown.is_interrupted() {
+            self.recovery.give_up();
             self.cancel_pending();
         }
     }
 
     /// Gives up unresponsive hosts instead of waiting for their leases, once nothing that they run is wanted any more.
     pub(super) fn give_up_unresponsive(&mut self) {
-        if !matches!(self.stop, Some(Stop::Halted(Halt { now: true, .. }))) {
+        if !matches!(self.shutdown.reason(), Some(Stop::Halted(Halt { now: true, .. }))) {
             return;
         }
-        for worker in self.workers.which(|worker| worker.health == Health::Unhealthy) {
+        for worker in self.workers.which(|worker| !worker.is_healthy()) {
             self.on_session_lost(worker, false);
             self.effects.push(Effect::EndSession { worker });
         }
-        if !self.is_adopting() {
+        if !self.recovery.is_adopting() {
             self.release_holds(|_| true);
         }
     }
 
     /// Cancels one task, and stops its attempts.
-    pub(super) fn on_cancel_task(&mut self, task: TaskId) {
-        if matches!(self.task(task).state, TaskState::Pending | TaskState::Live(_)) {
+    pub(super) fn on_cancel_task(&mut self, task: TaskId, reason: Option<&str>) {
+        if self.can_cancel(task) {
             self.queue.remove(task);
-            self.cancel_task(task, None);
+            self.cancel_task(task, reason.map(str::to_owned));
         }
     }
 
     pub(super) fn halt_if_due(&mut self) {
         // Who follows another manager doesn't halt: what ran when the other one did may have come to its end there.
         let may_halt = !self.is_stopping() && !self.config.follows;
-        let was_halted = self.recovered.schedule.is_halted && !self.jobs.is_empty();
-        if let Some(halt) = self.config.halt.filter(|halt| may_halt && (was_halted || self.is_due(halt.why, 0))) {
+        let Some(halt) = self.config.halt.filter(|_| may_halt) else { return };
+        let was_halted = self.recovery.schedule().is_halted && !self.jobs.is_empty();
+        if was_halted || is_due(halt.why, self.jobs.counts().completed, self.jobs.counts().failed) {
             self.save(Saved::Halted);
             self.stop_for(Stop::Halted(halt));
         }
@@ -99,7 +79,9 @@ impl Manager {
     /// Returns true if tasks that have finished running may trigger the halt: their hosts have not reported them to this manager
     /// yet, or their output files are not in place yet.
     pub(super) fn may_be_about_to_halt(&self) -> bool {
-        self.config.halt.is_some_and(|halt| self.is_adopting() || self.is_due(halt.why, self.commits.len() as u64))
+        let Some(halt) = self.config.halt else { return false };
+        let Counts { completed, failed, running: committing, .. } = self.jobs.counts();
+        self.recovery.is_adopting() || is_due(halt.why, completed + committing, failed)
     }
 
     pub(super) fn on_halt(&mut self) {
@@ -109,132 +91,90 @@ impl Manager {
     }
 
     fn stop_for(&mut self, reason: Stop) {
-        self.stop = Some(reason);
+        self.shutdown.stop(reason);
         self.cancel_pending();
         match self.is_stopping_tasks() {
             true => self.stop_running(),
             // Attempts that wait in a worker's queue mustn't start any more.
-            false => self.take_back(self.attempts.keys().copied().collect()),
-        }
-    }
-
-    /// Returns true if the condition of a halt is met. Tasks that were CANCELLED because of others don't count, because nothing was tried.
-    fn is_due(&self, why: HaltWhy, more_completed: u64) -> bool {
-        let (completed, failed) = (self.ended.completed + more_completed, self.ended.failed);
-        let ended = completed + failed;
-        match why {
-            HaltWhy::Failed(least) => failed >= least,
-            HaltWhy::Completed(least) => completed >= least,
-            HaltWhy::Ended(least) => ended >= least,
-            HaltWhy::FailedPercent(percent) => {
-                ended >= FEWEST_FOR_PERCENT && failed > 0 && failed * 100 >= ended * u64::from(percent)
-            }
+            false => self.workers.recall(self.workers.attempts_where(|_| true), &mut self.effects),
         }
     }
 
     /// Stops all live attempts, the last ones first. So queued attempts are gone before running ones make room for them. Services end when
     /// what needs them has ended.
     fn stop_running(&mut self) {
-        for (&attempt, held) in self.attempts.iter().rev().filter(|(_, held)| held.phase.is_live()) {
-            if self.is_service(held.task.job) {
-                continue;
-            }
-            self.effects.push(Effect::Send { worker: held.worker, message: ToAgent::Cancel { attempt } });
-        }
-    }
-
-    /// Asks for those of these attempts back that haven't begun.
-    pub(super) fn take_back(&mut self, attempts: Vec<AttemptId>) {
-        for attempt in attempts {
-            let Attempt { phase, worker, .. } = self.attempts[&attempt];
-            if phase == Phase::Scheduled {
-                self.set_phase(attempt, Phase::Recalling);
-                self.effects.push(Effect::Send { worker, message: ToAgent::Recall { attempt } });
+        for (&attempt, held) in self.workers.attempts().iter().rev().filter(|(_, held)| held.phase.is_live()) {
+            if !self.services.contains(held.task.job) {
+                self.effects.push(Effect::Send { worker: held.worker, message: ToAgent::Cancel { attempt } });
             }
         }
     }
 
     pub(super) fn cancel_pending(&mut self) {
         let mut waiting = self.queue.drain();
-        let (awaited, fenced): (SortedMap<_, _>, SortedMap<_, _>) =
-            std::mem::take(&mut self.held).into_iter().partition(|(_, hold)| self.adoption.awaits(hold.host));
-        self.held = awaited;
-        waiting.extend(fenced.into_values().flat_map(|hold| hold.tasks));
-        waiting.extend(std::mem::take(&mut self.delayed).into_iter().map(|(_, task)| task));
-        waiting.extend(self.leftovers.iter().map(|(task, _)| *task));
-        waiting.extend(&self.reopening);
-        waiting.extend(self.suspended().map(|(task, _)| task));
-        // Tasks that wait for others are in no queue.
-        for (number, job) in self.jobs.iter().enumerate().filter(|(_, job)| !job.spec.after.is_empty()) {
-            waiting.extend((0..job.tasks.len() as u32).map(|index| TaskId { job: JobId(number as u32), index }));
+        for holder in self.fencing.holders(|hold| !self.recovery.awaits(hold.host)) {
+            waiting.extend(self.fencing.release(holder).unwrap_or_default());
         }
+        waiting.extend(self.retries.take_delayed());
+        waiting.extend(self.fencing.stopping_or_reopening());
+        waiting.extend(self.services.suspended().map(|(task, _)| task));
+        // Tasks that wait for others are in no queue.
+        let dependents = self.jobs.ids().filter(|job| !self.jobs[*job].spec.after.is_empty());
+        waiting.extend(dependents.flat_map(|job| self.jobs.tasks(job)));
         self.cancel_waiting(waiting, None);
-        self.just_ended.clear();
+        self.jobs.clear_ended();
     }
 
     /// Cancels those of these tasks that are PENDING and not awaited.
     pub(super) fn cancel_waiting(&mut self, tasks: impl IntoIterator<Item = TaskId>, reason: Option<&str>) {
         for task in tasks {
-            if self.task(task).state == TaskState::Pending && !self.is_awaited(task) {
+            if self.jobs.is_pending(task) && !self.is_awaited(task) {
                 self.cancel_task(task, reason.map(str::to_owned));
             }
         }
     }
 
     pub(super) fn finish(&mut self) {
+        let followed = self.shutdown.followed();
         // Files can be put in their places without a worker.
-        let may_give_up = !self.is_stopping() && self.commits.is_empty() && self.followed.is_none();
-        let end = match self.all_ended() {
+        let may_give_up = !self.is_stopping() && self.jobs.commits().is_empty() && followed.is_none();
+        let end = match self.jobs.have_all_ended(self.is_stopping()) {
             // The other manager says why tasks were cancelled, and may still have retried or added some.
-            true if self.config.follows && self.followed.is_none() => return,
-            true => self.followed.unwrap_or_else(|| self.end()),
-            false if self.followed.is_some() => match self.end_followed() {
-                Some(end) => end,
-                None => return,
-            },
+            true if self.config.follows && followed.is_none() => return,
+            true => self.shutdown.end(&self.config, self.jobs.counts()),
+            // A follower ends as the other manager did, as soon as all files are in their places.
+            false if followed.is_some() && self.jobs.commits().is_empty() => {
+                self.cancel_pending();
+                self.shutdown.end(&self.config, self.jobs.counts())
+            }
             false if may_give_up && self.lacks_workers() => End::NoWorkers,
-            false if may_give_up && self.waits_for_nobody() => match self.attempts.is_empty() {
+            false if may_give_up && self.waits_for_nobody() => match self.workers.attempts().is_empty() {
                 true => End::NoWorkers,
                 // Services end first.
                 false => {
-                    self.stop = Some(Stop::Unable);
+                    self.shutdown.stop(Stop::Unable);
                     self.cancel_pending();
                     return self.retire_unneeded();
                 }
             },
             false => return,
         };
-        if end == End::NoWorkers && self.followed.is_none() {
-            self.stop = Some(Stop::Cancelled);
-            self.adoption.give_up();
+        if end == End::NoWorkers && followed.is_none() {
+            self.shutdown.stop(Stop::Cancelled);
+            self.recovery.give_up();
             self.give_up_workers();
             self.cancel_pending();
         }
-        let Ended { completed, failed, cancelled } = self.ended;
-        let verdict = Verdict { end, completed, failed, cancelled };
-        self.verdict = Some(verdict);
-        self.effects.push(Effect::Finished(verdict));
+        self.effects.push(Effect::Finished(self.shutdown.finish(end, self.jobs.counts())));
     }
 
-    pub(super) fn end(&self) -> End {
-        let halted = self.config.halt.filter(|halt| self.config.follows && self.is_due(halt.why, 0));
-        match self.stop.or(halted.map(Stop::Halted)) {
-            None => End::Done,
-            Some(Stop::Cancelled) => End::Cancelled,
-            Some(Stop::Unable) => End::NoWorkers,
-            Some(Stop::StorageFailed) => End::Halted(false),
-            Some(Stop::Halted(Halt { why, .. })) => End::Halted(match why {
-                HaltWhy::Completed(_) => true,
-                HaltWhy::Ended(_) => self.ended.failed == 0,
-                HaltWhy::Failed(_) | HaltWhy::FailedPercent(_) => false,
-            }),
+    /// Gives up everything that workers hold, because the batch doesn't wait for it any more. Workers that are there
+    /// still get their goodbye.
+    fn give_up_workers(&mut self) {
+        for worker in self.workers.which(|worker| worker.held() > 0) {
+            let is_silent = !self.workers[&worker].is_healthy();
+            self.on_session_lost(worker, false);
+            self.effects.extend(is_silent.then_some(Effect::EndSession { worker }));
         }
-    }
-
-    pub(super) fn all_ended(&self) -> bool {
-        let Ended { completed, failed, cancelled } = self.ended;
-        !self.jobs.is_empty()
-            && (self.is_stopping() || self.open_jobs == 0)
-            && completed + failed + cancelled == self.total
     }
 }

@@ -4,19 +4,20 @@
 use std::time::Duration;
 
 use titan_collections::SortedMap;
-use titan_proto::id::{AttemptId, JobId, TaskId};
+use titan_proto::id::{JobId, TaskId};
 
 use super::Manager;
 use crate::effect::{Effect, Report};
 use crate::event::Rerun;
-use crate::worker::{Health, Phase};
+use crate::worker::{Attempt, Phase};
 
 impl Manager {
     /// Starts second attempts at stragglers in idle slots, the slowest first.
     pub(super) fn help_stragglers(&mut self) {
-        let waits = !self.queue.is_empty() || !self.held.is_empty() || self.is_stopping() || !self.begun;
+        let waits =
+            !self.queue.is_empty() || self.fencing.has_holds() || self.is_stopping() || !self.admission.is_open();
         if waits
-            || self.is_adopting()
+            || self.recovery.is_adopting()
             || self.controls.is_paused
             || !self.config.speculates
             || self.config.has_gate()
@@ -39,17 +40,17 @@ impl Manager {
     /// a single attempt on a HEALTHY worker count.
     fn stragglers(&self) -> Vec<(TaskId, Duration)> {
         let mut limits: SortedMap<JobId, Option<Duration>> = SortedMap::new();
-        let mut limit = |job: JobId| *limits.entry(job).or_insert_with(|| self.job(job).pace.straggles_after());
-        let straggler = |(_, attempt): (&AttemptId, &crate::worker::Attempt)| {
+        let mut limit = |job: JobId| *limits.entry(job).or_insert_with(|| self.jobs[job].pace.straggles_after());
+        let straggler = |attempt: &Attempt| {
             let task = attempt.task;
             let span = self.now.since(attempt.since.filter(|_| attempt.phase == Phase::Running)?);
             let is_slow = limit(task.job).is_some_and(|limit| span > limit);
-            let is_alone = self.task(task).state.live().count() == 1;
-            let is_well = self.workers[&attempt.worker].health == Health::Healthy;
-            let is_possible =
-                self.job(task.job).spec.rerun == Rerun::Anytime && self.may_be_helped(task) && self.is_served(task.job);
+            let is_alone = self.jobs.state(task).live().count() == 1;
+            let is_well = self.workers[&attempt.worker].is_healthy();
+            let may_race = self.jobs[task.job].spec.rerun == Rerun::Anytime && !self.services.contains(task.job);
+            let is_possible = may_race && self.jobs.may_begin(task) && self.is_served(task.job);
             (is_slow && is_alone && is_well && is_possible).then_some((task, span))
         };
-        self.attempts.iter().filter_map(straggler).collect()
+        self.workers.attempts().values().filter_map(straggler).collect()
     }
 }

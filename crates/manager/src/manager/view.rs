@@ -5,11 +5,13 @@ use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::service::Endpoint;
 use titan_proto::time::Timestamp;
 
+use super::Manager;
 use super::requests::what_is_asked;
-use super::{Ended, Manager};
+use crate::backpressure::Backpressure;
 use crate::event::HostId;
-use crate::task::{Gate, Lifecycle, TaskState};
-use crate::worker::{Health, HostState, Phase};
+use crate::state::jobs::{Gate, TaskState};
+use crate::status::{Counts, Lifecycle};
+use crate::worker::{Health, Phase};
 
 /// Most jobs that are looked at, of those that aren't over. There may be any number, and the question comes ten times a second.
 const MOST_LOOKED_AT: usize = 1_000;
@@ -17,20 +19,6 @@ const MOST_LOOKED_AT: usize = 1_000;
 const MOST_TOLD: usize = 10;
 /// Most jobs that are named where one job waits for several.
 const MOST_NAMED: usize = 5;
-
-/// Number of tasks in each state, and of all tasks so far.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[expect(missing_docs, reason = "a field without a comment is what it is called")]
-pub struct Counts {
-    pub total: u64,
-    pub scheduled: u64,
-    pub running: u64,
-    pub completed: u64,
-    pub failed: u64,
-    pub cancelled: u64,
-    /// True if more tasks may come.
-    pub is_growing: bool,
-}
 
 /// Facts about a worker, for people.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -71,45 +59,46 @@ impl Manager {
     pub fn replicas(&self) -> Vec<ReplicaView> {
         let replica = |task: TaskId| {
             // A replacement is shown instead of the copy on the silent host.
-            let live = self.task(task).state.live().max_by_key(|attempt| self.is_staying(*attempt));
-            let worker = live.map(|attempt| &self.workers[&self.attempts[&attempt].worker]);
-            let is_silent = worker.is_some_and(|worker| worker.health != Health::Healthy);
+            let live = self.jobs.state(task).live().max_by_key(|attempt| self.is_staying(*attempt));
+            let worker = live.and_then(|attempt| self.workers.holder(attempt));
+            let is_silent = worker.is_some_and(|worker| !worker.is_healthy());
+            let ready = self.services.ready(task).filter(|ready| !is_silent && Some(ready.attempt) == live);
+            let failure = is_silent.then_some("no heartbeat from the replica's host");
             ReplicaView {
                 task,
                 state: self.lifecycle(task),
                 host: worker.map(|worker| worker.host),
-                endpoint: self.endpoint(task).filter(|_| !is_silent && self.ready_attempt(task) == live).cloned(),
-                restarts: self.task(task).tried.saturating_sub(1),
-                failure: if is_silent { Some("no heartbeat from the replica's host") } else { self.last_failure(task) }
-                    .map(str::to_owned),
+                endpoint: ready.map(|ready| ready.endpoint.clone()),
+                restarts: self.jobs[task].tried.saturating_sub(1),
+                failure: failure.or(self.services.last_failure(task)).map(str::to_owned),
             }
         };
-        let tasks = |job: JobId| (0..self.job(job).tasks.len() as u32).map(move |index| TaskId { job, index });
-        self.service_jobs().flat_map(tasks).map(replica).collect()
+        self.services.ids().flat_map(|job| self.jobs.tasks(job)).map(replica).collect()
     }
 
     /// Returns true if the outcome of an attempt counts.
     pub fn is_live(&self, attempt: AttemptId) -> bool {
-        self.attempts.get(&attempt).is_some_and(|held| held.phase.is_live())
+        self.workers.attempts().get(&attempt).is_some_and(|held| held.phase.is_live())
     }
 
     /// Returns the next time at which something changes without an event, so that a tick then finds something to do.
     pub fn next_wake(&self) -> Option<Timestamp> {
-        let released = self.held.values().map(|hold| hold.until).min();
-        let retried = self.delayed.first().map(|(at, _)| *at);
-        let wakes = [released, retried, self.delayed_until, self.next_release()];
-        wakes.into_iter().flatten().min().filter(|_| self.verdict.is_none())
+        let released = self.fencing.holds().map(|hold| hold.until).min();
+        let retried = self.retries.delayed().first().map(|(at, _)| *at);
+        let admitted = self.quarantines.iter().map(|(_, until)| until).min();
+        let wakes = [released, retried, self.admission.delayed_until(), admitted];
+        wakes.into_iter().flatten().min().filter(|_| !self.has_finished())
     }
 
     /// Returns true if files of a task are being put in their places.
     pub fn is_committing(&self) -> bool {
-        !self.commits.is_empty()
+        !self.jobs.commits().is_empty()
     }
 
     /// Returns the state of a task.
     pub fn lifecycle(&self, task: TaskId) -> Lifecycle {
-        let state = self.task(task).state;
-        let runs = |attempt: AttemptId| self.attempts[&attempt].phase == Phase::Running;
+        let state = self.jobs.state(task);
+        let runs = |attempt: AttemptId| self.workers.attempt(attempt).phase == Phase::Running;
         match state {
             TaskState::Pending => Lifecycle::Pending,
             TaskState::Live(_) if !state.live().any(runs) => Lifecycle::Scheduled,
@@ -122,13 +111,9 @@ impl Manager {
 
     /// Counts the tasks in each state.
     pub fn counts(&self) -> Counts {
-        let Ended { completed, failed, cancelled } = self.ended;
-        let running = self.commits.len() as u64;
-        let is_growing = self.open_jobs > 0;
-        let mut counts =
-            Counts { total: self.total, is_growing, running, completed, failed, cancelled, ..Counts::default() };
-        for (&id, attempt) in &self.attempts {
-            let TaskState::Live(live) = self.task(attempt.task).state else { continue };
+        let mut counts = self.jobs.counts();
+        for (&id, attempt) in self.workers.attempts() {
+            let TaskState::Live(live) = self.jobs.state(attempt.task) else { continue };
             if live.first == id {
                 match self.lifecycle(attempt.task) {
                     Lifecycle::Running => counts.running += 1,
@@ -143,7 +128,7 @@ impl Manager {
     /// lease are reported by [`Manager::lease_wait`] instead.
     pub fn waits(&self) -> Vec<String> {
         let mut waits: Vec<String> = self.obstacle().into_iter().collect();
-        waits.extend(self.backpressure.reason().filter(|_| !self.queue.is_empty()).map(str::to_owned));
+        waits.extend(self.admission.backpressure().reason().filter(|_| !self.queue.is_empty()).map(str::to_owned));
         waits.extend(self.waits_for_jobs());
         self.add_waits_for_room(&mut waits);
         waits.extend(self.stopped_updates().take(MOST_NAMED));
@@ -162,19 +147,18 @@ impl Manager {
     /// Returns the hosts on which other processes occupy GPUs that a waiting task could use, each with a description of them.
     pub fn gpu_waits(&self) -> Vec<(HostId, &str)> {
         let mut waiting = self.queue.heads().take(MOST_LOOKED_AT);
-        let Some(task) = waiting.find(|task| self.job(task.job).spec.request.gpu_thousandths > 0) else {
+        let Some(task) = waiting.find(|task| self.jobs[task.job].spec.request.gpu_thousandths > 0) else {
             return Vec::new();
         };
         let occupied =
             self.workers.values().filter(|worker| worker.occupied_gpus.0 > 0 && self.could_take(task, worker));
-        let full = occupied.filter(|worker| !worker.has_free_gpus(&self.job(task.job).spec.request));
+        let full = occupied.filter(|worker| !worker.has_free_gpus(&self.jobs[task.job].spec.request));
         full.map(|worker| (worker.host, worker.occupied_gpus.1.as_str())).take(MOST_NAMED).collect()
     }
 
     fn waits_for_jobs(&self) -> Vec<String> {
         let mut waits = Vec::new();
-        let jobs = self.jobs[self.over..].iter().zip(self.over as u32..).take(MOST_LOOKED_AT);
-        for (job, number) in jobs.filter(|(job, _)| !job.is_over()) {
+        for (id, job) in self.jobs.unfinished().take(MOST_LOOKED_AT).filter(|(_, job)| !job.is_over()) {
             if waits.len() == MOST_TOLD {
                 waits.push("more jobs are waiting for dependencies".to_owned());
                 break;
@@ -182,20 +166,20 @@ impl Manager {
             let names = |each: bool| -> Vec<&str> {
                 let first = if each { 0 } else { job.passed };
                 let after = job.spec.after[first..].iter();
-                let after = after.filter(|after| after.each == each && !self.job(after.job).is_over());
+                let after = after.filter(|after| after.each == each && !self.jobs[after.job].is_over());
                 let mut names: Vec<&str> =
-                    after.map(|after| self.job(after.job).spec.name.as_str()).take(MOST_NAMED + 1).collect();
+                    after.map(|after| self.jobs[after.job].spec.name.as_str()).take(MOST_NAMED + 1).collect();
                 if names.len() > MOST_NAMED {
                     names[MOST_NAMED] = "others";
                 }
                 names
             };
             let (whole, each) = (names(false), names(true));
-            let down = job.spec.after.iter().find(|after| self.is_service(after.job) && !self.is_up(after.job));
+            let down = self.services.first_down(&job.spec.after);
             // A job whose tasks all run waits for nothing.
-            let has_waiting = || self.queue.heads().any(|task| task.job == JobId(number));
+            let has_waiting = || self.queue.heads().any(|task| task.job == id);
             if let Some(down) = down.filter(|_| job.gate == Gate::Open && has_waiting()) {
-                waits.push(format!("{} is waiting for {}, which is down", job.spec.name, self.job(down.job).spec.name));
+                waits.push(format!("{} is waiting for {}, which is down", job.spec.name, self.jobs[down].spec.name));
             } else if job.gate == Gate::Waiting && !whole.is_empty() {
                 waits.push(format!("{} is waiting for {}", job.spec.name, whole.join(", ")));
             } else if !each.is_empty() {
@@ -206,8 +190,8 @@ impl Manager {
     }
 
     fn add_waits_for_room(&self, waits: &mut Vec<String>) {
-        if let Some(reservation) = self.reservation.filter(|reservation| self.queue.contains(reservation.task)) {
-            let job = &self.job(reservation.task.job).spec;
+        if let Some(reservation) = self.queue.reservation() {
+            let job = &self.jobs[reservation.task.job].spec;
             let asked = what_is_asked(&job.request);
             let number = u64::from(reservation.task.index) + 1;
             if !asked.is_empty() {
@@ -217,8 +201,8 @@ impl Manager {
                 ));
             }
         }
-        for task in self.queue.heads().filter(|task| self.is_service(task.job) && self.is_served(task.job)) {
-            let (job, asked) = (&self.job(task.job).spec, what_is_asked(&self.job(task.job).spec.request));
+        for task in self.queue.heads().filter(|task| self.services.contains(task.job) && self.is_served(task.job)) {
+            let (job, asked) = (&self.jobs[task.job].spec, what_is_asked(&self.jobs[task.job].spec.request));
             if !asked.is_empty() && waits.len() < MOST_TOLD && self.find_replica_worker(task).is_none() {
                 waits.push(format!("{} is waiting for a host with enough free resources ({asked})", job.name));
             }
@@ -227,14 +211,14 @@ impl Manager {
 
     /// Adds the tasks and replicas that have failed and wait to be retried.
     fn add_waits_for_time(&self, waits: &mut Vec<String>) {
-        let is_delayed = |view: &ReplicaView| self.is_delayed(view.task);
+        let replicas = self.services.ids().flat_map(|job| self.jobs.tasks(job));
         let replicas: Vec<JobId> =
-            self.replicas().iter().filter(|view| is_delayed(view)).map(|view| view.task.job).collect();
+            replicas.filter(|task| self.retries.is_delayed(*task)).map(|task| task.job).collect();
         for service in replicas.iter().collect::<SortedSet<_>>().into_iter().take(MOST_NAMED) {
-            let name = &self.job(*service).spec.name;
+            let name = &self.jobs[*service].spec.name;
             waits.push(format!("{name} failed and is waiting to be restarted (see the service's 'restart' setting)"));
         }
-        let delayed = self.delayed.len() - replicas.len();
+        let delayed = self.retries.delayed().len() - replicas.len();
         if delayed > 0 {
             let tasks = if delayed == 1 { "task is" } else { "tasks are" };
             waits.push(format!("{delayed} failed {tasks} waiting to be retried (--retry-wait)"));
@@ -246,13 +230,13 @@ impl Manager {
         if self.controls.is_paused && !self.is_stopping() {
             return Some("the batch is paused (continue it with 'titan unpause')".to_owned());
         }
-        let up = || self.workers.values().filter(|worker| worker.health == Health::Healthy);
+        let up = || self.workers.values().filter(|worker| worker.is_healthy());
         let usable = || up().filter(|worker| !self.is_draining(worker.host));
         if self.queue.is_empty() || up().next().is_none() {
             None
         } else if usable().next().is_none() {
             Some("every host is being drained".to_owned())
-        } else if usable().all(|worker| worker.load.is_some() && worker.is_throttled(&self.config)) {
+        } else if usable().all(|worker| worker.load.is_some() && self.config.throttles(worker)) {
             let reason = match (self.config.max_load, self.config.min_free_memory_bytes) {
                 (Some(_), None) => "overloaded (--load)",
                 (None, _) => "low on memory (--memfree)",
@@ -273,23 +257,23 @@ impl Manager {
     /// Returns the hosts that are up but get no tasks because of their load or free memory, while tasks wait.
     pub fn throttled_hosts(&self) -> Vec<HostId> {
         let up = self.workers.values().filter(|worker| !self.queue.is_empty() && self.gets_tasks(worker));
-        up.filter(|worker| worker.load.is_some() && worker.is_throttled(&self.config))
-            .map(|worker| worker.host)
-            .collect()
+        up.filter(|worker| worker.load.is_some() && self.config.throttles(worker)).map(|worker| worker.host).collect()
     }
 
     fn add_waits_for_hosts(&self, waits: &mut Vec<String>) {
         if self.queue.is_empty() {
             return;
         }
-        let is_starting = !self.begun && self.hosts.values().any(|host| *host == HostState::Starting);
+        let is_starting = !self.admission.is_open() && self.hosts.starting().next().is_some();
         match self.workers.healthy() {
             0 if is_starting => {}
             0 => waits.push("no host is up; waiting for one to connect".to_owned()),
-            up if !self.begun => {
+            up if !self.admission.is_open() => {
                 waits.push(format!("{up} of {} required hosts are up (min_workers)", self.config.min_workers));
             }
-            _ if self.delayed_until.is_some() => waits.push("task starts are spaced out (--delay)".to_owned()),
+            _ if self.admission.delayed_until().is_some() => {
+                waits.push("task starts are spaced out (--delay)".to_owned());
+            }
             _ => {}
         }
     }
@@ -297,20 +281,27 @@ impl Manager {
     /// Returns the workers, in the order in which they joined.
     pub fn workers(&self) -> impl Iterator<Item = WorkerView> + '_ {
         self.workers.values().map(|worker| {
-            let runs = |id: &&AttemptId| {
-                let held = &self.attempts[id];
-                held.phase == Phase::Running && !self.is_service(held.task.job)
-            };
-            let running = worker.attempts.iter().filter(runs).count() as u32;
+            let tasks = self.workers.attempts_of(worker).filter(|held| !self.services.contains(held.task.job));
+            let running = tasks.filter(|held| held.phase == Phase::Running).count() as u32;
             let waiting = worker.held().saturating_sub(running);
             WorkerView {
                 host: worker.host,
-                health: worker.health,
+                health: if worker.is_healthy() { Health::Healthy } else { Health::Unhealthy },
                 slots: worker.capacity.slots,
                 running,
                 waiting,
-                is_quarantined: self.is_quarantined(worker.host),
+                is_quarantined: self.quarantines.contains(worker.host),
             }
         })
+    }
+
+    /// Returns the tasks that are held back.
+    pub fn backpressure(&self) -> Backpressure {
+        self.admission.backpressure()
+    }
+
+    /// Returns the number of slots of all workers.
+    pub fn total_slots(&self) -> usize {
+        self.workers.values().map(|worker| worker.capacity.slots as usize).sum()
     }
 }

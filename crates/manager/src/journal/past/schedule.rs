@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use titan_collections::SortedMap;
+use titan_collections::{SortedMap, SortedSet};
 use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::service::Endpoint;
 use titan_proto::time::Timestamp;
@@ -11,7 +11,7 @@ use crate::effect::{Record, TaskEnd};
 use crate::event::HostId;
 use crate::pace::Pace;
 use crate::saved::{Saved, SavedFaults, SavedRetries};
-use crate::task::Lifecycle;
+use crate::status::Lifecycle;
 
 /// The latest value of each piece. A timestamp beside a value is the time of its entry.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -44,19 +44,37 @@ pub(crate) struct PastHosts {
 pub(crate) struct PastService {
     pub(crate) endpoints: SortedMap<u32, Endpoint>,
     pub(crate) ready_since: SortedMap<u32, (AttemptId, Timestamp)>,
-    pub(crate) update: PastUpdate,
+    pub(crate) update: Update,
     /// Set once it is shutting down permanently; true if its replicas complete.
     pub(crate) is_retired: Option<bool>,
 }
 
-/// The latest rolling update of a service. The fields are those of the manager's `Update`.
+/// The update state of a service. Attempt ids only grow, so one id separates the outdated attempts from the rest, including attempts on
+/// agents that have not reconnected yet.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct PastUpdate {
+pub(crate) struct Update {
+    /// Attempts up to and including this one run an older version of the service.
     pub(crate) last_before_change: Option<AttemptId>,
+    /// Attempts up to and including this one were given an address that is no longer valid.
     pub(crate) last_before_move: Option<AttemptId>,
+    /// Replicas that may run an older version on an agent that is not connected. The manager derives them.
+    pub(crate) unreached: SortedSet<TaskId>,
+    /// True from a change until all replicas are ready with the new version.
     pub(crate) is_unfinished: bool,
+    /// Why the new version last failed, by replica. Any entry stops the update.
     pub(crate) failures: SortedMap<u32, String>,
+    /// Suspended replicas, each with the reason that it fails with if no change comes.
     pub(crate) suspended: SortedMap<u32, String>,
+}
+
+impl Update {
+    pub(crate) fn is_old_version(&self, attempt: AttemptId) -> bool {
+        Some(attempt) <= self.last_before_change
+    }
+
+    pub(crate) fn is_outdated(&self, attempt: AttemptId) -> bool {
+        Some(attempt) <= self.last_before_change.max(self.last_before_move)
+    }
 }
 
 impl PastSchedule {
@@ -141,7 +159,7 @@ impl PastSchedule {
     pub(super) fn change_service(&mut self, job: JobId) {
         let last_before_change = self.last_start.map(|(attempt, _)| attempt);
         let is_unfinished = last_before_change.is_some();
-        self.service(job).update = PastUpdate { last_before_change, is_unfinished, ..PastUpdate::default() };
+        self.service(job).update = Update { last_before_change, is_unfinished, ..Update::default() };
         self.hosts.excluded_by_job.remove(&job);
         self.hosts.excluded_by_task.retain(|task, _| task.job != job);
     }

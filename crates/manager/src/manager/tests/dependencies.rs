@@ -135,7 +135,7 @@ fn however_many_jobs_there_are_no_event_looks_at_more_than_a_few() {
     let mut next = 1;
     while cluster.verdict().is_none() {
         assert!(cluster.manager.queue.heads().count() <= 1, "what is alike is looked at once");
-        assert!(cluster.manager.just_ended.is_empty());
+        assert!(cluster.manager.jobs.pop_ended().is_none());
         let message = ToManager::Finished { attempt: attempt(next), outcome: completed(), process: None };
         cluster.effects.clear();
         cluster.manager.handle(cluster.now, Event::Message { worker: WorkerId(1), message }, &mut cluster.effects);

@@ -24,7 +24,7 @@ fn a_draining_host_finishes_what_runs_and_the_rest_waits() {
     assert_eq!(cluster.ends(1, 1, completed()).starts(), []);
     assert_eq!(cluster.join(2, 1).starts(), [], "it joined after the drain started");
     cluster.later_hearing(&[1, 2], 1_200);
-    assert_eq!((cluster.manager.draining_attempts(), cluster.manager.verdict), (0, None));
+    assert_eq!((cluster.manager.draining_attempts(), cluster.manager.shutdown.verdict()), (0, None));
     assert_eq!(cluster.manager.waits(), ["every host is being drained"]);
     assert!(!cluster.drains(&[]).starts().is_empty());
 }

@@ -117,7 +117,7 @@ fn strange_workers() {
 
 /// Returns a plausible event in the life of a service, so that cases get deep into updates and replacements.
 fn service_event(chance: &mut Chance, cluster: &Cluster, web: &JobSpec) -> Event {
-    let attempts = &cluster.manager.attempts;
+    let attempts = cluster.manager.workers.attempts();
     let Some((&attempt, held)) = attempts.iter().nth(chance.below(attempts.len().max(1))) else { return drain(chance) };
     let says = |message| Event::Message { worker: held.worker, message };
     match chance.below(24) {
@@ -152,7 +152,7 @@ fn services_stay_consistent_through_updates_drains_and_a_failover() {
             let mut workers = 0;
             for is_resumed in [false, true] {
                 if is_resumed {
-                    for (&attempt, held) in &cluster.manager.attempts {
+                    for (&attempt, held) in cluster.manager.workers.attempts() {
                         let host = cluster.manager.workers[&held.worker].host;
                         let state = if chance.once_in(4) { arbitrary::value(&mut chance) } else { HeldState::Runs };
                         survivors.entry(host).or_default().push(Held { attempt, task: held.task, state, from: 0 });

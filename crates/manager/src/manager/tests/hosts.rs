@@ -201,7 +201,7 @@ fn what_only_a_host_could_do_that_is_away_for_too_long_fails_and_the_rest_is_don
     assert_eq!(cluster.manager.counts().failed, 0);
     cluster.hears(2).later(10);
     assert_eq!(cluster.manager.counts().failed, 1);
-    let of_rest = cluster.manager.attempts.keys().next().unwrap().number;
+    let of_rest = cluster.manager.workers.attempts().keys().next().unwrap().number;
     cluster.ends(2, of_rest, completed());
     assert_eq!(cluster.verdict(), verdict(End::Done, 1, 1, 0));
 }

@@ -65,7 +65,7 @@ fn a_host_that_turns_away_one_task_after_another_is_spared_the_rest() {
         turned_away += 1;
     }
     assert!((3..=4).contains(&turned_away), "{turned_away}");
-    assert_eq!(cluster.manager.ended.failed, 0);
+    assert_eq!(cluster.manager.counts().failed, 0);
 }
 
 fn setup_fails(host: u32) -> Outcome {
@@ -78,11 +78,11 @@ fn a_host_on_which_a_jobs_setup_fails_gets_no_more_of_that_job() {
     cluster.submit(50).submit(2).join(1, 1).join(2, 1).ends(1, 1, setup_fails(1));
     let reason = "setup failed on render1 (exit status: 1): no module".to_owned();
     assert!(cluster.reported(&Report::SetupFailed { task: task(0), host: HostId(1), reason }));
-    let on_first = cluster.manager.attempts.values().filter(|held| held.worker == WorkerId(1));
+    let on_first = cluster.manager.workers.attempts().values().filter(|held| held.worker == WorkerId(1));
     let of_first_job = on_first.filter(|held| held.task.job == JobId(0)).count();
     assert!(of_first_job <= 1, "{of_first_job}: only what was on its way");
     for _ in 0..200 {
-        let Some((&id, held)) = cluster.manager.attempts.iter().next() else { break };
+        let Some((&id, held)) = cluster.manager.workers.attempts().iter().next() else { break };
         let (worker, job) = (held.worker.0, held.task.job);
         let outcome = if worker == 1 && job == JobId(0) { setup_fails(1) } else { completed() };
         cluster.ends(worker, id.number, outcome);
@@ -95,7 +95,7 @@ fn a_batch_whose_setup_fails_on_every_host_has_no_workers() {
     let mut cluster = Cluster::new();
     cluster.submit(3).join(1, 1).join(2, 1);
     for _ in 0..6 {
-        let Some((&id, held)) = cluster.manager.attempts.iter().next() else { break };
+        let Some((&id, held)) = cluster.manager.workers.attempts().iter().next() else { break };
         let worker = held.worker.0;
         cluster.ends(worker, id.number, setup_fails(worker));
     }

@@ -41,7 +41,7 @@ fn a_task_that_the_end_of_its_worker_cuts_off_twice_needs_more_time() {
         cluster.begins(worker, worker).later_hearing(&[worker], 60).loses(worker, true);
     }
     assert_eq!(cluster.verdict(), verdict(End::Done, 0, 1, 0));
-    assert_eq!(cluster.manager.faults.len(), 0, "nobody is to blame");
+    assert!(!cluster.manager.quarantines.clear(HostId(1)), "nobody is to blame");
 }
 
 #[test]

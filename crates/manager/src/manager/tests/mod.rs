@@ -2,17 +2,20 @@
 
 use std::time::Duration;
 
+use titan_collections::{SortedMap, SortedSet};
 use titan_proto::id::{AttemptId, Epoch, JobId, TaskId};
 use titan_proto::message::{Fault, Held, HeldState, Outcome, Part, ResultSummary, ToAgent, ToManager, Work};
 use titan_proto::time::Timestamp;
 
 use super::*;
-use crate::effect::{End, Kept, Record, Report, TaskEnd};
-use crate::event::{Capacity, Dependency, JobSpec, Request, Rerun, WorkerId};
+use crate::backpressure::Backpressure;
+use crate::effect::{End, Kept, Record, Report, TaskEnd, Verdict};
+use crate::event::{Capacity, Dependency, HostId, JobSpec, Request, Rerun, WorkerId};
 use crate::journal::Entry;
 use crate::journal::tests::began;
 use crate::policy::PolicyKind;
-use crate::task::Lifecycle;
+use crate::state::jobs::Task;
+use crate::status::Lifecycle;
 use crate::worker::Health;
 
 mod commits;
@@ -164,7 +167,7 @@ impl Cluster {
 
     /// Returns the first attempt that a worker holds.
     fn first_of(&self, worker: u32) -> Option<u32> {
-        let held = self.manager.attempts.iter().find(|(_, held)| held.worker == WorkerId(worker));
+        let held = self.manager.workers.attempts().iter().find(|(_, held)| held.worker == WorkerId(worker));
         held.map(|(attempt, _)| attempt.number)
     }
 

@@ -80,7 +80,7 @@ fn small_tasks_do_not_starve_a_large_one() {
     assert_eq!(started(&cluster), 0, "the second slot is kept for the large one");
     cluster.ends(1, 1, completed());
     assert_eq!(cluster.starts()[0], (1, 2, 0));
-    assert_eq!(cluster.manager.task(TaskId { job: JobId(1), index: 0 }).tried, 1);
+    assert_eq!(cluster.manager.jobs[TaskId { job: JobId(1), index: 0 }].tried, 1);
     assert!(started(&cluster) > 1, "then the small ones go on, in the other slot");
 }
 

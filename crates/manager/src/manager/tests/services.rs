@@ -144,7 +144,7 @@ fn a_lost_replica_moves_at_once_if_there_may_be_two_and_else_when_its_lease_is_o
         let moved = |cluster: &Cluster| cluster.starts().iter().any(|(worker, ..)| *worker == 2);
         assert_eq!(moved(&cluster), seconds == 0, "{replicas}");
         cluster.later_hearing(&[2], seconds);
-        assert!(cluster.manager.attempts.values().any(|held| held.worker == WorkerId(2)), "{replicas}");
+        assert!(cluster.manager.workers.attempts().values().any(|held| held.worker == WorkerId(2)), "{replicas}");
     }
 }
 

@@ -211,7 +211,8 @@ fn a_quarantine_and_excluded_hosts_survive_a_failover_but_not_a_resume() {
     for number in 1..=3 {
         cluster.ends(1, number, Outcome::failed_by_machine("the disk is full"));
     }
-    let is_avoided = |it: &Cluster| (it.manager.is_quarantined(HostId(1)), it.manager.is_excluded(task(0), HostId(1)));
+    let is_avoided =
+        |it: &Cluster| (it.manager.quarantines.contains(HostId(1)), it.manager.is_excluded(task(0), HostId(1)));
     assert_eq!(is_avoided(cluster.fails_over()), (true, true));
     assert_eq!(is_avoided(cluster.dies(false).submit(3)), (false, false));
 }

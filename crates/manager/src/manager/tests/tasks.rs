@@ -1,7 +1,7 @@
 //! A task's way: placement, queues, outcomes, retries.
 
 use super::*;
-use crate::manager::outcome::MAX_MOVES;
+use crate::state::retries::MAX_MOVES;
 
 #[test]
 fn a_task_goes_through_its_whole_life() {

@@ -71,7 +71,7 @@ fn a_bad_update_keeps_the_old_replicas_and_a_fix_continues() {
     cluster.ends(1, 4, Outcome::failed("exit 1"));
     assert!(cluster.delivered().is_empty() && !cluster.retires_any());
     cluster.later_hearing(&[1, 2, 3], 600);
-    assert_eq!((cluster.manager.counts().failed, cluster.manager.attempts.len()), (0, 2));
+    assert_eq!((cluster.manager.counts().failed, cluster.manager.workers.attempts().len()), (0, 2));
     assert_eq!(cluster.manager.waits(), [STOPPED]);
     assert_eq!(cluster.changes(web(0)).starts(), [(1, 5, 0)]);
     assert!(!cluster.retires_any() && cluster.manager.waits().is_empty());
@@ -117,7 +117,7 @@ fn a_setup_that_fails_on_every_host_only_stops_the_update() {
             Outcome::Failed { reason: "exit 1".into(), fault: Fault::Setup, result: None },
         );
     }
-    assert_eq!((cluster.manager.verdict, cluster.manager.waits()), (None, vec![STOPPED.to_owned()]));
+    assert_eq!((cluster.manager.shutdown.verdict(), cluster.manager.waits()), (None, vec![STOPPED.to_owned()]));
     assert_eq!(cluster.changes(web(0)).starts(), [(1, 7, 0)]);
 }
 

@@ -1,17 +1,25 @@
 //! Keeps the workers in the order in which they are asked for room: first those with a free slot, as the policy ranks them,
 //! then those with short queues. So a placement looks at few workers, however many there are.
 
+mod attempts;
+
 use std::ops::Index;
+use std::time::Duration;
 
 use titan_collections::{SortedMap, SortedSet};
+use titan_proto::id::{AttemptId, JobId};
+use titan_proto::message::{GpuStatus, MAX_REASON_CHARS};
+use titan_proto::time::Timestamp;
 
+use crate::config::Config;
 use crate::event::WorkerId;
 use crate::policy::{PolicyKind, Rank, SHARE_BITS, share};
-use crate::worker::{Health, Worker};
+use crate::worker::{Attempt, Liveness, Load, Worker};
 
-/// All workers, with the order in which they are asked.
+/// All workers and their attempts. Only these methods change either, so a worker's place in the order and the resources that
+/// it uses always match its attempts.
 #[derive(Debug, Default)]
-pub(crate) struct Roster {
+pub(crate) struct Workers {
     workers: SortedMap<WorkerId, Worker>,
     policy: PolicyKind,
     /// The worker that got the last task, if workers take turns.
@@ -20,6 +28,13 @@ pub(crate) struct Roster {
     order: SortedSet<(Place, WorkerId)>,
     /// Number of workers for each number of slots.
     slots: SortedMap<u32, usize>,
+    attempts: SortedMap<AttemptId, Attempt>,
+    /// Number of attempts that were asked back and for which no answer has come.
+    recalling: u32,
+    /// Number of attempts that this manager has started.
+    started: u32,
+    /// When the workers were last checked for silence.
+    last_tick: Option<Timestamp>,
 }
 
 /// Place of a HEALTHY worker in the order.
@@ -34,7 +49,7 @@ enum Place {
 /// Beginning of the workers without a free slot.
 const FIRST_FULL: (Place, WorkerId) = (Place::Full(0), WorkerId(0));
 
-impl Roster {
+impl Workers {
     pub(crate) fn new(policy: PolicyKind) -> Self {
         Self { policy, ..Self::default() }
     }
@@ -84,9 +99,71 @@ impl Roster {
         Some(worker)
     }
 
+    /// Records a sign of life. Returns true if the worker was UNHEALTHY.
+    pub(crate) fn note_heard(&mut self, id: WorkerId, now: Timestamp) -> bool {
+        let before = self.change(id, |worker| {
+            worker.last_heard = now;
+            std::mem::replace(&mut worker.liveness, Liveness::Healthy)
+        });
+        before.is_some_and(|before| before != Liveness::Healthy)
+    }
+
+    pub(crate) fn set_liveness(&mut self, id: WorkerId, liveness: Liveness) {
+        self.change(id, |worker| worker.liveness = liveness);
+    }
+
+    /// Records a tick. Returns the time for which this process was suspended, if it was. That does not count as silence,
+    /// because what the workers sent meanwhile is still to be read.
+    pub(crate) fn tick(&mut self, now: Timestamp, interval: Duration) -> Option<Duration> {
+        let since = now.since(self.last_tick.replace(now)?);
+        let suspended = (since > interval * 2).then(|| since - interval)?;
+        self.workers.values_mut().for_each(|worker| worker.last_heard = now.min(worker.last_heard + suspended));
+        Some(suspended)
+    }
+
+    /// Returns when the session of a worker ends if it stays silent: at the first tick after the silence limit.
+    pub(crate) fn session_end(&self, worker: &Worker, config: &Config, now: Timestamp) -> Timestamp {
+        let last_tick = self.last_tick.unwrap_or(now);
+        let left = (worker.last_heard + config.silence_limit()).since(last_tick);
+        let ticks = left.as_nanos().div_ceil(config.tick.as_nanos().max(1));
+        last_tick + config.tick.saturating_mul(u32::try_from(ticks).unwrap_or(u32::MAX))
+    }
+
+    /// Sets the number of slots. Tasks that are running in excess finish.
+    pub(crate) fn set_slots(&mut self, id: WorkerId, slots: u32) {
+        let mut worker = self.remove(id).expect("the worker is connected");
+        worker.capacity.slots = slots;
+        worker.room = slots;
+        self.insert(id, worker);
+    }
+
+    pub(crate) fn set_room(&mut self, id: WorkerId, room: u32) {
+        self.change(id, |worker| worker.room = room);
+    }
+
+    pub(crate) fn set_load(&mut self, id: WorkerId, load: Load) {
+        self.change(id, |worker| worker.load = Some(load));
+    }
+
+    pub(crate) fn set_gpus(&mut self, id: WorkerId, status: &GpuStatus) {
+        self.change(id, |worker| {
+            worker.capacity.gpus = Some(status.total);
+            worker.occupied_gpus = (status.occupied, status.reason.chars().take(MAX_REASON_CHARS).collect());
+        });
+    }
+
+    pub(crate) fn end_allocation(&mut self, id: WorkerId, now: Timestamp) {
+        self.change(id, |worker| worker.until = worker.until.map(|until| until.min(now)));
+    }
+
+    /// Makes each worker get the description of a job again with its next attempt.
+    pub(crate) fn forget_job(&mut self, job: JobId) {
+        self.workers.values_mut().for_each(|worker| _ = worker.jobs.remove(&job));
+    }
+
     /// Changes a worker, if it is there, and moves it to its new place in the order. `change` leaves the slots of its
     /// capacity as they are.
-    pub(crate) fn change<T>(&mut self, id: WorkerId, change: impl FnOnce(&mut Worker) -> T) -> Option<T> {
+    fn change<T>(&mut self, id: WorkerId, change: impl FnOnce(&mut Worker) -> T) -> Option<T> {
         let before = self.place_of(self.workers.get(&id)?);
         let changed = change(self.workers.get_mut(&id)?);
         let after = self.place_of(&self.workers[&id]);
@@ -106,7 +183,7 @@ impl Roster {
     }
 
     /// Notes that a worker gets a task.
-    pub(crate) fn picked(&mut self, worker: WorkerId) {
+    fn picked(&mut self, worker: WorkerId) {
         self.last = (self.policy == PolicyKind::RoundRobin).then_some(worker);
     }
 
@@ -139,7 +216,7 @@ impl Roster {
             true => Place::Idle(self.policy.rank(worker)),
             false => Place::Full(share(worker.left_in_queue(), worker.room)),
         };
-        (worker.health == Health::Healthy).then(place)
+        worker.is_healthy().then(place)
     }
 
     fn leave(&mut self, id: WorkerId, place: Option<Place>) {
@@ -149,14 +226,14 @@ impl Roster {
     }
 
     /// Panics if the order doesn't match the workers.
-    pub(crate) fn check(&self) {
+    fn check_order(&self) {
         let places = self.workers.iter().filter_map(|(id, worker)| Some((self.place_of(worker)?, *id)));
         assert_eq!(self.order, places.collect(), "the order of workers");
         assert_eq!(self.slots.values().sum::<usize>(), self.workers.len(), "workers by slots");
     }
 }
 
-impl Index<&WorkerId> for Roster {
+impl Index<&WorkerId> for Workers {
     type Output = Worker;
 
     fn index(&self, worker: &WorkerId) -> &Worker {
@@ -166,8 +243,7 @@ impl Index<&WorkerId> for Roster {
 
 #[cfg(test)]
 mod tests {
-    use titan_proto::id::{AttemptId, Epoch};
-    use titan_proto::time::Timestamp;
+    use titan_proto::id::Epoch;
 
     use super::*;
     use crate::event::{Capacity, HostId};
@@ -176,25 +252,25 @@ mod tests {
         AttemptId { epoch: Epoch(1), number }
     }
 
-    fn roster(policy: PolicyKind, slots: &[u32]) -> Roster {
-        let mut roster = Roster::new(policy);
+    fn workers(policy: PolicyKind, slots: &[u32]) -> Workers {
+        let mut workers = Workers::new(policy);
         for (number, &slots) in slots.iter().enumerate() {
             let capacity = Capacity { slots, cores: slots, memory_bytes: 1 << 30, ..Capacity::default() };
             let worker = Worker::new(HostId(number as u32), capacity, Timestamp::default());
-            roster.insert(WorkerId(number as u32), worker);
+            workers.insert(WorkerId(number as u32), worker);
         }
-        roster
+        workers
     }
 
-    fn give(roster: &mut Roster, worker: u32, attempts: std::ops::Range<u32>) {
-        roster.change(WorkerId(worker), |worker| worker.attempts.extend(attempts.map(attempt)));
-        roster.check();
+    fn give(workers: &mut Workers, worker: u32, attempts: std::ops::Range<u32>) {
+        workers.change(WorkerId(worker), |worker| worker.attempts.extend(attempts.map(attempt)));
+        workers.check_order();
     }
 
     #[test]
     fn the_idle_come_as_the_policy_ranks_them() {
-        let order = |roster: &Roster| roster.idle().map(|(id, _)| id.0).collect::<Vec<_>>();
-        let mut loaded = roster(PolicyKind::LeastLoaded, &[2, 8, 4]);
+        let order = |workers: &Workers| workers.idle().map(|(id, _)| id.0).collect::<Vec<_>>();
+        let mut loaded = workers(PolicyKind::LeastLoaded, &[2, 8, 4]);
         assert_eq!(order(&loaded), [1, 2, 0], "among equals the larger");
         give(&mut loaded, 1, 0..4);
         give(&mut loaded, 2, 10..13);
@@ -202,7 +278,7 @@ mod tests {
         give(&mut loaded, 0, 20..22);
         assert_eq!(order(&loaded), [1, 2], "one without a free slot isn't idle");
 
-        let mut turns = roster(PolicyKind::RoundRobin, &[4, 4, 4]);
+        let mut turns = workers(PolicyKind::RoundRobin, &[4, 4, 4]);
         turns.picked(WorkerId(0));
         assert_eq!(order(&turns), [1, 2, 0]);
         turns.picked(WorkerId(2));
@@ -211,7 +287,7 @@ mod tests {
         turns.remove(WorkerId(1));
         assert_eq!(order(&turns), [2, 0], "after one that has gone the next");
 
-        let mut packed = roster(PolicyKind::BinPacking, &[8, 4, 4]);
+        let mut packed = workers(PolicyKind::BinPacking, &[8, 4, 4]);
         assert_eq!(order(&packed), [1, 2, 0], "fewer free cores first");
         packed.change(WorkerId(2), |worker| worker.used.memory_bytes = 1);
         assert_eq!(order(&packed), [2, 1, 0], "then less free memory");
@@ -219,28 +295,28 @@ mod tests {
 
     #[test]
     fn the_shortest_queue_comes_first_and_those_that_are_too_long_not_at_all() {
-        let mut roster = roster(PolicyKind::LeastLoaded, &[2, 2, 2, 2]);
+        let mut workers = workers(PolicyKind::LeastLoaded, &[2, 2, 2, 2]);
         for (worker, held) in [(0, 5), (1, 3), (2, 2), (3, 1)] {
-            give(&mut roster, worker, worker * 10..worker * 10 + held);
+            give(&mut workers, worker, worker * 10..worker * 10 + held);
         }
-        let shortest = |beyond, depth| roster.shortest_queues(beyond, depth).map(|(id, _)| id.0).collect::<Vec<_>>();
+        let shortest = |beyond, depth| workers.shortest_queues(beyond, depth).map(|(id, _)| id.0).collect::<Vec<_>>();
         assert_eq!(shortest(9, 9), [2, 1, 0]);
         assert_eq!(shortest(9, 1), [2, 1], "no more than one for each slot");
         assert_eq!(shortest(1, 9), [2], "no more than one");
         assert_eq!(shortest(0, 9), []);
-        assert_eq!(roster.longest_queues().map(|worker| worker.host.0).collect::<Vec<_>>(), [0, 1]);
+        assert_eq!(workers.longest_queues().map(|worker| worker.host.0).collect::<Vec<_>>(), [0, 1]);
     }
 
     #[test]
     fn who_falls_silent_or_goes_has_no_room() {
-        let mut roster = roster(PolicyKind::BinPacking, &[2, 2]);
-        roster.change(WorkerId(0), |worker| worker.health = Health::Unhealthy);
-        roster.check();
-        assert_eq!((roster.healthy(), roster.idle().count()), (1, 1));
-        roster.change(WorkerId(0), |worker| worker.health = Health::Healthy);
-        assert!(roster.remove(WorkerId(1)).is_some() && roster.remove(WorkerId(1)).is_none());
-        roster.check();
-        assert_eq!(roster.change(WorkerId(1), |_| ()), None);
-        assert_eq!(roster.slots, SortedMap::from([(2, 1)]));
+        let mut workers = workers(PolicyKind::BinPacking, &[2, 2]);
+        workers.set_liveness(WorkerId(0), Liveness::Unhealthy);
+        workers.check_order();
+        assert_eq!((workers.healthy(), workers.idle().count()), (1, 1));
+        workers.set_liveness(WorkerId(0), Liveness::Healthy);
+        assert!(workers.remove(WorkerId(1)).is_some() && workers.remove(WorkerId(1)).is_none());
+        workers.check_order();
+        assert_eq!(workers.change(WorkerId(1), |_| ()), None);
+        assert_eq!(workers.slots, SortedMap::from([(2, 1)]));
     }
 }

@@ -4,8 +4,6 @@
 use serde::{Deserialize, Serialize};
 use titan_proto::id::TaskId;
 
-use super::Manager;
-
 /// The tasks that may not start because of unprinted output. Services are exempt.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Backpressure {
@@ -19,7 +17,7 @@ pub enum Backpressure {
 }
 
 impl Backpressure {
-    pub(super) fn holds(self, task: TaskId) -> bool {
+    pub(crate) fn holds(self, task: TaskId) -> bool {
         match self {
             Self::Off => false,
             Self::After(last) => task.job == last.job && task.index > last.index,
@@ -27,29 +25,11 @@ impl Backpressure {
         }
     }
 
-    pub(super) fn reason(self) -> Option<&'static str> {
+    pub(crate) fn reason(self) -> Option<&'static str> {
         match self {
             Self::Off => None,
             Self::After(_) => Some("too much output is waiting for an earlier task (--keep-order)"),
             Self::All => Some("tasks are waiting for the reader of Titan's output"),
         }
-    }
-}
-
-impl Manager {
-    /// Returns the tasks that are held back.
-    pub fn backpressure(&self) -> Backpressure {
-        self.backpressure
-    }
-
-    /// Returns the number of slots of all workers.
-    pub fn total_slots(&self) -> usize {
-        self.workers.values().map(|worker| worker.capacity.slots as usize).sum()
-    }
-
-    pub(super) fn on_backpressure(&mut self, backpressure: Backpressure) {
-        self.backpressure = backpressure;
-        let held = self.attempts.iter().filter(|(_, it)| backpressure.holds(it.task) && !self.is_service(it.task.job));
-        self.take_back(held.map(|(attempt, _)| *attempt).collect());
     }
 }

@@ -7,12 +7,13 @@ use std::ops::Range;
 use titan_collections::{SortedMap, SortedSet};
 use titan_proto::id::{JobId, TaskId};
 
-use crate::event::{JobSpec, Request};
+use crate::event::{JobSpec, Request, WorkerId};
 
 /// A job's place among those that wait: its priority, then its number.
 type Place = (Reverse<i32>, JobId);
 
 /// Pending tasks. Those of higher priority come first; among equals first those that came back, then fresh ones in order.
+/// The first fresh task of a kind stands for all of them, so no event scans the queue.
 #[derive(Debug, Default)]
 pub(crate) struct Queue {
     /// Priority of each job.
@@ -31,6 +32,16 @@ pub(crate) struct Queue {
     alike: SortedMap<Kind, SortedSet<Place>>,
     /// The first job of each kind.
     firsts: SortedSet<Place>,
+    reservation: Option<Reservation>,
+    /// True if a task may be waiting that no host can ever take.
+    needs_review: bool,
+}
+
+/// A worker that is kept for the first task that finds no room.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Reservation {
+    pub(crate) task: TaskId,
+    pub(crate) worker: WorkerId,
 }
 
 /// Kind of a job's fresh tasks. Tasks of one kind can go to the same workers.
@@ -207,6 +218,24 @@ impl Queue {
             let next = if takes_fresh { fresh.next() } else { returned.next() };
             next.map(|(_, task)| task)
         })
+    }
+
+    /// Returns the latest reservation, as long as its task waits.
+    pub(crate) fn reservation(&self) -> Option<Reservation> {
+        self.reservation.filter(|reservation| self.contains(reservation.task))
+    }
+
+    pub(crate) fn reserve(&mut self, reservation: Reservation) {
+        self.reservation = Some(reservation);
+    }
+
+    /// Notes a change after which a waiting task may have no host left.
+    pub(crate) fn request_review(&mut self) {
+        self.needs_review = true;
+    }
+
+    pub(crate) fn take_review_request(&mut self) -> bool {
+        std::mem::take(&mut self.needs_review)
     }
 
     /// Returns the number of tasks that wait.

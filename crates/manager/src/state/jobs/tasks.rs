@@ -4,11 +4,84 @@
 use std::collections::VecDeque;
 use std::ops::{Index, IndexMut};
 
-use crate::task::{Task, TaskState};
+use titan_proto::id::AttemptId;
 
-const COMPLETED: Task = Task::ended(TaskState::Completed);
-const FAILED: Task = Task::ended(TaskState::Failed);
-const CANCELLED: Task = Task::ended(TaskState::Cancelled);
+const COMPLETED: Task = Task { state: TaskState::Completed, tried: 0, failures: 0, losses: 0 };
+const FAILED: Task = Task { state: TaskState::Failed, ..COMPLETED };
+const CANCELLED: Task = Task { state: TaskState::Cancelled, ..COMPLETED };
+
+/// State of a task, with counters of its attempts.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Task {
+    pub(super) state: TaskState,
+    /// Number of attempts that were started.
+    pub(crate) tried: u32,
+    /// Number of attempts that failed by themselves.
+    pub(crate) failures: u32,
+    /// Number of attempts that were lost with their worker while they ran.
+    pub(crate) losses: u32,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) enum TaskState {
+    #[default]
+    Pending,
+    /// SCHEDULED or RUNNING: its attempts know which.
+    Live(Live),
+    /// An attempt has run well, and its files are being put in their places. People see the task as RUNNING.
+    Committing,
+    Completed,
+    Failed,
+    Cancelled,
+}
+
+/// The live attempts of a task. There are two only if the task may run twice at once, or if one of them has ended and
+/// only its outcome is missing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Live {
+    pub(crate) first: AttemptId,
+    pub(crate) second: Option<AttemptId>,
+}
+
+impl TaskState {
+    /// Returns the live attempts.
+    pub(crate) fn live(self) -> impl Iterator<Item = AttemptId> {
+        let (first, second) = match self {
+            Self::Live(Live { first, second }) => (Some(first), second),
+            _ => (None, None),
+        };
+        first.into_iter().chain(second)
+    }
+
+    /// Returns the state with one more live attempt.
+    pub(super) fn with(self, attempt: AttemptId) -> Self {
+        match self {
+            Self::Pending => Self::Live(Live { first: attempt, second: None }),
+            Self::Live(Live { first, second: None }) => Self::Live(Live { first, second: Some(attempt) }),
+            other => panic!("an attempt is added to a task that can't have it: {other:?}"),
+        }
+    }
+
+    /// Returns the state without that live attempt.
+    pub(super) fn without(self, attempt: AttemptId) -> Self {
+        let only = |first| Self::Live(Live { first, second: None });
+        match self {
+            Self::Live(Live { first, second: Some(second) }) if first == attempt => only(second),
+            Self::Live(Live { first, second: Some(second) }) if second == attempt => only(first),
+            Self::Live(Live { first, second: None }) if first == attempt => Self::Pending,
+            other => panic!("{attempt} is no live attempt of {other:?}"),
+        }
+    }
+
+    /// Returns true if nothing more is tried: the state is final, or will be when the task's files are in their places.
+    pub(crate) fn is_over(self) -> bool {
+        self.is_final() || self == Self::Committing
+    }
+
+    pub(crate) fn is_final(self) -> bool {
+        matches!(self, Self::Completed | Self::Failed | Self::Cancelled)
+    }
+}
 
 /// Tasks by their index.
 #[derive(Debug, Default)]

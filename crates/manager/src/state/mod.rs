@@ -1,0 +1,13 @@
+//! The parts of the manager's state. Each has private fields, and states its invariant.
+
+pub(crate) mod admission;
+pub(crate) mod fencing;
+pub(crate) mod hosts;
+pub(crate) mod jobs;
+pub(crate) mod quarantines;
+pub(crate) mod queue;
+pub(crate) mod recovery;
+pub(crate) mod retries;
+pub(crate) mod services;
+pub(crate) mod shutdown;
+pub(crate) mod workers;
