@@ -1,4 +1,6 @@
 //! Decides which manager an agent listens to. Managers differ by their epoch, conversations with one manager by their session.
+//!
+//! A lower epoch is refused. Any other new session that adopts nothing makes the agent stop all its tasks.
 
 use titan_proto::id::{Epoch, SessionId};
 

@@ -4,7 +4,12 @@
 //! from an [`Environment`], and randomness from [`Config::seed`], so a simulator can run this code deterministically.
 //!
 //! A replica whose disk fails, or whose leader resigns, *withdraws*: it takes no part in the group, and rejoins by
-//! itself once it can write again.
+//! itself once it can write again. One that has lost its files must never return, because it has forgotten its votes.
+//!
+//! The log is never compacted: downloads read it from the start, and it is deleted with the batch.
+//!
+//! The protocol is that of raft-rs, which does no I/O and so keeps the simulation cheap; openraft's runtime crates had no stable
+//! release. The build of raft-rs has no `protoc` for Apple silicon, and a Mac is never a host, so this crate is built only for Linux.
 //!
 //! # Layout
 //! - `handle`, `leadership`, `environment`: the API.

@@ -1,6 +1,6 @@
 //! The agent as a program. A process that a shell or titan starts is a bridge: it gives its own streams to an agent that runs
 //! apart from it, in a session of its own, and starts that agent if there is none yet. So a connection can end and another one
-//! begin, and the agent goes on.
+//! begin, and the agent goes on. With `--lease 0`, or without a private directory for its socket, it exits with the connection.
 //!
 //! The agent's parent, the *watcher*, enforces the lease even if the agent hangs, and kills what a dead agent has left running. The
 //! two share a lock, so a new agent that acquires it proves that no old task is running.

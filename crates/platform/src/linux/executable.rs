@@ -3,6 +3,8 @@
 //! A host whose C library does not fit gets a *bundle*: a directory `PROGRAM.lib` with the loader and the libraries of the machine that
 //! sent the program. There, the program runs as `PROGRAM.lib/ld.so --library-path PROGRAM.lib PROGRAM`, which leaves the environment
 //! unchanged. `/proc/self/exe` then is the loader.
+//!
+//! Static linking would avoid this, but cannot be arranged for `cargo install --git` or for programs that embed Titan.
 
 use std::ffi::{CStr, OsStr, OsString, c_int, c_void};
 use std::fs::{self, File};

@@ -1,6 +1,7 @@
 //! A number that all processes of a task inherit, even if they clear their environment and leave the session, as Podman's `conmon` does.
 //!
 //! It is stored as the soft limit of file locks, which Linux has not enforced since 2.4.25, and which `/proc` shows for every process.
+//! It needs no cgroup.
 
 use std::fs;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,7 +1,7 @@
 //! The content of a replica's files.
 //!
 //! Each frame of `raft.log` holds one [`Change`]. Large headers and bodies go to `raft.data`, which has no structure of
-//! its own and is synced before the frames that refer to it.
+//! its own and is synced before the frames that refer to it. Recovery therefore reads only the bodies that it needs.
 
 use std::io;
 

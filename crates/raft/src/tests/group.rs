@@ -89,8 +89,8 @@ impl Environment for Host {
                     (tokio::io::split(near), tokio::io::split(far));
                 let (served, ..) = tokio::join!(
                     raft.serve(from, Box::new(server)),
-                    forward(&shared, (from, to), near_reader, far_writer),
-                    forward(&shared, (to, from), far_reader, near_writer),
+                    forward(&shared, from, to, near_reader, far_writer),
+                    forward(&shared, to, from, far_reader, near_writer),
                 );
                 assert!(!served.is_err_and(|error| error.kind() == io::ErrorKind::InvalidData));
             });
@@ -103,7 +103,8 @@ impl Environment for Host {
 /// Copies one direction of a connection. Once it is blocked it stays silent, as TCP does after a long outage.
 async fn forward(
     network: &Signal<Network>,
-    direction: (ReplicaId, ReplicaId),
+    from: ReplicaId,
+    to: ReplicaId,
     mut reader: impl AsyncRead + Unpin,
     mut writer: impl AsyncWrite + Unpin,
 ) -> io::Result<()> {
@@ -112,7 +113,7 @@ async fn forward(
         buffer.clear();
         let count = reader.read_buf(&mut buffer).await?;
         sleep(LATENCY).await;
-        if network.lock().blocked.contains(&direction) {
+        if network.lock().blocked.contains(&(from, to)) {
             sleep(PATIENCE).await;
             return Ok(());
         }

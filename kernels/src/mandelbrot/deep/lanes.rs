@@ -2,7 +2,7 @@
 //!
 //! The lanes of a group share a position in the reference orbit, but each lane decides for itself when to rebase and which BLA step
 //! to take. A lane that moves ahead of the others is parked until they catch up. A pixel's result therefore depends neither on the
-//! other pixels of its group nor on the width of the group.
+//! other pixels of its group nor on the width of the group, so pixels can be regrouped freely to keep the vectors full.
 
 macro_rules! lanes {
     ($vectors:literal, $(#[$features:meta])*) => {
