@@ -1,6 +1,6 @@
 //! Every view and every palette as small pictures: `cargo run --release -p kernels --example gallery -- DIR [WxH]`.
 
-use kernels::mandelbrot::views;
+use kernels::mandelbrot::{PALETTE_NAMES, views};
 use kernels::{Cancel, Kernel, Outputs, Request, Results};
 use std::fs::File;
 use std::io::{self, Write};
@@ -32,16 +32,11 @@ fn main() -> io::Result<()> {
     let size = arguments.next().unwrap_or_else(|| "480x360".to_owned());
     std::fs::create_dir_all(&folder)?;
     for view in views::NAMES {
-        for palette in palettes() {
+        for palette in PALETTE_NAMES {
             render(&folder, view, palette, &size)?;
         }
     }
     Ok(())
-}
-
-fn palettes() -> &'static [&'static str] {
-    let options = kernels::mandelbrot::Mandelbrot.options();
-    options.iter().find(|option| option.name == "palette").map_or(&[], |option| option.choices)
 }
 
 fn render(folder: &Path, view: &str, palette: &str, size: &str) -> io::Result<()> {

@@ -174,7 +174,7 @@ impl Sink for PictureSink {
         self.iterations = self.iterations.saturating_add(u64::from_le_bytes(header));
         self.pixels += self.params.layout(task).pixels;
         if self.has_tile_files {
-            tile_files::write(&self.params, task, results, self.outputs.as_mut(), TILES_DIR)?;
+            tile_files::write(&self.params, task, results, self.outputs.as_mut())?;
         }
         self.tiles[task as usize] = TaskState::Completed;
         self.write_complete_bands(results)

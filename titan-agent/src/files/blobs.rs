@@ -90,12 +90,12 @@ impl Store {
         let store =
             Self { folder, incoming, max_bytes, bytes: None, evicts_at_bytes: max_bytes, verified: SortedSet::new() };
         store.make_folders()?;
+        let is_abandoned = |entry: &DirEntry| entry.metadata().is_ok_and(|data| age(&data) > ABANDONED_SPAN);
         // These folders belong to agents whose watchers have died too.
         for folder in fs::read_dir(&store.folder)?.flatten() {
             let is_incoming = folder.file_name().as_encoded_bytes().starts_with(INCOMING.as_bytes());
-            if is_incoming && folder.metadata().is_ok_and(|data| age(&data) > ABANDONED_SPAN) {
+            if is_incoming && is_abandoned(&folder) {
                 let files = fs::read_dir(folder.path()).into_iter().flatten().flatten();
-                let is_abandoned = |file: &DirEntry| file.metadata().is_ok_and(|data| age(&data) > ABANDONED_SPAN);
                 files.filter(is_abandoned).for_each(|file| drop(fs::remove_file(file.path())));
                 let _ = fs::remove_dir(folder.path());
             }

@@ -89,7 +89,7 @@ impl Periodic {
             checkpoint: checkpoint.clone(),
             task: attempt.task,
             host: Arc::clone(&attempt.host),
-            budget: attempt.sink.budget(),
+            budget: Arc::clone(&attempt.sink.budget),
             reporter: attempt.reporter.clone(),
             saved: (initial.clone(), attempt.host.session.load(Ordering::Relaxed)),
             sent_bytes: 0,

@@ -38,7 +38,6 @@ mod start;
 mod stop;
 mod tree;
 
-use std::io;
 use std::sync::{Arc, Mutex};
 
 use titan_collections::SortedMap;
@@ -193,7 +192,7 @@ impl Attempt {
         self.slot = turn.slot;
         // The CPU affinity stays on the thread.
         let marks_thread = self.job.spec.cpus > 0;
-        let ended = match panics::caught(|| self.run_unless_stopped()) {
+        let ended = match panics::caught(|| run::run(&mut self)) {
             Ok(Ok(ended)) => ended,
             Ok(Err(error)) if turn.is_in_vain() => Computed::ended(room::none(&self.host.name, &error.to_string())),
             Ok(Err(error)) => return turn.put_back(self.id, &error, move |turn| self.take_turn(turn)),
@@ -206,13 +205,5 @@ impl Attempt {
             turn.end_thread();
         }
         self.reporter.report(AttemptEvent::Ended(ended), !marks_thread);
-    }
-
-    /// Runs the attempt to its end. An error means that there was no room for it, as with [`run::run`].
-    fn run_unless_stopped(&mut self) -> io::Result<Computed> {
-        let Some(stopped) = self.stop.begin()? else { return Ok(Computed::Cancelled) };
-        let ended = run::run(self, &stopped);
-        self.stop.end();
-        ended
     }
 }

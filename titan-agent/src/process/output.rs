@@ -86,7 +86,7 @@ impl Budget {
 
 /// Destination of one attempt's output.
 pub(crate) struct Sink {
-    budget: Arc<Budget>,
+    pub(super) budget: Arc<Budget>,
     chunk: Box<dyn Fn(Vec<u8>) + Send>,
     bytes: u64,
     crc: crc32fast::Hasher,
@@ -186,10 +186,6 @@ impl Sink {
             }
         }
         true
-    }
-
-    pub(crate) fn budget(&self) -> Arc<Budget> {
-        Arc::clone(&self.budget)
     }
 
     /// Returns the length and the CRC-32 of everything that was taken.

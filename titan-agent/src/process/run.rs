@@ -58,7 +58,14 @@ const CHANNELS: [Channel; 2] = [Channel::Stdout, Channel::Stderr];
 ///
 /// # Errors
 /// The attempt couldn't begin and had no effect: the machine has too little of something that others give back.
-pub(super) fn run(attempt: &mut Attempt, stopped: &PipeReader) -> io::Result<Computed> {
+pub(super) fn run(attempt: &mut Attempt) -> io::Result<Computed> {
+    let Some(stopped) = attempt.stop.begin()? else { return Ok(Computed::Cancelled) };
+    let ended = run_until(attempt, &stopped);
+    attempt.stop.end();
+    ended
+}
+
+fn run_until(attempt: &mut Attempt, stopped: &PipeReader) -> io::Result<Computed> {
     if let Some(service) = &attempt.job.spec.service {
         match Replica::new(service, attempt.task, &attempt.host.name) {
             Ok(replica) => attempt.replica = Some(replica),
@@ -243,7 +250,7 @@ impl Running {
 
     /// Finds out whether the kernel has killed the task for want of memory, and whose memory that was.
     fn ended_for_memory(&self, attempt: &Attempt, used: Option<&Used>) -> Option<Ending> {
-        match self.tree.cgroup().map(TaskCgroup::ended_for) {
+        match self.tree.cgroup.as_ref().map(TaskCgroup::ended_for) {
             Some(Some(Exhausted::Task)) => Some(Ending::TooLarge { used_bytes: attempt.job.spec.memory_bytes }),
             Some(Some(Exhausted::Machine)) => Some(Ending::MachineFull),
             Some(None) => None,
@@ -256,11 +263,11 @@ impl Running {
     /// that time still belong to the task, and so does what they write: `tee` in `> >(tee log)`, or a helper that cleans up.
     fn settle(&mut self, attempt: &mut Attempt, stopped: &PipeReader, may: bool) -> bool {
         let exited = Instant::now();
-        while !self.tree.is_gone() {
+        while !self.tree.processes.is_gone() {
             let goes_on = match exited.elapsed() {
                 _ if !may => false,
                 span if span < SETTLE_SPAN => true,
-                span => span < BUSY_SETTLE_SPAN && self.tree.is_busy(),
+                span => span < BUSY_SETTLE_SPAN && self.tree.processes.is_busy(),
             };
             if !goes_on || !self.drain(attempt, stopped) {
                 return false;
@@ -308,7 +315,7 @@ impl Running {
             return Some(ending.clone());
         }
         let most = attempt.job.spec.memory_bytes;
-        let measured = self.is_watched(attempt).then(|| self.tree.resident_bytes())?;
+        let measured = self.is_watched(attempt).then(|| self.tree.processes.resident_bytes())?;
         let used_bytes =
             measured.inspect_err(|error| attempt.warn(format!("memory limits are not enforced: {error}"))).ok()?;
         (used_bytes > most).then_some(Ending::TooLarge { used_bytes })
@@ -316,7 +323,7 @@ impl Running {
 
     /// Returns true if the task's memory has to be looked at, because the kernel doesn't limit it.
     fn is_watched(&self, attempt: &Attempt) -> bool {
-        attempt.job.spec.memory_bytes > 0 && self.tree.cgroup().is_none()
+        attempt.job.spec.memory_bytes > 0 && self.tree.cgroup.is_none()
     }
 
     /// Reads what is in the pipes after the exit. What others write later doesn't count. False: the attempt was told to stop

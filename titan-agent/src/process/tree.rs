@@ -1,6 +1,5 @@
 //! Stops all processes of a task.
 
-use std::io;
 use std::sync::Once;
 use std::time::{Duration, Instant};
 
@@ -22,8 +21,9 @@ const MAX_NAMES: usize = 3;
 #[derive(Debug)]
 pub(super) struct Tree {
     root: Pid,
-    processes: ProcessTree,
-    cgroup: Option<TaskCgroup>,
+    pub(super) processes: ProcessTree,
+    /// The cgroup that limits the task's memory.
+    pub(super) cgroup: Option<TaskCgroup>,
     terminated: Once,
 }
 
@@ -54,11 +54,6 @@ impl Tree {
         }
     }
 
-    /// Returns true if any process of the task computes, or reads or writes a disk.
-    pub(super) fn is_busy(&self) -> bool {
-        self.processes.is_busy()
-    }
-
     /// Returns the names of processes that still run after the root's exit, for people.
     pub(super) fn names(&self) -> Option<String> {
         let names: Vec<String> = match self.processes.names() {
@@ -70,37 +65,22 @@ impl Tree {
 
     /// Ends the processes that are left after the root's exit, with SIGTERM first.
     pub(super) fn end_rest(&self, kill_after: Duration) {
-        if self.is_gone() {
+        if self.processes.is_gone() {
             return;
         }
         self.terminate();
         let kill_at = Instant::now() + kill_after;
         let mut span = LOOK_SPAN;
-        while !self.is_gone() && Instant::now() < kill_at {
+        while !self.processes.is_gone() && Instant::now() < kill_at {
             std::thread::sleep(span);
             span = (span * 2).min(LONGEST_LOOK_SPAN);
         }
         for _ in 0..MAX_LOOKS {
-            if self.is_gone() {
+            if self.processes.is_gone() {
                 return;
             }
             self.kill();
             std::thread::sleep(LOOK_SPAN);
         }
-    }
-
-    /// Returns the cgroup that limits the task's memory, if there is one.
-    pub(super) fn cgroup(&self) -> Option<&TaskCgroup> {
-        self.cgroup.as_ref()
-    }
-
-    /// Returns the resident memory of all its processes, in bytes. Shared memory counts for each of them.
-    pub(super) fn resident_bytes(&self) -> io::Result<u64> {
-        self.processes.resident_bytes()
-    }
-
-    /// Returns true if nothing of the task runs any more after the root's exit.
-    pub(super) fn is_gone(&self) -> bool {
-        self.processes.is_gone()
     }
 }

@@ -73,7 +73,7 @@ pub(super) struct Film {
     pub(super) last: Params,
     pub(super) course: Course,
     format: Format,
-    fps: u32,
+    pub(super) fps: u32,
     middle: Middle,
     pub(super) wanted: Wanted,
     /// Frames of each task.
@@ -95,10 +95,6 @@ impl Film {
 
     pub(super) fn size(&self) -> Size {
         self.last.tiling.size
-    }
-
-    pub(super) fn fps(&self) -> u32 {
-        self.fps
     }
 
     pub(super) fn tasks(&self) -> u32 {

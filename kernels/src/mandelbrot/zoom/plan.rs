@@ -68,7 +68,7 @@ impl Plan for VideoPlan {
     }
 
     fn frames_per_second(&self) -> Option<u32> {
-        Some(self.film.fps())
+        Some(self.film.fps)
     }
 
     fn frames(&self) -> Option<u32> {

@@ -26,7 +26,7 @@ impl FilmSink {
         let mut stream = None;
         if film.wanted.film {
             let Size { width, height } = film.size();
-            let fps = film.fps();
+            let fps = film.fps;
             let stream = stream.insert(outputs.create(FILM, None)?);
             writeln!(stream, "YUV4MPEG2 W{width} H{height} F{fps}:1 Ip A1:1 C420jpeg XCOLORRANGE=LIMITED")?;
         }
