@@ -1,6 +1,8 @@
 //! The manager's side of one session with a worker. It tracks the worker's attempts and rejects messages that the
 //! worker may not send. It does no I/O: the driver and the simulator both feed it their streams.
 
+use std::io;
+
 use titan_collections::SortedMap;
 use titan_proto::codec::{self, CodecError};
 use titan_proto::frame::Frame;
@@ -30,22 +32,20 @@ pub trait Results {
     /// Makes those bytes the task's checkpoint, if they have this length and CRC-32. Returns whether they did.
     ///
     /// # Errors
-    /// Local storage has failed. The text is a warning for the user.
-    fn finish_checkpoint(
-        &mut self,
-        attempt: AttemptId,
-        task: TaskId,
-        checksum: Option<(u64, u32)>,
-    ) -> Result<bool, String>;
+    /// Local storage has failed.
+    fn finish_checkpoint(&mut self, attempt: AttemptId, task: TaskId, checksum: Option<(u64, u32)>)
+    -> io::Result<bool>;
 }
 
 /// Reason why bytes cannot be stored.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     /// The sender violated the protocol.
-    Sender(String),
-    /// Local storage failed. The attempt fails with this reason.
-    Local(String),
+    #[error(transparent)]
+    Sender(Box<dyn std::error::Error + Send + Sync>),
+    /// Local storage failed, which fails the attempt.
+    #[error("cannot store the task's output locally: {0}")]
+    Local(#[source] io::Error),
 }
 
 /// A protocol violation by a worker, which ends its session.
@@ -58,9 +58,15 @@ pub enum Broken {
     /// The worker sent bytes that do not decode as a message.
     #[error("{0}")]
     Codec(#[from] CodecError),
-    /// The worker sent something that was not requested.
-    #[error("{0}")]
-    Unasked(String),
+    /// The worker reported the outcome of an attempt that it does not hold.
+    #[error("received an outcome for attempt {0}, which the agent is not running")]
+    UnexpectedOutcome(AttemptId),
+    /// The worker sent the result of an attempt that it does not hold.
+    #[error("received a result for attempt {0}, which the agent is not running")]
+    UnexpectedResult(AttemptId),
+    /// The store has rejected a result.
+    #[error(transparent)]
+    Rejected(StoreError),
 }
 
 /// Content of a frame, for the manager.
@@ -139,7 +145,9 @@ impl SessionState {
                         Ok(match results.finish_checkpoint(attempt, task, checksum) {
                             Ok(true) => Heard::Message(message),
                             Ok(false) => Heard::Nothing,
-                            Err(text) => Heard::Message(ToManager::Warning { text }),
+                            Err(error) => Heard::Message(ToManager::Warning {
+                                text: format!("cannot store a checkpoint in the batch directory: {error}"),
+                            }),
                         })
                     }
                     message => self.on_message(message, results).map(Heard::Message),
@@ -172,11 +180,7 @@ impl SessionState {
         };
         let given = self.given.get_mut(&attempt).map(|given| std::mem::replace(given, AttemptState::Ended));
         let outcome = match (given, outcome.result()) {
-            (None | Some(AttemptState::Ended), _) => {
-                return Err(Broken::Unasked(format!(
-                    "received an outcome for attempt {attempt}, which the agent is not running"
-                )));
-            }
+            (None | Some(AttemptState::Ended), _) => return Err(Broken::UnexpectedOutcome(attempt)),
             (Some(AttemptState::Discarded(_)), _) if outcome == Outcome::Cancelled => outcome,
             (Some(AttemptState::Discarded(instead)), _) => instead,
             (Some(AttemptState::Open(_)), Some(summary)) => results.finish(attempt, outcome, summary),
@@ -192,18 +196,14 @@ impl SessionState {
         match self.given.get(&attempt) {
             Some(AttemptState::Open(_)) => {}
             Some(AttemptState::Discarded(_)) => return Ok(()),
-            Some(AttemptState::Ended) | None => {
-                return Err(Broken::Unasked(format!(
-                    "received a result for attempt {attempt}, which the agent is not running"
-                )));
-            }
+            Some(AttemptState::Ended) | None => return Err(Broken::UnexpectedResult(attempt)),
         }
         match results.append(attempt, data) {
             Ok(()) => Ok(()),
-            Err(StoreError::Sender(reason)) => Err(Broken::Unasked(reason)),
-            Err(StoreError::Local(reason)) => {
+            Err(error @ StoreError::Sender(_)) => Err(Broken::Rejected(error)),
+            Err(error @ StoreError::Local(_)) => {
                 results.abandon(attempt);
-                self.given.insert(attempt, AttemptState::Discarded(Outcome::failed(reason)));
+                self.given.insert(attempt, AttemptState::Discarded(Outcome::failed(error.to_string())));
                 Ok(())
             }
         }
@@ -236,11 +236,11 @@ mod tests {
     impl Results for Small {
         fn append(&mut self, attempt: AttemptId, data: &[u8]) -> Result<(), StoreError> {
             if self.is_full {
-                return Err(StoreError::Local("no room".to_owned()));
+                return Err(StoreError::Local(io::Error::other("no room")));
             }
             let part = self.parts.entry(attempt).or_default();
             part.extend_from_slice(data);
-            if part.len() > 4 { Err(StoreError::Sender("too much".to_owned())) } else { Ok(()) }
+            if part.len() > 4 { Err(StoreError::Sender("too much".into())) } else { Ok(()) }
         }
 
         fn finish(&mut self, attempt: AttemptId, outcome: Outcome, summary: ResultSummary) -> Outcome {
@@ -250,7 +250,7 @@ mod tests {
 
         fn append_checkpoint(&mut self, _attempt: AttemptId, _data: &[u8]) {}
 
-        fn finish_checkpoint(&mut self, _: AttemptId, _: TaskId, _: Option<(u64, u32)>) -> Result<bool, String> {
+        fn finish_checkpoint(&mut self, _: AttemptId, _: TaskId, _: Option<(u64, u32)>) -> io::Result<bool> {
             Ok(true)
         }
 
@@ -354,7 +354,7 @@ mod tests {
         case.results.is_full = false;
         case.bytes(1, b"c").unwrap();
         assert!(case.results.parts.is_empty());
-        assert_eq!(case.ends(1, completed(3)), Ok(Outcome::failed("no room")));
+        assert_eq!(case.ends(1, completed(3)), Ok(Outcome::failed("cannot store the task's output locally: no room")));
         let mut case = Case::new();
         case.state.ignore(attempt(1));
         case.bytes(1, b"abcde").unwrap();
