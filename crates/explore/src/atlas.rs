@@ -39,7 +39,7 @@ pub(super) struct Want {
 impl Want {
     /// Returns the number of the part that has the tile.
     pub(super) fn part(&self) -> u32 {
-        Sheet::part(self.key.grain, self.key.tile).expect("views ask for tiles that there are")
+        Sheet::part(self.key.grain, self.key.tile.0, self.key.tile.1).expect("views ask for tiles that there are")
     }
 
     fn is(&self, other: &Self) -> bool {

@@ -2,11 +2,11 @@
 
 use std::fmt::Write as _;
 
-use titan_collections::SortedMap;
-
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use kernels::picture::Size;
 use kernels::picture::png::{PngWriter, band_rows};
+use titan_collections::SortedMap;
 
 /// Longest piece of a picture that kitty takes at once, in bytes.
 const KITTY_BYTES: usize = 4_096;
@@ -42,9 +42,9 @@ impl Protocol {
     /// Returns what shows a picture in the terminal, so many characters wide. Its pixels have three bytes each.
     pub(super) fn show(self, rgb: &[u8], size: (u32, u32), columns: usize) -> String {
         match self {
-            Self::Kitty => kitty(&png(rgb, size), columns),
+            Self::Kitty => kitty(&png(rgb, Size::new(size.0, size.1)), columns),
             Self::Iterm => {
-                let file = png(rgb, size);
+                let file = png(rgb, Size::new(size.0, size.1));
                 format!("\x1b]1337;File=inline=1;size={};width={columns}:{}\x07", file.len(), STANDARD.encode(file))
             }
             Self::Sixel => sixels(rgb, size.0 as usize),
@@ -52,9 +52,9 @@ impl Protocol {
     }
 }
 
-fn png(rgb: &[u8], size: (u32, u32)) -> Vec<u8> {
+fn png(rgb: &[u8], size: Size) -> Vec<u8> {
     let mut file = Vec::new();
-    let bands: Vec<&[u8]> = rgb.chunks(size.0 as usize * 3 * band_rows(size) as usize).collect();
+    let bands: Vec<&[u8]> = rgb.chunks(size.width as usize * 3 * band_rows(size) as usize).collect();
     let written =
         PngWriter::new(&mut file, size).and_then(|mut png| png.write_bands(&bands).and_then(|()| png.finish()));
     written.expect("memory takes everything");

@@ -8,7 +8,6 @@ use titan_config::Error;
 use titan_config::cluster::{Cluster, Host};
 use titan_engine::image_format;
 use titan_engine::run::Options;
-use titan_engine::sinks::Reporter;
 use titan_engine::sinks::deferred::NoReporter;
 use titan_engine::tasks::spec::plan;
 use titan_spec::batch::job::{KernelRun, Target};

@@ -3,12 +3,11 @@
 use std::io;
 
 use titan_collections::SortedMap;
+use titan_config::paths::named;
 use titan_manager::session_state::{Results, StoreError};
+pub(super) use titan_project::files::check::{OutputCheck, Refused};
 use titan_proto::id::{AttemptId, TaskId};
 use titan_proto::message::{Fault, Outcome, ResultSummary};
-
-use titan_config::paths::named;
-pub(super) use titan_project::files::check::{OutputCheck, Refused};
 use titan_store::arrivals::{SpoolError, Writer};
 use titan_store::checkpoints::{Checkpoints, Incoming};
 use titan_store::journal::Journal;
@@ -79,10 +78,10 @@ impl ResultWriter {
     /// Converts a spool error for the sender, and remembers it if the cause is local.
     fn convert_error(&mut self, attempt: AttemptId, error: SpoolError) -> StoreError {
         match error {
-            SpoolError::Sender { reason } => StoreError::Sender(reason),
+            SpoolError::Sender { reason } => StoreError::Sender(reason.into()),
             SpoolError::Here { path, cause } => {
                 self.journal.storage_failed(&self.storage_error.insert((attempt, named(&path, &cause))).1);
-                StoreError::Local(format!("cannot store the task's output locally: {cause}"))
+                StoreError::Local(cause)
             }
         }
     }
@@ -109,7 +108,7 @@ impl Results for ResultWriter {
         let check = self.checks.remove(&attempt).map(OutputCheck::finish);
         let is_whole = match self.spool.finish(attempt, summary).map_err(|error| self.convert_error(attempt, error)) {
             Ok(is_whole) => is_whole,
-            Err(StoreError::Sender(reason) | StoreError::Local(reason)) => return Outcome::failed(reason),
+            Err(error) => return Outcome::failed(error.to_string()),
         };
         match (outcome, check) {
             _ if !is_whole => Outcome::failed("the downloaded result is corrupt"),
@@ -137,11 +136,10 @@ impl Results for ResultWriter {
         attempt: AttemptId,
         task: TaskId,
         checksum: Option<(u64, u32)>,
-    ) -> Result<bool, String> {
+    ) -> io::Result<bool> {
         let Some((incoming, checksum)) = self.incoming_checkpoints.remove(&attempt).zip(checksum) else {
             return Ok(false);
         };
-        let committed = self.checkpoints.commit(incoming, (task, attempt), checksum);
-        committed.map_err(|error| format!("cannot store a checkpoint in the batch directory: {error}"))
+        self.checkpoints.commit(incoming, (task, attempt), checksum)
     }
 }

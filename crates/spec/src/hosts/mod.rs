@@ -27,7 +27,6 @@ pub use list::{MOST_HOSTS, THIS_MACHINE};
 pub const DEFAULT: &str = "hosts: localhost (no cluster file, no --hosts)";
 /// The hosts that a user asked for. Each field is the value of the option of that name.
 #[derive(Debug, Clone, Default)]
-#[expect(clippy::option_option, reason = "an option may be absent, or present with or without a value")]
 pub struct HostRequest {
     pub cluster: Option<PathBuf>,
     pub hosts: Vec<String>,
