@@ -20,7 +20,7 @@ use titan_manager::{Capacity, Config, Effect, Event, HostId, JobSpec, Manager, W
 use titan_proto::id::AttemptId;
 use titan_proto::message::{Outcome, ResultSummary, ToAgent, ToManager, Work};
 use titan_proto::time::Timestamp;
-use titan_tests::cli::Desk;
+use titan_tests::test_env::Desk;
 
 const WORKERS: [u32; 4] = [10, 100, 1_000, 10_000];
 const TASKS: [u32; 3] = [10_000, 100_000, 1_000_000];

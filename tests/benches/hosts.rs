@@ -10,7 +10,7 @@ use std::process::{Command, ExitCode};
 use std::time::Duration;
 
 use titan_tests::program::titan;
-use titan_tests::rig::{self, Rig};
+use titan_tests::testbed::{self, Rig};
 
 /// A link between the laptop and each host.
 struct Link {
@@ -33,7 +33,7 @@ const LINKS: [Link; 6] = [
 fn main() -> ExitCode {
     let words: Vec<String> = env::args().skip(1).filter(|word| word != "--bench").collect();
     let (options, kinds): (Vec<_>, Vec<_>) = words.into_iter().partition(|word| word.starts_with('-'));
-    if rig::skipped() {
+    if testbed::skipped() {
         return ExitCode::SUCCESS;
     }
     let wanted = |link: &&Link| kinds.is_empty() || kinds.iter().any(|kind| kind == link.name);
@@ -54,7 +54,7 @@ fn measure(link: &Link, options: &[String]) -> bool {
         rig.laptop()
             .add_ssh_config(&format!("Host *\n    ProxyCommand {wire} delay {} %h:%p\n", link.delay.as_millis()));
     }
-    let hosts: Vec<&str> = rig.hosts().iter().map(rig::Host::name).collect();
+    let hosts: Vec<&str> = rig.hosts().iter().map(testbed::Host::name).collect();
     println!("\n## {}\n", link.name);
     let mut bench: Command = rig.command(titan());
     bench.args(["bench", "hosts", "--hosts", &hosts.join(",")]).args(options);

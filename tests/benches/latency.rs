@@ -5,10 +5,10 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use kernels::{Cancel, Request};
-use titan_tests::cli::running::send_signal;
-use titan_tests::cli::{Desk, PATIENCE, Running};
-use titan_tests::rig::{self, Rig, Signal, wait_until};
 use titan_tests::scene::{ClusterText, Scene};
+use titan_tests::test_env::running::send_signal;
+use titan_tests::test_env::{Desk, PATIENCE, Running};
+use titan_tests::testbed::{self, Rig, Signal, wait_until};
 
 /// Measurements of each case.
 const RUNS: usize = 5;
@@ -55,7 +55,7 @@ fn main() -> ExitCode {
     let baseline = median(|| time_to_run("map true ::: 1"));
     println!("{:45} {baseline:>9.1?}", "baseline: one task");
     let mut code = ExitCode::SUCCESS;
-    for Case { name, measure, limit_ms } in LOCAL.iter().chain(if rig::skipped() { &[][..] } else { &RIG }) {
+    for Case { name, measure, limit_ms } in LOCAL.iter().chain(if testbed::skipped() { &[][..] } else { &RIG }) {
         let latency = median(*measure);
         println!("{name:45} {latency:>9.1?} {:6.1}x  (limit {limit_ms} ms)", latency.div_duration_f64(baseline));
         if latency > Duration::from_millis(*limit_ms) {

@@ -4,10 +4,10 @@ use std::fs;
 use std::process::{Command, ExitCode};
 use std::time::{Duration, Instant};
 
-use titan_tests::cli::{Desk, Outcome, PATIENCE};
-use titan_tests::kubernetes::Kubernetes;
-use titan_tests::rig::wait_until;
-use titan_tests::slurm::Slurm;
+use titan_tests::kubernetes_cluster::Kubernetes;
+use titan_tests::slurm_cluster::Slurm;
+use titan_tests::test_env::{Desk, Outcome, PATIENCE};
+use titan_tests::testbed::wait_until;
 
 const ARRAY_TASKS: usize = 1_000;
 const ARRAY_TIMEOUT: Duration = Duration::from_secs(3_600);

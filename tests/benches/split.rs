@@ -14,7 +14,7 @@ use std::time::Instant;
 use std::{env, iter};
 
 use titan_tests::program::titan;
-use titan_tests::rig::{self, Rig};
+use titan_tests::testbed::{self, Rig};
 
 const COMMANDS: [&str; 2] = ["wc -l", "gzip -1"];
 
@@ -45,7 +45,7 @@ fn main() -> io::Result<()> {
                 print_row(&format!("{gigabytes} GB | {mode} | `{command}`"), iter::repeat_with(pair).take(runs))?;
             }
         }
-        if gigabytes == 1 && !rig::skipped() {
+        if gigabytes == 1 && !testbed::skipped() {
             over_ssh(&input, runs)?;
         }
     }

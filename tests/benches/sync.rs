@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use std::{env, thread};
 
 use titan_tests::program::titan;
-use titan_tests::rig::{self, Rig};
+use titan_tests::testbed::{self, Rig};
 
 /// The number of files, and the size of each.
 const PROJECTS: [(usize, u64); 3] = [(10_000, 100_000), (10_000, 1_000), (100_000, 1_000)];
@@ -31,7 +31,7 @@ fn main() -> io::Result<()> {
     let parse =
         |word: String| word.split_once('x').and_then(|(files, bytes)| files.parse().ok().zip(bytes.parse().ok()));
     let chosen: Vec<(usize, u64)> = env::args().filter_map(parse).collect();
-    if rig::skipped() {
+    if testbed::skipped() {
         return Ok(());
     }
     println!(
