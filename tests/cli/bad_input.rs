@@ -1,8 +1,9 @@
 //! Bad input, and titan's exact words about it. Each case is one line of sh; its exit code and stderr are kept as a
 //! file.
 
-use titan_tests::test_env::snapshot::assert_snapshot;
 use titan_tests::test_env::{Desk, Running};
+
+use crate::screens::trim_line_ends;
 
 /// Files that cases read.
 const FILES: [(&str, &str); 15] = [
@@ -183,5 +184,5 @@ fn what_is_said_of_bad_input_is_as_it_was() {
         let stderr = without_batch_ids(&without_times(&outcome.stderr));
         screens.push_str(&format!("$ titan {case}\n{stderr}exit {}\n\n", outcome.code));
     }
-    assert_snapshot("bad_input", &screens);
+    insta::assert_snapshot!("bad_input", trim_line_ends(&screens));
 }

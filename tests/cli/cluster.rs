@@ -2,7 +2,6 @@
 
 use serde_json::Value;
 use titan_tests::program;
-use titan_tests::test_env::snapshot::assert_snapshot;
 use titan_tests::test_env::{Desk, Outcome, Running};
 
 const SMALL: &str = "run mandelbrot --size 64x64 --tiles 4x4";
@@ -186,7 +185,7 @@ fn a_file_that_was_merely_found_may_not_run_programs() {
     desk.write("cluster.toml", "[[host]]\ncommand = [\"sh\", \"-c\", \"touch ran\"]\n");
     for words in [SMALL, "hosts"] {
         let outcome = desk.run(words).expect(2);
-        assert_snapshot("found_command", &outcome.stderr);
+        insta::assert_snapshot!("found_command", outcome.stderr);
     }
     desk.write("cluster.toml", format!("{LOCAL}agent = \"./evil\"\n[ssh]\nconfig_file = \"evil\"\n"));
     desk.run(SMALL).expect(2).says_times(2, "auto-discovered");
@@ -202,7 +201,7 @@ fn what_is_wrong_with_a_file_is_shown_at_its_place() {
     for name in ["typo", "times", "syntax"] {
         for command in [SMALL, "hosts"] {
             let outcome = desk.run(&format!("{command} --cluster {name}.toml")).expect(2);
-            assert_snapshot(&format!("bad_file_{name}"), &outcome.stderr);
+            insta::assert_snapshot!(format!("bad_file_{name}"), outcome.stderr);
         }
     }
     desk.write("bytes.toml", b"[[host]]\nssh = \"\xff\"\n");

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::io::Write;
 use std::process::{Command, Stdio};
 
-use titan_tests::test_env::snapshot::assert_snapshot;
 use titan_tests::test_env::{COLUMNS, Desk};
 
 /// Most blanks before an option. Its description stands further to the right.
@@ -39,6 +38,11 @@ fn screen(words: &str) -> String {
     Desk::new().run(words).expect(0).text()
 }
 
+/// Removes the invisible spaces at the ends of lines, such as the indentation that clap gives to empty lines.
+pub(super) fn trim_line_ends(text: &str) -> String {
+    text.lines().map(str::trim_end).collect::<Vec<_>>().join("\n")
+}
+
 /// All texts that titan prints: the screens, the manual page, a completion for each shell, the file that `init` writes,
 /// and refusals.
 fn everything_printed() -> Vec<(String, String)> {
@@ -60,7 +64,7 @@ fn everything_printed() -> Vec<(String, String)> {
 #[test]
 fn screens_of_help_are_as_they_were() {
     for (name, words) in SCREENS {
-        assert_snapshot(name, &screen(words));
+        insta::assert_snapshot!(name, trim_line_ends(&screen(words)));
     }
 }
 

@@ -1,6 +1,6 @@
 //! Generates `docs/reference/cli.md` from the clap definitions, and checks that the committed page is current.
 //!
-//! To update the page: `TITAN_BLESS=1 cargo test -p titan-cli --lib commands::reference`.
+//! To update the page: `INSTA_UPDATE=always cargo test -p titan-cli --lib commands::reference`.
 
 use std::fs;
 use std::path::Path;
@@ -13,7 +13,7 @@ use super::Cli;
 const INTRODUCTION: &str = "\
 # Command-line reference
 
-<!-- Generated from the help text. To update: TITAN_BLESS=1 cargo test -p titan-cli --lib commands::reference -->
+<!-- Generated from the help text. To update: INSTA_UPDATE=always cargo test -p titan-cli --lib commands::reference -->
 
 `titan COMMAND --help` prints the same information, and `titan --version` prints the version. Options that several
 commands accept are listed once, under [Shared options](#shared-options).";
@@ -208,14 +208,15 @@ fn escape(text: &str) -> String {
 #[test]
 fn the_committed_page_matches_the_help() {
     let (path, page) = (Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/cli.md"), page());
-    if std::env::var_os("TITAN_BLESS").is_some_and(|value| value == "1") {
+    // An insta snapshot would need a header, so the page only follows insta's switch.
+    if matches!(std::env::var("INSTA_UPDATE").as_deref(), Ok("always" | "1" | "force")) {
         fs::write(&path, &page).unwrap();
     }
     let committed = fs::read_to_string(&path).unwrap_or_default();
     let difference = committed.lines().zip(page.lines()).find(|(committed, generated)| committed != generated);
     assert!(
         committed == page,
-        "docs/reference/cli.md is out of date; rerun this test with TITAN_BLESS=1\nfirst difference: {difference:#?}"
+        "docs/reference/cli.md is out of date; rerun this test with INSTA_UPDATE=always\nfirst difference: {difference:#?}"
     );
 }
 

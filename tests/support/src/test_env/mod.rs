@@ -8,7 +8,6 @@
 //! - [`terminal`]: a pseudo terminal, and what a person sees on it.
 //! - [`picture`]: pictures and escape counts, and the expected ones.
 //! - [`contract`]: compares JSON objects with what `docs/reference/json.md` says.
-//! - [`snapshot`]: texts that are kept as files.
 //! - [`stranger`]: hosts that answer as no agent does.
 //! - [`other_user`]: a desk that belongs to another user.
 
@@ -18,7 +17,6 @@ pub mod hosts;
 pub mod other_user;
 pub mod picture;
 pub mod running;
-pub mod snapshot;
 pub mod stranger;
 pub mod terminal;
 
