@@ -259,7 +259,7 @@ impl World {
         while modelled.running < SLOTS {
             let Some(attempt) = modelled.queue.pop_front() else { return };
             modelled.running += 1;
-            let uneven = u64::from(attempt.number).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 54;
+            let uneven = titan_random::Random::new(attempt.number.into()).between(0, 1_023);
             self.ends.push(Reverse((self.now + Duration::from_millis(500 + uneven), worker, attempt)));
             self.said.push_back((worker, ToManager::Started { attempt }));
         }

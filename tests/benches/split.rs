@@ -73,9 +73,10 @@ fn over_ssh(input: &Path, runs: usize) -> io::Result<()> {
 /// Writes CSV rows that compress to about half their size.
 fn create(path: &Path, bytes: u64) -> io::Result<()> {
     let mut file = BufWriter::new(File::create(path)?);
-    let (mut written, mut random) = (0, 1_u64);
+    let mut generator = titan_random::Random::new(1);
+    let mut written = 0;
     while written < bytes {
-        random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        let random = generator.draw();
         let row =
             format!("{written},customer {},2026-01-{:02},{}\n", random >> 44, (random >> 20) % 28 + 1, random >> 32);
         file.write_all(row.as_bytes())?;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fmt::{self, Write};
 
-use titan_tests::random::Random;
+use titan_random::Random;
 
 use super::tree::MAX_SET_TIME;
 

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use titan_tests::random::Random;
+use titan_random::Random;
 
 /// Hosts of the manager replicas.
 pub(super) const MANAGERS: [&str; 3] = ["alpha", "beta", "gamma"];
@@ -105,7 +105,7 @@ pub(super) enum Target {
 impl Schedule {
     pub(super) fn generate(seed: u64) -> Self {
         let random = &mut Random::new(seed);
-        let task_durations: Vec<Duration> = (0..random.between(40, 60)).map(|_| millis(random, 50, 300)).collect();
+        let task_durations: Vec<Duration> = (0..random.between(40, 60)).map(|_| random.millis(50, 300)).collect();
         let starts_detached = random.chance(40);
         let disks = if random.chance(35) { Disks::Small } else { Disks::Durable };
 
@@ -154,7 +154,7 @@ fn handover(random: &mut Random, disks: Disks) -> Vec<Action> {
         actions.push(Action::KillAndResume);
     }
     if random.chance(30) {
-        actions.push(Action::KillDetach(millis(random, 0, 1_000)));
+        actions.push(Action::KillDetach(random.millis(0, 1_000)));
     } else if random.chance(25) {
         // This detach may fail because of the fault. The next one does nothing if it has succeeded.
         actions.extend([Action::StartDetach, fault(random, disks)]);
@@ -177,14 +177,14 @@ fn fault(random: &mut Random, disks: Disks) -> Action {
     // Long faults outlast an election and `unhealthy_after`. Short ones end in the middle of the recovery.
     let duration = match fault {
         Fault::KillDaemon => Duration::ZERO,
-        _ if random.chance(30) => millis(random, 2_000, 4_500),
-        _ => millis(random, 100, 1_500),
+        _ if random.chance(30) => random.millis(2_000, 4_500),
+        _ => random.millis(100, 1_500),
     };
     Action::Inject(fault, target, duration)
 }
 
 fn controls(random: &mut Random) -> Vec<Action> {
-    let (host, duration) = (random.pick(&MANAGERS), millis(random, 1_500, 3_000));
+    let (host, duration) = (random.pick(&MANAGERS), random.millis(1_500, 3_000));
     let slots = Action::Slots(random.pick(&MANAGERS), random.pick(&[2, 3]));
     let of_worker = random.pick(&[Action::AddHost, Action::DeclareDead]);
     let holds = [None, Some(host)].map(|host| Action::Hold(host, duration));
@@ -194,11 +194,7 @@ fn controls(random: &mut Random) -> Vec<Action> {
 
 fn observation(random: &mut Random) -> Action {
     let queries: [&[&str]; 4] = [&["status"], &["logs", "map"], &["logs", "map", "1"], &["logs", "map", "--managers"]];
-    if random.chance(50) { Action::Attach(millis(random, 50, 3_000)) } else { Action::Query(random.pick(&queries)) }
-}
-
-fn millis(random: &mut Random, minimum: u64, maximum: u64) -> Duration {
-    Duration::from_millis(random.between(minimum, maximum))
+    if random.chance(50) { Action::Attach(random.millis(50, 3_000)) } else { Action::Query(random.pick(&queries)) }
 }
 
 impl fmt::Display for Schedule {

@@ -1,9 +1,9 @@
 //! The fault matrix: titan itself is killed, told to end, or loses its terminal, and its batch is gone on with.
 
 use std::time::Duration;
+use titan_random::Random;
 use titan_tests::fault_case::{Pace, Recovery, Row, Stage, version};
 use titan_tests::program;
-use titan_tests::random::Random;
 use titan_tests::scene::{CLEAN_SPAN, Run, SHORT_LEASE};
 use titan_tests::test_env::PATIENCE;
 use titan_tests::test_env::terminal::Terminal;

@@ -5,7 +5,7 @@
 //! - [`testbed`]: hosts with sshd in network namespaces. [`scene`]: runs titan on them. [`fault_case`]: injects one fault into such a run.
 //! - [`slurm_cluster`], [`kubernetes_cluster`], [`podman`]: real schedulers and containers. [`sandbox`]: isolates the last two.
 //! - [`browser`], [`map_page`]: control Chromium and the page of `titan explore`.
-//! - [`project_fixtures`], [`random`]: inputs. [`same_bytes`]: compares with a local run.
+//! - [`project_fixtures`]: inputs for tests of projects. [`same_bytes`]: compares with a local run.
 //! - `failure_report`: what a failed test prints.
 //! - `bin`: the helper programs `older` and `wire`.
 
@@ -18,7 +18,6 @@ pub mod map_page;
 pub mod podman;
 pub mod program;
 pub mod project_fixtures;
-pub mod random;
 pub mod same_bytes;
 pub mod sandbox;
 pub mod scene;

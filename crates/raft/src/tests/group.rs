@@ -5,7 +5,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use titan_fuzz::Chance;
+use titan_random::Random;
 use titan_wal::{MemoryStorage, Storage};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::task::JoinSet;
@@ -37,9 +37,9 @@ impl Disk {
         self.files.lock().values().for_each(|file| file.fail_after(writes));
     }
 
-    pub(crate) fn lose_power(&self, chance: &mut Chance) {
+    pub(crate) fn lose_power(&self, random: &mut Random) {
         for file in self.files.lock().values() {
-            file.lose_power(|unsynced| unsynced.truncate(chance.below(unsynced.len() + 1)));
+            file.lose_power(|unsynced| unsynced.truncate(random.between(0, unsynced.len() as u64) as usize));
         }
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 
-use titan_fuzz::Chance;
+use titan_random::Random;
 use tokio::time::{Instant, timeout};
 
 use super::group::{Group, commit, record};
@@ -21,7 +21,7 @@ struct Term {
 
 struct Schedule {
     group: Group,
-    chance: Chance,
+    random: Random,
     terms: Vec<Term>,
     /// The longest committed log that any replica has shown.
     log: Vec<Record>,
@@ -33,19 +33,19 @@ struct Schedule {
 
 impl Schedule {
     async fn inject_fault(&mut self) {
-        let (group, chance) = (&mut self.group, &mut self.chance);
-        let id = chance.pick(&group.ids);
-        match chance.below(24) {
+        let (group, random) = (&mut self.group, &mut self.random);
+        let id = random.pick(&group.ids);
+        match random.between(0, 23) {
             0 => group.isolate(id),
-            1 => group.block(id, chance.pick(&group.ids)),
+            1 => group.block(id, random.pick(&group.ids)),
             2..=4 => group.heal(),
-            5 => group.disk(id).fill_after(Some(chance.below(4) as u32)),
+            5 => group.disk(id).fill_after(Some(random.between(0, 3) as u32)),
             6..=8 => group.disk(id).fill_after(None),
             9 | 10 => {
                 group.kill(id).await;
                 self.checked.remove(&id);
-                if chance.once_in(2) {
-                    group.disk(id).lose_power(chance);
+                if random.pick(&[true, false]) {
+                    group.disk(id).lose_power(random);
                 }
             }
             11 => self.terms.iter().for_each(|term| term.leadership.resign(io::Error::other("resigned"))),
@@ -56,7 +56,7 @@ impl Schedule {
 
     fn propose(&mut self, step: usize) {
         for (position, term) in self.terms.iter_mut().enumerate().filter(|(_, term)| !term.leadership.is_lost()) {
-            let record = record(position * STEPS + step, self.chance.pick(&[0, 10, 100, 17_000]));
+            let record = record(position * STEPS + step, self.random.pick(&[0, 10, 100, 17_000]));
             term.leadership.propose(vec![record.clone()]);
             term.proposed.push(record);
         }
@@ -130,11 +130,11 @@ fn run(seed: u64) -> (Vec<(Duration, ReplicaId)>, Vec<Record>) {
     println!("seed {seed}");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
     runtime.block_on(async {
-        let (mut chance, started) = (Chance::new(seed), Instant::now());
-        let group = Group::running(chance.pick(&[1, 2, 3, 3, 3, 5]), seed);
+        let (mut random, started) = (Random::new(seed), Instant::now());
+        let group = Group::running(random.pick(&[1, 2, 3, 3, 3, 5]), seed);
         let mut schedule = Schedule {
             group,
-            chance,
+            random,
             terms: Vec::new(),
             log: Vec::new(),
             checked: BTreeMap::new(),
@@ -142,7 +142,7 @@ fn run(seed: u64) -> (Vec<(Duration, ReplicaId)>, Vec<Record>) {
         };
         for step in 0..STEPS {
             schedule.propose(step);
-            let duration_ms = schedule.chance.pick(&[0, 1, 2, 5, 100, 700, 2_500]);
+            let duration_ms = schedule.random.pick(&[0, 1, 2, 5, 100, 700, 2_500]);
             schedule.run_for(Duration::from_millis(duration_ms)).await;
             schedule.inject_fault().await;
         }

@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use titan_fuzz::Chance;
+use titan_random::Random;
 use titan_wal::Storage;
 use tokio::time::timeout;
 
@@ -20,7 +20,7 @@ async fn acknowledged_records_survive_a_power_loss_on_all_replicas() {
     commit(&leadership, &records).await.unwrap();
     for id in group.ids.clone() {
         group.kill(id).await;
-        group.disk(id).lose_power(&mut Chance::new(0));
+        group.disk(id).lose_power(&mut Random::new(0));
     }
     assert_eq!(leadership.lost().await.to_string(), "the replica has stopped");
     // The old leader stays down.
