@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use titan_fuzz::{Chance, arbitrary, mutate, run};
+use titan_fuzz::{arbitrary, check, draw, mutate, with_memory_limit};
 
 use crate::capture::{self, Channel, Splitter};
 use crate::codec::{self, MAX_MESSAGE_BYTES};
@@ -23,30 +23,30 @@ const MESSAGE_BOUND_BYTES: usize = 4 * MAX_MESSAGE_BYTES;
 /// Most bytes of memory for each byte of a message.
 const GROWTH: usize = 64;
 
-fn kind(chance: &mut Chance) -> FrameKind {
-    chance.pick(&[FrameKind::Control, FrameKind::Bulk, FrameKind::Ack])
+fn kind() -> FrameKind {
+    draw::pick(&[FrameKind::Control, FrameKind::Bulk, FrameKind::Ack])
 }
 
-fn stream_of_frames(chance: &mut Chance) -> Vec<u8> {
+fn stream_of_frames() -> Vec<u8> {
     let mut stream = Vec::new();
-    for _ in 0..chance.below(5) {
+    for _ in 0..draw::below(5) {
         let start = stream.len();
-        write_frame(kind(chance), chance.number(), chance.number(), &[&chance.bytes(100)], &mut stream);
-        if chance.once_in(4) {
+        write_frame(kind(), draw::number(), draw::number(), &[&draw::bytes(100)], &mut stream);
+        if draw::one_in(4) {
             // Changes the body and gives it a correct checksum.
             let mut body = stream.split_off(start + 8);
-            mutate::bytes(chance, &mut body);
+            mutate::bytes(&mut body);
             stream.truncate(start);
             stream.extend((body.len() as u32).to_le_bytes());
             stream.extend(crc32fast::hash(&body).to_le_bytes());
             stream.extend(body);
         }
-        if chance.once_in(10) {
+        if draw::one_in(10) {
             stream.extend(GOODBYE);
         }
     }
-    if chance.once_in(2) {
-        mutate::bytes(chance, &mut stream);
+    if draw::one_in(2) {
+        mutate::bytes(&mut stream);
     }
     stream
 }
@@ -61,83 +61,82 @@ fn again(frame: &Frame) -> Option<Received> {
 
 #[test]
 fn frames() {
-    let make = |chance: &mut Chance| (stream_of_frames(chance), 1 + chance.below(200));
-    let bound = |(stream, _): &(Vec<u8>, usize)| 8 * stream.len() + (4 << 10);
-    run("frames", make, bound, |(stream, cut)| {
-        let mut decoder = Decoder::default();
-        for piece in stream.chunks(cut) {
-            decoder.push(piece);
-            loop {
-                match decoder.next_frame() {
-                    Ok(Some(Received::Frame(frame))) => assert_eq!(again(&frame), Some(Received::Frame(frame.clone()))),
-                    Ok(Some(Received::Goodbye)) => {}
-                    Ok(None) => break,
-                    Err(error) => return drop(error.to_string()),
+    check!(|| {
+        let stream = stream_of_frames();
+        let cut = 1 + draw::below(200);
+        with_memory_limit(8 * stream.len() + (4 << 10), || {
+            let mut decoder = Decoder::default();
+            for piece in stream.chunks(cut) {
+                decoder.push(piece);
+                loop {
+                    match decoder.next_frame() {
+                        Ok(Some(Received::Frame(frame))) => {
+                            assert_eq!(again(&frame), Some(Received::Frame(frame.clone())));
+                        }
+                        Ok(Some(Received::Goodbye)) => {}
+                        Ok(None) => break,
+                        Err(error) => return drop(error.to_string()),
+                    }
                 }
             }
-        }
+        });
     });
 }
 
-fn hello(chance: &mut Chance) -> Hello {
+fn hello() -> Hello {
     let words = ["0.1.0", "mandelbrot", "\n", "=", ",", "\u{1b}[2J", "\u{1f600}", "session", "\0"];
     Hello {
-        version: chance.number() as u16,
-        role: chance.pick(&[Role::Agent, Role::Manager]),
-        build: chance.text(&words, 100),
-        target: chance.text(&words, 4),
-        cores: chance.number() as u32,
-        memory_bytes: chance.number(),
-        kernels: (0..chance.below(300)).map(|_| chance.text(&words, 4)).collect(),
-        batch: BatchId::parse(chance.pick(&["k3f9", "x"])),
-        session: chance.once_in(2).then(|| SessionId(chance.number())),
-        epoch: Epoch(chance.number() as u32),
-        last_seen: chance.number(),
-        is_alone: chance.once_in(2),
-        adopts: chance.once_in(2),
+        version: draw::number() as u16,
+        role: draw::pick(&[Role::Agent, Role::Manager]),
+        build: draw::text(&words, 100),
+        target: draw::text(&words, 4),
+        cores: draw::number() as u32,
+        memory_bytes: draw::number(),
+        kernels: (0..draw::below(300)).map(|_| draw::text(&words, 4)).collect(),
+        batch: BatchId::parse(draw::pick(&["k3f9", "x"])),
+        session: draw::one_in(2).then(|| SessionId(draw::number())),
+        epoch: Epoch(draw::number() as u32),
+        last_seen: draw::number(),
+        is_alone: draw::one_in(2),
+        adopts: draw::one_in(2),
         surroundings: Surroundings {
-            end_after_logout: chance.once_in(2).then(|| Duration::from_millis(chance.number())),
-            locale: chance.once_in(2).then(|| chance.text(&words, 4)),
+            end_after_logout: draw::one_in(2).then(|| Duration::from_millis(draw::number())),
+            locale: draw::one_in(2).then(|| draw::text(&words, 4)),
         },
     }
 }
 
 #[test]
 fn openings() {
-    let make = |chance: &mut Chance| {
-        let mut bytes = match chance.below(8) {
+    check!(|| {
+        let mut bytes = match draw::below(8) {
             0 => GOODBYE.to_vec(),
-            1 => [&MAGIC[..], &chance.bytes(60)].concat(),
-            _ => hello(chance).encode(),
+            1 => [&MAGIC[..], &draw::bytes(60)].concat(),
+            _ => hello().encode(),
         };
-        mutate::bytes(chance, &mut bytes);
-        bytes
-    };
-    let bound = |bytes: &Vec<u8>| GROWTH * bytes.len() + (64 << 10);
-    run("openings", make, bound, |bytes| {
-        let Ok(Some((opening, length))) = Opening::decode(&bytes) else { return };
-        assert!(length <= bytes.len());
-        if let Opening::Hello(hello) = opening {
-            let encoded = hello.encode();
-            assert_eq!(Opening::decode(&encoded), Ok(Some((Opening::Hello(hello.clone()), encoded.len()))));
-            drop(hello.check("0.1.0").map_err(|error| error.to_string()));
-        }
+        mutate::bytes(&mut bytes);
+        with_memory_limit(GROWTH * bytes.len() + (64 << 10), || {
+            let Ok(Some((opening, length))) = Opening::decode(&bytes) else { return };
+            assert!(length <= bytes.len());
+            if let Opening::Hello(hello) = opening {
+                let encoded = hello.encode();
+                let decoded = Opening::decode(&encoded).map_err(|error| error.to_string());
+                assert_eq!(decoded, Ok(Some((Opening::Hello(hello.clone()), encoded.len()))));
+                drop(hello.check("0.1.0").map_err(|error| error.to_string()));
+            }
+        });
     });
 }
 
 /// Checks that a decoded message encodes to exactly the bytes that it was read from.
-fn messages<T: Serialize + DeserializeOwned>(target: &str) {
-    let make = |chance: &mut Chance| {
-        let mut bytes = codec::encode(&arbitrary::value::<T>(chance)).unwrap_or_default();
-        match chance.below(20) {
-            0 => bytes = chance.bytes(300),
-            1 => {}
-            _ => mutate::bytes(chance, &mut bytes),
-        }
-        bytes
-    };
-    let bound = |bytes: &Vec<u8>| MESSAGE_BOUND_BYTES + GROWTH * bytes.len();
-    run(target, make, bound, |bytes| match codec::decode::<T>(&bytes) {
+fn message<T: Serialize + DeserializeOwned>() {
+    let mut bytes = codec::encode(&arbitrary::value::<T>()).unwrap_or_default();
+    match draw::below(20) {
+        0 => bytes = draw::bytes(300),
+        1 => {}
+        _ => mutate::bytes(&mut bytes),
+    }
+    with_memory_limit(MESSAGE_BOUND_BYTES + GROWTH * bytes.len(), || match codec::decode::<T>(&bytes) {
         Ok(message) => assert_eq!(codec::encode(&message).expect("it was as long before"), bytes),
         Err(error) => drop(error.to_string()),
     });
@@ -145,31 +144,31 @@ fn messages<T: Serialize + DeserializeOwned>(target: &str) {
 
 #[test]
 fn messages_to_agents() {
-    messages::<ToAgent>("messages to agents");
+    check!(message::<ToAgent>);
 }
 
 #[test]
 fn messages_to_managers() {
-    messages::<ToManager>("messages to managers");
+    check!(message::<ToManager>);
 }
 
 /// Makes the next frame of a peer. Its numbers are often right, but not always.
-fn next_frame(chance: &mut Chance, session: &Session, sent: u64) -> Frame {
+fn next_frame(session: &Session, sent: u64) -> Frame {
     let near = session.last_seen().wrapping_add(1);
-    let sequence = if chance.once_in(5) { chance.number() } else { near };
-    let acknowledged = if chance.once_in(5) { chance.number() } else { sent.wrapping_sub(chance.below(3) as u64) };
-    Frame { kind: kind(chance), sequence, acknowledged, payload: chance.bytes(40).into() }
+    let sequence = if draw::one_in(5) { draw::number() } else { near };
+    let acknowledged = if draw::one_in(5) { draw::number() } else { sent.wrapping_sub(draw::below(3) as u64) };
+    Frame { kind: kind(), sequence, acknowledged, payload: draw::bytes(40).into() }
 }
 
-fn step(chance: &mut Chance, now: Timestamp, session: &mut Session, sent: &mut u64) {
-    let data = |chance: &mut Chance| Bytes::from(chance.bytes(100));
-    match chance.below(8) {
-        0 => session.send(chance.bytes(50)),
-        1 => session.send_chunk(chance.number(), data(chance)),
-        2 => session.send_bulk(chance.number(), data(chance), chance.bytes(9)),
+fn step(now: Timestamp, session: &mut Session, sent: &mut u64) {
+    let data = || Bytes::from(draw::bytes(100));
+    match draw::below(8) {
+        0 => session.send(draw::bytes(50)),
+        1 => session.send_chunk(draw::number(), data()),
+        2 => session.send_bulk(draw::number(), data(), draw::bytes(9)),
         3 => {
             let before = session.last_seen();
-            if session.resume(now, if chance.once_in(3) { chance.number() } else { *sent }).is_ok() {
+            if session.resume(now, if draw::one_in(3) { draw::number() } else { *sent }).is_ok() {
                 assert_eq!(session.last_seen(), before);
             }
         }
@@ -183,7 +182,7 @@ fn step(chance: &mut Chance, now: Timestamp, session: &mut Session, sent: &mut u
         }
         _ => {
             let before = session.last_seen();
-            let frame = next_frame(chance, session, *sent);
+            let frame = next_frame(session, *sent);
             let is_numbered = frame.kind != FrameKind::Ack;
             let is_taken = session.on_frame(now, frame).is_ok();
             assert_eq!(session.last_seen(), before + u64::from(is_taken && is_numbered));
@@ -193,51 +192,52 @@ fn step(chance: &mut Chance, now: Timestamp, session: &mut Session, sent: &mut u
 
 #[test]
 fn sessions() {
-    let bound = |_: &Chance| 256 << 10;
-    run("sessions", Chance::fork, bound, |mut chance| {
+    check!(|| with_memory_limit(256 << 10, || {
         let mut now = Timestamp::default();
         let mut session = Session::new(now, Duration::from_secs(10));
         let mut sent = 0;
-        for _ in 0..chance.below(60) {
-            now = now + Duration::from_micros(chance.number() % 10_000_000);
-            step(&mut chance, now, &mut session, &mut sent);
+        for _ in 0..draw::below(60) {
+            now = now + Duration::from_micros(draw::number() % 10_000_000);
+            step(now, &mut session, &mut sent);
         }
         session.into_unacknowledged();
-    });
+    }));
 }
 
-fn records(chance: &mut Chance) -> Vec<u8> {
+fn records() -> Vec<u8> {
     let mut stream = Vec::new();
-    for _ in 0..chance.below(5) {
-        let entry: Entry = arbitrary::value(chance);
-        let (channel, bytes) = match chance.below(4) {
-            0 => (Channel::Stdout, chance.bytes(50)),
-            1 => (Channel::Content, chance.bytes(50)),
+    for _ in 0..draw::below(5) {
+        let entry: Entry = arbitrary::value();
+        let (channel, bytes) = match draw::below(4) {
+            0 => (Channel::Stdout, draw::bytes(50)),
+            1 => (Channel::Content, draw::bytes(50)),
             _ => (Channel::Entry, files::encode_entry(&entry).unwrap_or_default()),
         };
         stream.extend(capture::header(channel, bytes.len() as u32));
         stream.extend(bytes);
     }
-    mutate::bytes(chance, &mut stream);
+    mutate::bytes(&mut stream);
     stream
 }
 
 #[test]
 fn captured_records() {
-    let make = |chance: &mut Chance| (records(chance), 1 + chance.below(200));
-    let bound = |(stream, _): &(Vec<u8>, usize)| MESSAGE_BOUND_BYTES + GROWTH * stream.len();
-    run("captured records", make, bound, |(stream, cut)| {
-        let (mut splitter, mut reader) = (Splitter::default(), EntryReader::default());
-        for piece in stream.chunks(cut) {
-            let split = splitter.push(piece, |channel, bytes| {
-                if channel == Channel::Entry {
-                    reader.push(bytes).into_iter().flatten().for_each(|entry| judge(&entry));
+    check!(|| {
+        let stream = records();
+        let cut = 1 + draw::below(200);
+        with_memory_limit(MESSAGE_BOUND_BYTES + GROWTH * stream.len(), || {
+            let (mut splitter, mut reader) = (Splitter::default(), EntryReader::default());
+            for piece in stream.chunks(cut) {
+                let split = splitter.push(piece, |channel, bytes| {
+                    if channel == Channel::Entry {
+                        reader.push(bytes).into_iter().flatten().for_each(|entry| judge(&entry));
+                    }
+                });
+                if split.is_err() {
+                    return;
                 }
-            });
-            if split.is_err() {
-                return;
             }
-        }
+        });
     });
 }
 
@@ -252,17 +252,16 @@ fn judge(entry: &Entry) {
 #[test]
 fn patterns_of_outputs() {
     let parts = ["*", "**", "**/", "?", "[", "]", "[a-b]", "{", "}", ",", "{a,*}", "!", "\\", "/", "a", "b", "\u{e4}"];
-    let make = |chance: &mut Chance| {
-        let mut text = chance.text(&parts, 24).into_bytes();
-        if chance.once_in(4) {
-            mutate::bytes(chance, &mut text);
+    check!(|| {
+        let mut text = draw::text(&parts, 24).into_bytes();
+        if draw::one_in(4) {
+            mutate::bytes(&mut text);
         }
-        (text, chance.text(&["a", "b", "/", "\u{e4}"], 200))
-    };
-    let bound = |(text, place): &(Vec<u8>, String)| 64 * (text.len() + place.len()) + 1_024;
-    run("patterns of outputs", make, bound, |(text, place)| {
-        let pattern = OutputPattern { text, is_glob: true };
-        pattern.covers(place.as_bytes());
-        pattern.known_folder();
+        let place = draw::text(&["a", "b", "/", "\u{e4}"], 200);
+        with_memory_limit(64 * (text.len() + place.len()) + 1_024, || {
+            let pattern = OutputPattern { text, is_glob: true };
+            pattern.covers(place.as_bytes());
+            pattern.known_folder();
+        });
     });
 }

@@ -131,7 +131,7 @@ pub(crate) type Unreached = SortedMap<NodeId, String>;
 
 #[cfg(test)]
 mod fuzz {
-    use titan_fuzz::{Chance, arbitrary, mutate, run};
+    use titan_fuzz::{arbitrary, check, mutate, with_memory_limit};
 
     use super::Call;
     use crate::wire::{self, STALL_TIMEOUT};
@@ -142,13 +142,13 @@ mod fuzz {
     #[test]
     fn calls() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
-        let make = |chance: &mut Chance| {
+        check!(|| {
             let mut bytes = Vec::new();
-            runtime.block_on(wire::send(&mut bytes, &arbitrary::value::<Call>(chance))).unwrap();
-            mutate::bytes(chance, &mut bytes);
-            bytes
-        };
-        let feed = |bytes: Vec<u8>| drop(runtime.block_on(wire::receive::<Call>(&mut &bytes[..], STALL_TIMEOUT)));
-        run("calls", make, |bytes| BOUND_BYTES + 64 * bytes.len(), feed);
+            runtime.block_on(wire::send(&mut bytes, &arbitrary::value::<Call>())).unwrap();
+            mutate::bytes(&mut bytes);
+            with_memory_limit(BOUND_BYTES + 64 * bytes.len(), || {
+                drop(runtime.block_on(wire::receive::<Call>(&mut &bytes[..], STALL_TIMEOUT)));
+            });
+        });
     }
 }

@@ -130,7 +130,7 @@ mod tests {
 
 #[cfg(test)]
 mod fuzz {
-    use titan_fuzz::{Chance, arbitrary, mutate, run};
+    use titan_fuzz::{arbitrary, check, draw, mutate, with_memory_limit};
 
     use super::*;
 
@@ -139,18 +139,16 @@ mod fuzz {
 
     #[test]
     fn records() {
-        let make = |chance: &mut Chance| {
-            let mut headers = vec![encode_output(arbitrary::value(chance), chance.number())];
-            encode_entries(&arbitrary::value::<Vec<Entry>>(chance), &mut headers).unwrap();
-            let mut header = headers[chance.below(headers.len())].clone();
-            mutate::bytes(chance, &mut header);
-            header
-        };
-        let feed = |header: Vec<u8>| {
-            if let Ok(record) = Record::decode(&header) {
-                assert_eq!(Record::is_output(&header), matches!(record, Record::Output { .. }));
-            }
-        };
-        run("records", make, |header| BOUND_BYTES + 256 * header.len(), feed);
+        check!(|| {
+            let mut headers = vec![encode_output(arbitrary::value(), draw::number())];
+            encode_entries(&arbitrary::value::<Vec<Entry>>(), &mut headers).unwrap();
+            let mut header = headers.swap_remove(draw::below(headers.len()));
+            mutate::bytes(&mut header);
+            with_memory_limit(BOUND_BYTES + 256 * header.len(), || {
+                if let Ok(record) = Record::decode(&header) {
+                    assert_eq!(Record::is_output(&header), matches!(record, Record::Output { .. }));
+                }
+            });
+        });
     }
 }

@@ -1,6 +1,6 @@
 //! Fuzz target for corrupt batch specifications.
 
-use titan_fuzz::{Chance, arbitrary, mutate, run};
+use titan_fuzz::{arbitrary, check, mutate, with_memory_limit};
 
 use super::specification::Specification;
 
@@ -9,21 +9,15 @@ const BOUND_BYTES: usize = 4 << 20;
 
 #[test]
 fn specifications() {
-    let make = |chance: &mut Chance| {
-        let (secret, batch) = arbitrary::value(chance);
-        let specification = Specification { secret, batch, ..Specification::default() };
-        let mut bytes = specification.encode().unwrap();
-        mutate::bytes(chance, &mut bytes);
-        (bytes, specification)
-    };
-    run(
-        "specifications",
-        make,
-        |(bytes, _)| BOUND_BYTES + 64 * bytes.len(),
-        |(bytes, written)| {
+    check!(|| {
+        let (secret, batch) = arbitrary::value();
+        let written = Specification { secret, batch, ..Specification::default() };
+        let mut bytes = written.encode().unwrap();
+        mutate::bytes(&mut bytes);
+        with_memory_limit(BOUND_BYTES + 64 * bytes.len(), || {
             if let Some(read) = Specification::of_bytes(&bytes) {
                 assert_eq!(read, written);
             }
-        },
-    );
+        });
+    });
 }

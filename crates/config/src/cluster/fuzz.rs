@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use titan_fuzz::{Chance, mutate, run};
+use titan_fuzz::{check, draw, mutate, with_memory_limit};
 
 use super::{Cluster, Trust};
 
@@ -55,25 +55,18 @@ fn cluster_files() {
     let example: String =
         EXAMPLE.lines().map(|line| line.strip_prefix("# ").unwrap_or(line).to_owned() + "\n").collect();
     let start = example.find("[[host]]").unwrap_or(0);
-    let make = |chance: &mut Chance| {
-        let whole = chance.once_in(4);
-        let mut text = if whole { example[start..].to_owned() } else { chance.text(&PIECES, 30) };
-        mutate::text(chance, &mut text, &PIECES);
-        if chance.once_in(200) {
-            text.push_str(&["[", "{a=", "a."][chance.below(3)].repeat(chance.below(100_000)));
+    check!(|| {
+        let mut text = if draw::one_in(4) { example[start..].to_owned() } else { draw::text(&PIECES, 30) };
+        mutate::text(&mut text, &PIECES);
+        if draw::one_in(200) {
+            text.push_str(&draw::pick(&["[", "{a=", "a."]).repeat(draw::below(100_000)));
         }
-        (text, chance.once_in(2))
-    };
-    run(
-        "cluster files",
-        make,
-        |(text, _)| BOUND_BYTES + GROWTH * text.len(),
-        |(text, is_found)| {
-            let trust = if is_found { Trust::Found } else { Trust::Named };
+        let trust = draw::pick(&[Trust::Found, Trust::Named]);
+        with_memory_limit(BOUND_BYTES + GROWTH * text.len(), || {
             match Cluster::parse(&text, Path::new("cluster.toml"), trust) {
-                Ok(cluster) => assert_eq!(cluster.scheduler.check(), Ok(())),
+                Ok(cluster) => assert_eq!(cluster.scheduler.check().map_err(|error| error.to_string()), Ok(())),
                 Err(error) => assert!(!error.to_string().replace('\n', "").chars().any(char::is_control)),
             }
-        },
-    );
+        });
+    });
 }

@@ -146,27 +146,25 @@ fn linking_a_tree_replaces_only_the_files_that_differ() {
 }
 
 mod fuzz {
-    use titan_fuzz::{Chance, mutate, run};
+    use titan_fuzz::{check, draw, mutate, with_memory_limit};
 
     use super::*;
 
     #[test]
     fn uploads() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
-        let make = |chance: &mut Chance| {
+        check!(|| {
             let headers = [(); 3].map(|()| {
-                let path = chance.pick(&["a", "b", "a/b", "b/c", "../c"]);
-                if chance.once_in(3) { link(path, chance.pick(&["a", "b", ".."])) } else { file(path) }
+                let path = draw::pick(&["a", "b", "a/b", "b/c", "../c"]);
+                if draw::one_in(3) { link(path, draw::pick(&["a", "b", ".."])) } else { file(path) }
             });
             let mut bytes = runtime.block_on(encode(&headers));
-            mutate::bytes(chance, &mut bytes);
-            bytes
-        };
-        let feed = |bytes: Vec<u8>| {
-            let root = tempdir().unwrap();
-            let _ = runtime.block_on(receive(&mut &bytes[..], &root.path().join("in")));
-            assert_eq!(fs::read_dir(root.path()).unwrap().count(), 1);
-        };
-        run("uploads", make, |bytes| (4 << 20) + 64 * bytes.len(), feed);
+            mutate::bytes(&mut bytes);
+            with_memory_limit((4 << 20) + 64 * bytes.len(), || {
+                let root = tempdir().unwrap();
+                let _ = runtime.block_on(receive(&mut &bytes[..], &root.path().join("in")));
+                assert_eq!(fs::read_dir(root.path()).unwrap().count(), 1);
+            });
+        });
     }
 }

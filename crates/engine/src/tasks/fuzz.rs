@@ -1,6 +1,6 @@
 //! Fuzz target: batch files that are almost right.
 
-use titan_fuzz::{Chance, mutate, run};
+use titan_fuzz::{check, draw, mutate, with_memory_limit};
 use titan_spec::batch_file::{Surroundings, parse};
 
 const FILM: &str = include_str!("../../../spec/src/batch_file/example.toml");
@@ -59,31 +59,26 @@ const PIECES: [&str; 41] = [
 fn batch_files() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("b.toml");
-    let make = |chance: &mut Chance| {
-        let whole = chance.once_in(2);
-        let mut text = if whole { FILM.to_owned() } else { chance.text(&PIECES, 30) };
-        mutate::text(chance, &mut text, &PIECES);
-        if chance.once_in(200) {
-            text.push_str(&["[", "{a=", "a."][chance.below(3)].repeat(chance.below(100_000)));
+    check!(|| {
+        let mut text = if draw::one_in(2) { FILM.to_owned() } else { draw::text(&PIECES, 30) };
+        mutate::text(&mut text, &PIECES);
+        if draw::one_in(200) {
+            text.push_str(&draw::pick(&["[", "{a=", "a."]).repeat(draw::below(100_000)));
         }
-        text
-    };
-    run(
-        "batch files",
-        make,
-        |text| BOUND_BYTES + GROWTH * text.len(),
-        |text| match parse(&path, "b.toml", &text, &Surroundings::default()) {
-            Ok(file) => {
-                for entry in &file.entries {
-                    let count = u32::try_from(entry.array().count()).unwrap_or(u32::MAX);
-                    let places = [0, count / 2, count.saturating_sub(1)].into_iter().filter(|index| *index < count);
-                    for (values, number) in places.map(|index| entry.task(index)) {
-                        let _ = crate::tasks::command::files(&entry.job, &values, number, true);
-                        crate::tasks::command::command_line(&entry.job, &values, number);
+        with_memory_limit(BOUND_BYTES + GROWTH * text.len(), || {
+            match parse(&path, "b.toml", &text, &Surroundings::default()) {
+                Ok(file) => {
+                    for entry in &file.entries {
+                        let count = u32::try_from(entry.array().count()).unwrap_or(u32::MAX);
+                        let places = [0, count / 2, count.saturating_sub(1)].into_iter().filter(|index| *index < count);
+                        for (values, number) in places.map(|index| entry.task(index)) {
+                            let _ = crate::tasks::command::files(&entry.job, &values, number, true);
+                            crate::tasks::command::command_line(&entry.job, &values, number);
+                        }
                     }
                 }
+                Err(error) => assert!(!error.to_string().replace('\n', "").chars().any(char::is_control)),
             }
-            Err(error) => assert!(!error.to_string().replace('\n', "").chars().any(char::is_control)),
-        },
-    );
+        });
+    });
 }

@@ -206,42 +206,45 @@ async fn write_frames(Outbox(mut frames): Outbox, mut writer: impl AsyncWrite + 
 
 #[cfg(test)]
 mod fuzz {
-    use titan_fuzz::{Chance, arbitrary, mutate, run};
+    use titan_fuzz::{arbitrary, check, draw, mutate, with_memory_limit};
 
     use super::*;
 
     /// A frame that is announced, its decoded form, and the window of the open stream.
     const BOUND_BYTES: usize = 2 * MAX_FRAME_BYTES as usize + WINDOW_BYTES;
 
-    fn frames(chance: &mut Chance) -> Vec<u8> {
+    fn frames() -> Vec<u8> {
         let mut bytes = Vec::new();
-        for _ in 0..chance.below(8) {
-            let id = (0, chance.pick(&[0, 1]));
-            let frame = match chance.below(4) {
-                0 => Frame::Data(id, chance.bytes(100).into()),
-                1 => Frame::Credit(id, chance.number() as u32),
+        for _ in 0..draw::below(8) {
+            let id = (0, draw::pick(&[0, 1]));
+            let frame = match draw::below(4) {
+                0 => Frame::Data(id, draw::bytes(100).into()),
+                1 => Frame::Credit(id, draw::number() as u32),
                 2 => Frame::Close(id),
-                _ => arbitrary::value(chance),
+                _ => arbitrary::value(),
             };
             let body = codec::encode(&frame).unwrap();
             bytes.extend((body.len() as u32).to_le_bytes().into_iter().chain(body));
         }
-        mutate::bytes(chance, &mut bytes);
+        mutate::bytes(&mut bytes);
         bytes
     }
 
     #[test]
     fn gateway_frames() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
-        let feed = |bytes: Vec<u8>| {
-            let ((mux, outbox), mut received) = (Mux::new(), Vec::new());
-            let (upload, download) = (mux.upload((0, 0), tokio::io::repeat(0)), mux.download((0, 1), &mut received));
-            // Both streams must end with the connection.
-            runtime.block_on(async {
-                tokio::join!(mux.run(outbox, (&bytes[..], tokio::io::sink()), drop), upload, download)
+        check!(|| {
+            let bytes = frames();
+            with_memory_limit(BOUND_BYTES + 64 * bytes.len(), || {
+                let ((mux, outbox), mut received) = (Mux::new(), Vec::new());
+                let (upload, download) =
+                    (mux.upload((0, 0), tokio::io::repeat(0)), mux.download((0, 1), &mut received));
+                // Both streams must end with the connection.
+                runtime.block_on(async {
+                    tokio::join!(mux.run(outbox, (&bytes[..], tokio::io::sink()), drop), upload, download)
+                });
+                assert!(received.len() <= bytes.len());
             });
-            assert!(received.len() <= bytes.len());
-        };
-        run("gateway frames", frames, |bytes| BOUND_BYTES + 64 * bytes.len(), feed);
+        });
     }
 }

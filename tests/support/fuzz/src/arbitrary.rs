@@ -1,5 +1,5 @@
-//! Makes a value of any type that serde can read. The type itself says which shape it has, and chance decides its
-//! content. So messages that are added later are covered too.
+//! Generates a value of any type that serde can deserialize. Unlike bolero's `TypeGenerator`, this needs no derive on the product's
+//! types, and so it also covers messages that are added later.
 
 use serde::de::value::{Error as Refused, U32Deserializer};
 use serde::de::{
@@ -8,7 +8,7 @@ use serde::de::{
 };
 use serde::forward_to_deserialize_any;
 
-use crate::chance::Chance;
+use crate::draw;
 
 /// A usual list has fewer items than this.
 const FEW: usize = 4;
@@ -22,38 +22,32 @@ const MAX_TRIES: usize = 10_000;
 ///
 /// # Panics
 /// The type refuses all values of the shape that it asked for.
-pub fn value<T: DeserializeOwned>(chance: &mut Chance) -> T {
+pub fn value<T: DeserializeOwned>() -> T {
     // Derived types take whatever has their shape, but some within them don't: a duration may be too long.
-    let mut tries = (0..MAX_TRIES).map(|_| T::deserialize(Source { chance: &mut *chance }));
+    let mut tries = (0..MAX_TRIES).map(|_| T::deserialize(Source));
     tries.find_map(Result::ok).expect("a value that the type accepts")
 }
 
-struct Source<'c> {
-    chance: &'c mut Chance,
+struct Source;
+
+fn length() -> usize {
+    draw::below(if draw::one_in(50) { MANY } else { FEW })
 }
 
-impl Source<'_> {
-    fn length(&mut self) -> usize {
-        let most = if self.chance.once_in(50) { MANY } else { FEW };
-        self.chance.below(most)
-    }
-
-    fn text(&mut self) -> String {
-        let length = self.length();
-        (0..length).map(|_| self.chance.pick(&['a', '/', '.', '\0', '\u{1b}', '\u{e4}', '\u{1f600}'])).collect()
-    }
+fn text() -> String {
+    (0..length()).map(|_| draw::pick(&['a', '/', '.', '\0', '\u{1b}', '\u{e4}', '\u{1f600}'])).collect()
 }
 
 /// Defines one method for each kind of number.
 macro_rules! numbers {
     ($($method:ident $visit:ident $kind:ty,)*) => {$(
         fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Refused> {
-            visitor.$visit(self.chance.number() as $kind)
+            visitor.$visit(draw::number() as $kind)
         }
     )*};
 }
 
-impl<'de> Deserializer<'de> for Source<'_> {
+impl<'de> Deserializer<'de> for Source {
     type Error = Refused;
 
     numbers! {
@@ -74,15 +68,15 @@ impl<'de> Deserializer<'de> for Source<'_> {
     }
 
     fn deserialize_bool<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Refused> {
-        visitor.visit_bool(self.chance.once_in(2))
+        visitor.visit_bool(draw::one_in(2))
     }
 
     fn deserialize_char<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Refused> {
-        visitor.visit_char(self.chance.pick(&['a', '\0', '\u{1f600}']))
+        visitor.visit_char(draw::pick(&['a', '\0', '\u{1f600}']))
     }
 
-    fn deserialize_str<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, Refused> {
-        visitor.visit_string(self.text())
+    fn deserialize_str<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Refused> {
+        visitor.visit_string(text())
     }
 
     fn deserialize_string<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Refused> {
@@ -90,7 +84,7 @@ impl<'de> Deserializer<'de> for Source<'_> {
     }
 
     fn deserialize_bytes<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Refused> {
-        visitor.visit_byte_buf(self.chance.bytes(MANY))
+        visitor.visit_byte_buf(draw::bytes(MANY))
     }
 
     fn deserialize_byte_buf<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Refused> {
@@ -98,7 +92,7 @@ impl<'de> Deserializer<'de> for Source<'_> {
     }
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Refused> {
-        if self.chance.once_in(2) { visitor.visit_none() } else { visitor.visit_some(self) }
+        if draw::one_in(2) { visitor.visit_none() } else { visitor.visit_some(self) }
     }
 
     fn deserialize_unit<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Refused> {
@@ -113,13 +107,12 @@ impl<'de> Deserializer<'de> for Source<'_> {
         visitor.visit_newtype_struct(self)
     }
 
-    fn deserialize_seq<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, Refused> {
-        let left = self.length();
-        visitor.visit_seq(Items { chance: self.chance, left })
+    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Refused> {
+        visitor.visit_seq(Items { left: length() })
     }
 
     fn deserialize_tuple<V: Visitor<'de>>(self, left: usize, visitor: V) -> Result<V::Value, Refused> {
-        visitor.visit_seq(Items { chance: self.chance, left })
+        visitor.visit_seq(Items { left })
     }
 
     fn deserialize_tuple_struct<V: Visitor<'de>>(
@@ -131,9 +124,8 @@ impl<'de> Deserializer<'de> for Source<'_> {
         self.deserialize_tuple(left, visitor)
     }
 
-    fn deserialize_map<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, Refused> {
-        let left = self.length();
-        visitor.visit_map(Items { chance: self.chance, left })
+    fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Refused> {
+        visitor.visit_map(Items { left: length() })
     }
 
     fn deserialize_struct<V: Visitor<'de>>(
@@ -151,8 +143,7 @@ impl<'de> Deserializer<'de> for Source<'_> {
         variants: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Refused> {
-        let variant = self.chance.below(variants.len()) as u32;
-        visitor.visit_enum(Variant { source: self, variant })
+        visitor.visit_enum(Variant(draw::below(variants.len()) as u32))
     }
 
     forward_to_deserialize_any! { identifier ignored_any }
@@ -162,22 +153,21 @@ impl<'de> Deserializer<'de> for Source<'_> {
     }
 }
 
-struct Items<'c> {
-    chance: &'c mut Chance,
+struct Items {
     left: usize,
 }
 
-impl<'de> SeqAccess<'de> for Items<'_> {
+impl<'de> SeqAccess<'de> for Items {
     type Error = Refused;
 
     fn next_element_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<Option<T::Value>, Refused> {
         let Some(left) = self.left.checked_sub(1) else { return Ok(None) };
         self.left = left;
-        seed.deserialize(Source { chance: self.chance }).map(Some)
+        seed.deserialize(Source).map(Some)
     }
 }
 
-impl<'de> MapAccess<'de> for Items<'_> {
+impl<'de> MapAccess<'de> for Items {
     type Error = Refused;
 
     fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, Refused> {
@@ -185,26 +175,23 @@ impl<'de> MapAccess<'de> for Items<'_> {
     }
 
     fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, Refused> {
-        seed.deserialize(Source { chance: self.chance })
+        seed.deserialize(Source)
     }
 }
 
-struct Variant<'c> {
-    source: Source<'c>,
-    variant: u32,
-}
+struct Variant(u32);
 
-impl<'de, 'c> EnumAccess<'de> for Variant<'c> {
+impl<'de> EnumAccess<'de> for Variant {
     type Error = Refused;
-    type Variant = Source<'c>;
+    type Variant = Source;
 
-    fn variant_seed<V: DeserializeSeed<'de>>(self, seed: V) -> Result<(V::Value, Source<'c>), Refused> {
-        let number: U32Deserializer<Refused> = self.variant.into_deserializer();
-        Ok((seed.deserialize(number)?, self.source))
+    fn variant_seed<V: DeserializeSeed<'de>>(self, seed: V) -> Result<(V::Value, Source), Refused> {
+        let number: U32Deserializer<Refused> = self.0.into_deserializer();
+        Ok((seed.deserialize(number)?, Source))
     }
 }
 
-impl<'de> VariantAccess<'de> for Source<'_> {
+impl<'de> VariantAccess<'de> for Source {
     type Error = Refused;
 
     fn unit_variant(self) -> Result<(), Refused> {
@@ -226,7 +213,8 @@ impl<'de> VariantAccess<'de> for Source<'_> {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
+    use std::collections::HashSet;
+    use std::mem::discriminant;
 
     use serde::Deserialize;
 
@@ -241,10 +229,8 @@ mod tests {
     }
 
     #[test]
-    fn each_variant_comes_and_a_seed_decides_which() {
-        let shapes = || (0..100).map(|seed| value::<Shape>(&mut Chance::new(seed))).collect::<Vec<_>>();
-        let variants: BTreeSet<String> = shapes().iter().map(|shape| format!("{shape:?}")[..3].to_owned()).collect();
-        assert_eq!(variants.len(), 4, "{variants:?}");
-        assert_eq!(shapes(), shapes());
+    fn every_variant_is_generated() {
+        let variants: HashSet<_> = (0..1_000).map(|_| discriminant(&value::<Shape>())).collect();
+        assert_eq!(variants.len(), 4);
     }
 }
