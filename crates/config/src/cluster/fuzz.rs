@@ -50,13 +50,21 @@ const PIECES: [&str; 34] = [
     "-1",
 ];
 
+/// Returns the headers and keys of the example, which has them in comments between its explanations.
+fn example() -> String {
+    let is_setting = |line: &&str| {
+        let key = line.split_once(" = ").map(|(key, _)| key);
+        (line.starts_with('[') && line.ends_with(']')) || key.is_some_and(|key| !key.contains(' '))
+    };
+    EXAMPLE.lines().filter_map(|line| line.strip_prefix("# ")).filter(is_setting).collect::<Vec<_>>().join("\n")
+}
+
 #[test]
 fn cluster_files() {
-    let example: String =
-        EXAMPLE.lines().map(|line| line.strip_prefix("# ").unwrap_or(line).to_owned() + "\n").collect();
-    let start = example.find("[[host]]").unwrap_or(0);
+    let example = example();
+    assert!(Cluster::parse(&example, Path::new("cluster.toml"), Trust::Named).is_ok(), "{example}");
     check!(|| {
-        let mut text = if draw::one_in(4) { example[start..].to_owned() } else { draw::text(&PIECES, 30) };
+        let mut text = if draw::one_in(4) { example.clone() } else { draw::text(&PIECES, 30) };
         mutate::text(&mut text, &PIECES);
         if draw::one_in(200) {
             text.push_str(&draw::pick(&["[", "{a=", "a."]).repeat(draw::below(100_000)));

@@ -59,6 +59,11 @@ const PIECES: [&str; 41] = [
 fn batch_files() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("b.toml");
+    std::fs::create_dir(folder.path().join("sound")).unwrap();
+    for name in ["sound/a.wav", "stamp.sh", "langs.txt"] {
+        std::fs::write(folder.path().join(name), "en\n").unwrap();
+    }
+    assert!(parse(&path, "b.toml", FILM, &Surroundings::default()).is_ok());
     check!(|| {
         let mut text = if draw::one_in(2) { FILM.to_owned() } else { draw::text(&PIECES, 30) };
         mutate::text(&mut text, &PIECES);

@@ -11,7 +11,7 @@ const BOUND_BYTES: usize = 4 << 20;
 
 fn entry() -> Entry {
     let names = ["out", "/", "..", ".", "a", "b", "\0", "x.png", "\u{e4}"];
-    let place = draw::text(&names, 6).into_bytes();
+    let place = (draw::pick(&["", "out/"]).to_owned() + &draw::text(&names, 6)).into_bytes();
     let kind = match draw::below(3) {
         0 => EntryKind::File { bytes: draw::below(4) as u64, content: Content::Follows },
         1 => EntryKind::Link { target: draw::text(&names, 6).into_bytes() },
@@ -22,6 +22,12 @@ fn entry() -> Entry {
 
 fn stream() -> Vec<u8> {
     let mut stream = Vec::new();
+    // A stream is accepted only if it has every declared output.
+    for place in ["out", "x.png"].into_iter().filter(|_| !draw::one_in(8)) {
+        let entry = Entry { place: place.into(), mode: 0o755, mtime_ns: 0, kind: EntryKind::Folder };
+        let bytes = encode_entry(&entry).unwrap();
+        stream.extend(header(Channel::Entry, bytes.len() as u32).into_iter().chain(bytes));
+    }
     for _ in 0..draw::below(6) {
         let (channel, bytes) = match draw::below(3) {
             0 => (Channel::Content, draw::bytes(4)),
