@@ -11,10 +11,9 @@ use std::time::Duration;
 use std::{fs, io};
 
 use titan_platform::sync::lock;
+use titan_random::Random;
 use titan_wal::Storage;
 use tokio::time::Instant;
-
-use crate::random::Random;
 
 const HIDDEN: &str = "hidden";
 

@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 use titan_platform::sync::lock;
+use titan_random::Random;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep, sleep_until};
 
-use crate::random::Random;
 use crate::scenario::MachineId;
 
 /// Capacity of the socket buffers in one direction.

@@ -9,6 +9,7 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use titan_platform::sync::lock;
+use titan_random::Random;
 use titan_store::system::{BoxFuture, Network, System};
 use titan_wal::Storage;
 use tokio::task::{AbortHandle, spawn_local};
@@ -18,7 +19,6 @@ use tracing::info;
 use crate::disk::Disk;
 use crate::idle::idle;
 use crate::oracle::Oracle;
-use crate::random::Random;
 use crate::scenario::{Delays, MachineId};
 use crate::trace::in_process;
 

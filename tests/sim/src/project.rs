@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use titan_proto::id::TaskId;
+use titan_random::Random;
 
 use crate::disk::files_below;
-use crate::random::Random;
 use crate::scenario::{JobPlan, Scenario, ValueSource};
 
 /// The list of values, or the data that is split.

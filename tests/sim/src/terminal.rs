@@ -12,11 +12,11 @@ use titan_engine::sinks::print::Console;
 use titan_engine::sinks::record::TaskRecord;
 use titan_manager::{Manager, Report};
 use titan_proto::capture::Channel;
+use titan_random::Random;
 use titan_store::spool::Spool;
 use titan_store::system::BoxFuture;
 use tokio::time::{Instant, sleep};
 
-use crate::random::Random;
 use crate::world::World;
 
 /// Limits that the output of a few tasks exceeds, and limits that no batch reaches.

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::{fs, io};
 
 use titan_platform::sync::lock;
+use titan_random::Random;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
@@ -15,7 +16,6 @@ use crate::oracle::Oracle;
 use crate::platform::DaemonSockets;
 use crate::process::{Boot, Process};
 use crate::project::Project;
-use crate::random::Random;
 use crate::scenario::{Command, MachineId, Scenario};
 
 /// Number of connections that may wait for a process to accept them.

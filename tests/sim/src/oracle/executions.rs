@@ -5,13 +5,13 @@ use std::time::Duration;
 use titan_manager::Lifecycle;
 use titan_platform::sync::lock;
 use titan_proto::id::{AttemptId, Epoch, JobId, TaskId};
+use titan_random::Random;
 use tokio::time::Instant;
 use tracing::info;
 
 use super::{History, Oracle};
 use crate::outcome::Rule;
 use crate::project::{output_path, value_of};
-use crate::random::Random;
 use crate::scenario::{Barrier, JobKind, MachineId};
 
 /// Time in which an acknowledged cancel must stop all tasks if nothing fails.

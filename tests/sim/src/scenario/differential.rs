@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use titan_manager::{Halt, HaltWhy};
 use titan_proto::id::{JobId, TaskId};
+use titan_random::Random;
 
 use super::{Barrier, Command, Files, JobKind, Scenario, Step, managers, task};
-use crate::random::Random;
 
 /// Something that must not affect the results of a batch.
 #[derive(Debug, Clone, Copy)]

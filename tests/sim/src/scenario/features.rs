@@ -1,9 +1,9 @@
 //! Adds the features that give a batch more state than plain commands have.
 
 use titan_manager::{Halt, HaltWhy};
+use titan_random::Random;
 
 use super::{Fault, Files, JobKind, JobPlan, MachineId, Scenario, Step, Target, ValueSource, service};
-use crate::random::Random;
 
 /// Tasks with files take longer to simulate.
 const MAX_TASKS_PER_JOB: usize = 14;

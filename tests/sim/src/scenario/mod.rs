@@ -10,11 +10,10 @@ mod features;
 use std::fmt;
 use std::time::Duration;
 
+pub(crate) use differential::{Change, ChangeKind};
 use titan_manager::Halt;
 use titan_proto::id::{JobId, TaskId};
-
-use crate::random::Random;
-pub(crate) use differential::{Change, ChangeKind};
+use titan_random::Random;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Family {
