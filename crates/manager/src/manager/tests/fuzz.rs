@@ -177,14 +177,14 @@ struct Fickle;
 impl Results for Fickle {
     fn append_checkpoint(&mut self, _: AttemptId, _: &[u8]) {}
 
-    fn finish_checkpoint(&mut self, _: AttemptId, _: TaskId, _: Option<(u64, u32)>) -> Result<bool, String> {
-        if draw::one_in(8) { Err("no space".to_owned()) } else { Ok(true) }
+    fn finish_checkpoint(&mut self, _: AttemptId, _: TaskId, _: Option<(u64, u32)>) -> std::io::Result<bool> {
+        if draw::one_in(8) { Err(std::io::Error::other("no space")) } else { Ok(true) }
     }
 
     fn append(&mut self, _: AttemptId, _: &[u8]) -> Result<(), StoreError> {
         match draw::below(8) {
-            0 => Err(StoreError::Local("no room".to_owned())),
-            1 => Err(StoreError::Sender("too much".to_owned())),
+            0 => Err(StoreError::Local(std::io::Error::other("no room"))),
+            1 => Err(StoreError::Sender("too much".into())),
             _ => Ok(()),
         }
     }
