@@ -32,6 +32,7 @@ pub mod pacer;
 pub mod service;
 pub mod session;
 pub mod time;
+mod word;
 
 /// Version of everything after the handshake. A peer with any other version is refused.
 pub const PROTOCOL_VERSION: u16 = 9;

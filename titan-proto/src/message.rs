@@ -328,3 +328,6 @@ impl Outcome {
 fn cut(reason: impl AsRef<str>) -> String {
     reason.as_ref().chars().take(MAX_REASON_CHARS).collect()
 }
+
+#[cfg(test)]
+mod tests;

@@ -11,7 +11,6 @@
 
 #![forbid(unsafe_code)]
 
-mod entry;
 mod iter;
 mod map;
 mod serialization;
@@ -19,7 +18,6 @@ mod set;
 #[cfg(test)]
 mod tests;
 
-pub use entry::{Entry, OccupiedEntry, VacantEntry};
 pub use iter::{Iter, Keys};
-pub use map::SortedMap;
+pub use map::{Entry, OccupiedEntry, SortedMap, VacantEntry};
 pub use set::SortedSet;

@@ -1,13 +1,15 @@
 //! The map: a sorted list of sorted chunks.
 
+mod entry;
+
 use std::borrow::Borrow;
 use std::cmp::Ordering;
 use std::iter::Flatten;
 use std::ops::{Bound, Index, RangeBounds};
 use std::{fmt, mem, vec};
 
-use crate::entry::{Entry, OccupiedEntry, VacantEntry};
 use crate::iter::{Iter, Keys};
+pub use entry::{Entry, OccupiedEntry, VacantEntry};
 
 /// Maximum number of entries in a chunk. Tests use a small one to reach the boundaries between chunks.
 pub(crate) const MAX_CHUNK_ENTRIES: usize = if cfg!(test) { 4 } else { 64 };
@@ -22,9 +24,9 @@ pub struct SortedMap<K, V> {
 
 /// The location of an entry, or of the gap before it. The offset may be the length of the chunk.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Position {
-    pub(crate) chunk: usize,
-    pub(crate) offset: usize,
+struct Position {
+    chunk: usize,
+    offset: usize,
 }
 
 impl<K, V> SortedMap<K, V> {
@@ -120,15 +122,15 @@ impl<K, V> SortedMap<K, V> {
         }
     }
 
-    pub(crate) fn at(&self, Position { chunk, offset }: Position) -> &(K, V) {
+    fn at(&self, Position { chunk, offset }: Position) -> &(K, V) {
         &self.chunks[chunk][offset]
     }
 
-    pub(crate) fn value_at_mut(&mut self, Position { chunk, offset }: Position) -> &mut V {
+    fn value_at_mut(&mut self, Position { chunk, offset }: Position) -> &mut V {
         &mut self.chunks[chunk][offset].1
     }
 
-    pub(crate) fn insert_at(&mut self, mut position: Position, key: K, value: V) -> &mut V {
+    fn insert_at(&mut self, mut position: Position, key: K, value: V) -> &mut V {
         if self.chunks.is_empty() {
             self.chunks.push(Vec::new());
         } else if self.chunks[position.chunk].len() == MAX_CHUNK_ENTRIES {
@@ -145,7 +147,7 @@ impl<K, V> SortedMap<K, V> {
         self.value_at_mut(position)
     }
 
-    pub(crate) fn remove_at(&mut self, position: Position) -> (K, V) {
+    fn remove_at(&mut self, position: Position) -> (K, V) {
         let chunk = &mut self.chunks[position.chunk];
         let entry = chunk.remove(position.offset);
         if chunk.is_empty() {

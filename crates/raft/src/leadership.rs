@@ -7,10 +7,10 @@ use std::{fmt, io};
 
 use tokio::sync::{Notify, watch};
 
+use crate::log::OVERHEAD_BYTES;
 use crate::queue::Inbox;
 use crate::shared::Shared;
 use crate::signal::Signal;
-use crate::wire::OVERHEAD_BYTES;
 use crate::{Environment, MAX_RECORD_BYTES, Record};
 
 /// How long the lease lasts after the leader sent a heartbeat that a majority has answered. So an old leader loses

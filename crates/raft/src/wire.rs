@@ -7,14 +7,10 @@ use raft::eraftpb::{self, MessageType};
 use serde::{Deserialize, Serialize};
 
 use crate::ReplicaId;
-use crate::log::MAX_RECORD_BYTES;
+use crate::log::{MAX_COUNTER, MAX_RECORD_BYTES, OVERHEAD_BYTES};
 
 /// Maximum length of an encoded message. The longest is an append with a single record.
 pub(crate) const MAX_MESSAGE_BYTES: usize = MAX_RECORD_BYTES + 1024;
-/// Limit on terms and indexes, far beyond real ones, so that arithmetic on them cannot overflow.
-pub(crate) const MAX_COUNTER: u64 = 1 << 62;
-/// Memory that a queued message or entry is assumed to take besides its content.
-pub(crate) const OVERHEAD_BYTES: usize = 128;
 /// The context by which raft-rs marks a vote request that follows a handover.
 const HANDOVER: &[u8] = b"CampaignTransfer";
 

@@ -301,3 +301,62 @@ fn last_lines(directory: &Path, task: TaskId, attempt: Option<titan_proto::id::A
     let lines: Vec<&str> = text.lines().filter(|line| !line.trim().is_empty()).collect();
     lines[lines.len().saturating_sub(MAX_LINES)..].join("\n")
 }
+
+#[cfg(test)]
+mod tests {
+    use titan_manager::journal::{Aside, Entry, Why};
+    use titan_manager::{Lifecycle, Record, TaskEnd};
+    use titan_proto::command::ProcessEnd;
+
+    use super::*;
+    use crate::story::tests::{HOST, aside, attempt, failed, in_vain, story};
+
+    #[test]
+    fn work_that_was_lost_is_no_use_of_its_slots() {
+        let slots = aside(Aside::Slots { host: HOST, slots: 4 }, 1_000);
+        let story = story([
+            slots,
+            in_vain(1, 2_000, Why::Lost, 5_000),
+            failed(2, 5_000),
+            in_vain(2, 4_000, Why::Failed, 5_000),
+        ]);
+        let findings = Findings::of(&story, Path::new("/nowhere"));
+        assert_eq!(findings.hosts[0].percents(&story), [25.0, 12.5]);
+        let told = findings.sentence(&story);
+        assert!(
+            told.starts_with(
+                "Utilization was 25% across 4 slots; 12% of slot time was wasted on lost or stopped attempts"
+            ),
+            "{told}"
+        );
+    }
+
+    #[test]
+    fn services_use_no_slots_and_have_lanes_below_them() {
+        let ended = |job, number, (start_ms, end_ms)| {
+            let end = TaskEnd {
+                task: TaskId { job: JobId(job), index: 0 },
+                state: Lifecycle::Completed,
+                attempt: Some(attempt(number)),
+                attempts: 1,
+                host: Some(HOST),
+                has_result: true,
+                process: Some(ProcessEnd { wall_us: (end_ms - start_ms) * 1_000, ..ProcessEnd::default() }),
+                reason: None,
+            };
+            Entry::Manager { record: Record::Ended { end, summary: None }, at_ms: end_ms }
+        };
+        let slots = aside(Aside::Slots { host: HOST, slots: 2 }, 1_000);
+        let (first, second, service) =
+            (ended(1, 2, (1_000, 3_000)), ended(2, 3, (3_000, 5_000)), ended(0, 1, (1_000, 5_000)));
+        let mut story = story([slots, first, second, service]);
+        story.services.insert(JobId(0));
+        story.attempts.sort_unstable_by_key(|attempt| (attempt.start_ms, attempt.end_ms));
+        let findings = Findings::of(&story, Path::new("/nowhere"));
+        let told = findings.sentence(&story);
+        assert!(told.starts_with("Utilization was 50% across 2 slots."), "{told}");
+        assert_eq!((findings.lanes, findings.hosts[0].lanes), (vec![0, 1, 0], 1));
+        let path: Vec<u32> = findings.path.iter().map(|step| step.attempt.task.job.0).collect();
+        assert_eq!(path, [1, 2]);
+    }
+}

@@ -1,6 +1,7 @@
 //! Reads a batch's journal: which attempt ran where, from when to when, and how it ended.
 
 use std::collections::{HashMap, HashSet};
+use std::ops::Range;
 use std::path::Path;
 
 use titan_collections::{SortedMap, SortedSet};
@@ -169,7 +170,7 @@ impl Story {
                 // A titan that has adopted it doesn't know how long it had run before.
                 let before_ms = self.left.remove(&attempt).map(|left| left.start_ms);
                 let start_ms = before_ms.unwrap_or(at_ms.saturating_sub(ran_ms));
-                self.add_attempt(task, host.0, (start_ms, at_ms), outcome);
+                self.add_attempt(task, host.0, start_ms..at_ms, outcome);
             }
             Entry::Aside { aside: Aside::LeftRunning { task, attempt, host, ran_ms }, at_ms } => {
                 self.pass(at_ms);
@@ -187,7 +188,8 @@ impl Story {
         self.last_ms = self.last_ms.max(at_ms);
     }
 
-    fn add_attempt(&mut self, task: TaskId, host: u32, (start_ms, end_ms): (u64, u64), outcome: Outcome) {
+    fn add_attempt(&mut self, task: TaskId, host: u32, span_ms: Range<u64>, outcome: Outcome) {
+        let Range { start: start_ms, end: end_ms } = span_ms;
         self.attempts.push(Attempt { task, host, start_ms, end_ms, outcome, memory_bytes: 0 });
     }
 
@@ -215,7 +217,7 @@ impl Story {
                         given_ms
                     }
                 };
-                self.add_attempt(task, host.0, (start_ms, at_ms), Outcome::Retried);
+                self.add_attempt(task, host.0, start_ms..at_ms, Outcome::Retried);
             }
             Record::Control { .. } => {}
             Record::HostFault { host } => self.faults.push(Fault { host: host.0, at_ms }),
@@ -282,7 +284,7 @@ impl Story {
             running.remove(&(ended.task, ended.host));
         }
         for ((task, host), start_ms) in running {
-            self.add_attempt(task, host, (start_ms, self.last_ms), Outcome::Runs);
+            self.add_attempt(task, host, start_ms..self.last_ms, Outcome::Runs);
         }
     }
 
@@ -354,35 +356,34 @@ impl Story {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use titan_manager::HostId;
     use titan_proto::id::Epoch;
 
     use super::*;
-    use crate::findings::Findings;
 
-    const HOST: HostId = HostId(0);
+    pub(crate) const HOST: HostId = HostId(0);
 
-    fn attempt(number: u32) -> AttemptId {
+    pub(crate) fn attempt(number: u32) -> AttemptId {
         AttemptId { epoch: Epoch(1), number }
     }
 
-    fn aside(aside: Aside, at_ms: u64) -> Entry {
+    pub(crate) fn aside(aside: Aside, at_ms: u64) -> Entry {
         Entry::Aside { aside, at_ms }
     }
 
-    fn in_vain(number: u32, ran_ms: u64, why: Why, at_ms: u64) -> Entry {
+    pub(crate) fn in_vain(number: u32, ran_ms: u64, why: Why, at_ms: u64) -> Entry {
         let (task, attempt) = (TaskId { job: JobId(0), index: number }, attempt(number));
         aside(Aside::InVain { task, attempt, host: HOST, ran_ms, why }, at_ms)
     }
 
-    fn failed(number: u32, at_ms: u64) -> Entry {
+    pub(crate) fn failed(number: u32, at_ms: u64) -> Entry {
         let (task, attempt, reason) = (TaskId { job: JobId(0), index: number }, attempt(number), String::new());
         Entry::Manager { record: Record::AttemptFailed { task, attempt, host: HOST, reason, is_its_own: true }, at_ms }
     }
 
     /// Tells of a batch on one host that begins at 1 s.
-    fn story(entries: impl IntoIterator<Item = Entry>) -> Story {
+    pub(crate) fn story(entries: impl IntoIterator<Item = Entry>) -> Story {
         let mut story = Story { hosts: vec!["a".to_owned()], began_ms: vec![1_000], ..Story::default() };
         entries.into_iter().for_each(|entry| story.add(entry));
         story.date_failed();
@@ -395,53 +396,5 @@ mod tests {
         let story = story([early, failed(1, 2_000), failed(2, 3_000), late, failed(3, 5_000)]);
         let spans: Vec<(u64, u64)> = story.attempts.iter().map(|attempt| (attempt.start_ms, attempt.end_ms)).collect();
         assert_eq!(spans, [(1_700, 2_000), (2_600, 3_000), (5_000, 5_000)], "of the last one nothing is known");
-    }
-
-    #[test]
-    fn work_that_was_lost_is_no_use_of_its_slots() {
-        let slots = aside(Aside::Slots { host: HOST, slots: 4 }, 1_000);
-        let story = story([
-            slots,
-            in_vain(1, 2_000, Why::Lost, 5_000),
-            failed(2, 5_000),
-            in_vain(2, 4_000, Why::Failed, 5_000),
-        ]);
-        let findings = Findings::of(&story, Path::new("/nowhere"));
-        assert_eq!(findings.hosts[0].percents(&story), [25.0, 12.5]);
-        let told = findings.sentence(&story);
-        assert!(
-            told.starts_with(
-                "Utilization was 25% across 4 slots; 12% of slot time was wasted on lost or stopped attempts"
-            ),
-            "{told}"
-        );
-    }
-    #[test]
-    fn services_use_no_slots_and_have_lanes_below_them() {
-        let ended = |job, number, (start_ms, end_ms)| {
-            let end = TaskEnd {
-                task: TaskId { job: JobId(job), index: 0 },
-                state: Lifecycle::Completed,
-                attempt: Some(attempt(number)),
-                attempts: 1,
-                host: Some(HOST),
-                has_result: true,
-                process: Some(ProcessEnd { wall_us: (end_ms - start_ms) * 1_000, ..ProcessEnd::default() }),
-                reason: None,
-            };
-            Entry::Manager { record: Record::Ended { end, summary: None }, at_ms: end_ms }
-        };
-        let slots = aside(Aside::Slots { host: HOST, slots: 2 }, 1_000);
-        let (first, second, service) =
-            (ended(1, 2, (1_000, 3_000)), ended(2, 3, (3_000, 5_000)), ended(0, 1, (1_000, 5_000)));
-        let mut story = story([slots, first, second, service]);
-        story.services.insert(JobId(0));
-        story.attempts.sort_unstable_by_key(|attempt| (attempt.start_ms, attempt.end_ms));
-        let findings = Findings::of(&story, Path::new("/nowhere"));
-        let told = findings.sentence(&story);
-        assert!(told.starts_with("Utilization was 50% across 2 slots."), "{told}");
-        assert_eq!((findings.lanes, findings.hosts[0].lanes), (vec![0, 1, 0], 1));
-        let path: Vec<u32> = findings.path.iter().map(|step| step.attempt.task.job.0).collect();
-        assert_eq!(path, [1, 2]);
     }
 }

@@ -4,9 +4,8 @@ use std::io;
 
 use titan_wal::{Frame, Storage};
 
-use super::MAX_RECORD_BYTES;
 use super::format::{Change, FORMAT, Owner, Part, corrupt};
-use crate::wire::MAX_COUNTER;
+use super::{MAX_COUNTER, MAX_RECORD_BYTES};
 
 /// Where an entry is stored, and how much reading it costs.
 #[derive(Debug, Clone, Copy)]

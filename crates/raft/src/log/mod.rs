@@ -17,6 +17,10 @@ pub(crate) use store::Store;
 
 /// Maximum length of a record's header and body together.
 pub const MAX_RECORD_BYTES: usize = 4 << 20;
+/// Limit on terms and indexes, far beyond real ones, so that arithmetic on them cannot overflow.
+pub(crate) const MAX_COUNTER: u64 = 1 << 62;
+/// Memory that a queued message or entry is assumed to take besides its content.
+pub(crate) const OVERHEAD_BYTES: usize = 128;
 
 /// Entries that are at most this far apart in the file are fetched with one read.
 const MAX_GAP_BYTES: u64 = 256;

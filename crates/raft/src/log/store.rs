@@ -10,11 +10,10 @@ use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
 use raft::{GetEntriesContext, RaftState, StorageError};
 use titan_wal::Writer;
 
-use super::Log;
 use super::format::{Change, FORMAT, MAX_INLINE_BYTES, Owner, Part};
 use super::index::Location;
+use super::{Log, OVERHEAD_BYTES};
 use crate::Config;
-use crate::wire::OVERHEAD_BYTES;
 
 /// Memory for the latest entries, from which followers that keep up are served.
 const MAX_CACHE_BYTES: usize = 8 << 20;

@@ -1,6 +1,6 @@
 //! The result of a lookup, through which the map can be changed without another search.
 
-use crate::map::{Position, SortedMap};
+use super::{Position, SortedMap};
 
 /// The entry of a key.
 pub enum Entry<'a, K, V> {
@@ -12,15 +12,15 @@ pub enum Entry<'a, K, V> {
 
 /// The entry of a key that has a value.
 pub struct OccupiedEntry<'a, K, V> {
-    pub(crate) map: &'a mut SortedMap<K, V>,
-    pub(crate) position: Position,
+    pub(super) map: &'a mut SortedMap<K, V>,
+    pub(super) position: Position,
 }
 
 /// The entry of a key that has no value.
 pub struct VacantEntry<'a, K, V> {
-    pub(crate) map: &'a mut SortedMap<K, V>,
-    pub(crate) position: Position,
-    pub(crate) key: K,
+    pub(super) map: &'a mut SortedMap<K, V>,
+    pub(super) position: Position,
+    pub(super) key: K,
 }
 
 impl<'a, K, V> Entry<'a, K, V> {
