@@ -17,7 +17,7 @@ use super::save::{Saver, Wanted};
 use super::show::show;
 use super::startup::{Palette, Startup};
 use super::studio::Studio;
-use super::view::View;
+use super::view::{RequestError, View};
 
 /// Bytes of a secret.
 const SECRET_BYTES: usize = 16;
@@ -93,16 +93,18 @@ impl Site {
                 Some((_, kind, text)) => http::answer(stream, Answer { status: "200 OK", kind }, text.as_bytes()),
                 None => return Err(Answer::refusal("404 Not Found")),
             },
-            ("POST", "view" | "minibrot" | "save" | "command") => self
-                .post(rest, &request.body, stream)
-                .unwrap_or_else(|problem| http::answer(stream, Answer::refusal("400 Bad Request"), problem.as_bytes())),
+            ("POST", "view" | "minibrot" | "save" | "command") => {
+                self.post(rest, &request.body, stream).unwrap_or_else(|error| {
+                    http::answer(stream, Answer::refusal("400 Bad Request"), error.to_string().as_bytes())
+                })
+            }
             _ => return Err(Answer::refusal("405 Method Not Allowed")),
         };
         Ok(())
     }
 
-    /// Answers a POST request. The outer error is a message about an invalid request.
-    fn post(&self, path: &str, body: &[u8], stream: &mut TcpStream) -> Result<io::Result<()>, String> {
+    /// Answers a POST request. The inner error is a failure to send the response.
+    fn post(&self, path: &str, body: &[u8], stream: &mut TcpStream) -> Result<io::Result<()>, RequestError> {
         let arguments = |palette: &Palette| [&palette.arguments[..], &self.place].concat();
         if let "save" | "command" = path {
             let wanted = Wanted::read(body)?;
@@ -115,7 +117,7 @@ impl Site {
         let view = View::read(body)?;
         let palette = self.startup.palette(&view.palette)?;
         Ok(match path {
-            "view" => show(&self.studio, &view, (&palette.look, &arguments(palette)), stream),
+            "view" => show(&self.studio, &view, &palette.look, &arguments(palette), stream),
             _ => {
                 minibrot::find(&view, stream).and_then(|found| http::answer(stream, JSON, found.to_string().as_bytes()))
             }

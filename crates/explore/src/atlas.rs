@@ -54,6 +54,18 @@ pub(super) struct Tile {
     pub(super) host: Arc<str>,
 }
 
+/// Why a view does not get all of its tiles. The page shows the message.
+#[derive(Debug, Clone, PartialEq, thiserror::Error)]
+pub(super) enum TileError {
+    /// The task failed, with the reason that its host reported.
+    #[error("{reason}")]
+    Task { reason: String },
+    #[error("a host returned an invalid tile")]
+    Invalid,
+    #[error("the request was superseded by a newer view")]
+    Superseded,
+}
+
 /// A tile that is there.
 #[derive(Debug)]
 struct Kept {
@@ -73,7 +85,7 @@ pub(super) struct Atlas {
     /// Tiles that hosts compute, by the numbers of their parts.
     under_way: SortedMap<u32, Want>,
     /// Views that wait for a tile that can't be had, with the reason.
-    failed: SortedMap<u64, String>,
+    failed: SortedMap<u64, TileError>,
 }
 
 impl Atlas {
@@ -122,18 +134,16 @@ impl Atlas {
     }
 
     /// Returns the reason why a view never gets all of its tiles.
-    pub(super) fn problem(&self, view: u64) -> Option<&String> {
+    pub(super) fn problem(&self, view: u64) -> Option<&TileError> {
         self.failed.get(&view)
     }
 
     /// Takes what a host has sent, or the reason why it has sent nothing.
-    pub(super) fn ended(&mut self, number: u32, result: Result<Vec<u8>, String>, host: &str) {
+    pub(super) fn ended(&mut self, number: u32, result: Result<Vec<u8>, TileError>, host: &str) {
         // A part that was taken back may have ended before.
         let Some(want) = self.under_way.remove(&number) else { return };
-        let heights = result.and_then(|bytes| {
-            let heights = Heights::decode(&bytes, want.key.grain.points, want.limit);
-            heights.ok_or_else(|| "a host returned an invalid tile".to_owned())
-        });
+        let heights = result
+            .and_then(|bytes| Heights::decode(&bytes, want.key.grain.points, want.limit).ok_or(TileError::Invalid));
         for (view, wants) in self.wanted.iter_mut() {
             let before = wants.len();
             wants.retain(|other| !other.is(&want));
@@ -225,8 +235,9 @@ mod tests {
         let mut atlas = Atlas::default();
         atlas.want(1, [want(6, 100)]);
         atlas.begun(1, atlas.next(u64::MAX).unwrap());
-        atlas.ended(1, Err("no".to_owned()), "a");
-        assert_eq!((atlas.problem(1), atlas.problem(2)), (Some(&"no".to_owned()), None));
+        let error = TileError::Task { reason: "no".to_owned() };
+        atlas.ended(1, Err(error.clone()), "a");
+        assert_eq!((atlas.problem(1), atlas.problem(2)), (Some(&error), None));
         atlas.leave(1);
         atlas.want(1, [want(6, 100)]);
         atlas.begun(2, atlas.next(u64::MAX).unwrap());

@@ -1,16 +1,16 @@
-//! `titan explore`: a map of the Mandelbrot set in the browser, drawn by the person's machines. It is a program like any other that uses the
-//! engine: [`titan::Parts`] brings the counts of tiles, and everything else is here.
+//! The web server and the page of `titan explore`, an interactive map of the Mandelbrot set.
+//!
+//! Hosts compute the iteration counts of tiles through the public API ([`titan::Parts`]). This crate schedules, caches and colors the
+//! tiles, and streams them to the browser. [`Explorer`] starts and stops it all.
 //!
 //! # Layout
-//! - this file: from the start to the end.
-//! - [`atlas`]: which tiles are there, which are wanted, and which goes next; [`studio`]: has hosts compute them.
-//! - [`view`]: what a page asks to see; [`show`]: sends it tile by tile, coarse ones first.
-//! - [`door`]: the server, which hears this machine alone; [`http`]: reads requests and writes answers; [`answer`]: who gets what.
-//! - [`hosts`]: tells pages what hosts do, and knows whether a page is open.
-//! - [`save`]: pictures and films to keep, made by `titan run`.
-//! - [`startup`]: the initial location and the palettes; [`minibrot`]: finds the nearest minibrot.
-//! - [`browser`]: opens the page, or says how.
-//! - `page/`: the page itself, as the browser reads it.
+//! - [`door`] listens on the loopback interface, [`http`] reads requests and writes responses, and [`answer`] authorizes and routes them.
+//! - [`view`] validates a requested view, and [`show`] streams its tiles, coarse ones first.
+//! - [`atlas`] caches tiles and decides which to compute next. [`studio`] submits them to the hosts.
+//! - [`hosts`] streams the status of the hosts, and counts the open pages.
+//! - [`save`] renders images and videos with `titan run`. [`minibrot`] finds the nearest minibrot.
+//! - [`startup`] reads the initial location and the palettes. [`browser`] opens the page.
+//! - `page/` holds the static HTML, CSS and JavaScript.
 
 #![forbid(unsafe_code)]
 #![expect(missing_docs, reason = "an internal crate: names that explain themselves have no comment")]

@@ -19,7 +19,7 @@ use titan_launch::child::is_program;
 use titan_platform::sync::lock;
 
 use super::http::{self, Answer};
-use super::view::View;
+use super::view::{RequestError, View};
 
 /// Time between two looks whether the file is there.
 const LOOK_SPAN: Duration = Duration::from_millis(50);
@@ -51,9 +51,10 @@ pub(super) struct Wanted {
 pub(super) struct Saver(Mutex<Option<Pid>>);
 
 impl Wanted {
-    /// Reads what a page asks for. The error is a sentence for the person who looks at the page.
-    pub(super) fn read(bytes: &[u8]) -> Result<Self, String> {
-        let wanted: Self = serde_json::from_slice(bytes).map_err(|error| format!("invalid save request: {error}"))?;
+    /// Parses and validates a request.
+    pub(super) fn read(bytes: &[u8]) -> Result<Self, RequestError> {
+        let wanted: Self =
+            serde_json::from_slice(bytes).map_err(|source| RequestError::Json { request: "save", source })?;
         wanted.view.check()?;
         Ok(wanted)
     }
@@ -64,7 +65,7 @@ impl Wanted {
 
     /// Returns the words after `titan` that make the file.
     fn words(&self, place: &[String]) -> Vec<String> {
-        let mut options = self.view.options((self.view.iterations, self.view.from_count.unwrap_or_default()));
+        let mut options = self.view.options(self.view.iterations, self.view.from_count.unwrap_or_default());
         let size = ("size", format!("{}x{}", self.size.0, self.size.1));
         options.iter_mut().filter(|(name, _)| *name == size.0).for_each(|option| *option = size.clone());
         let Some(seconds) = self.seconds else { return words(place, "mandelbrot", &options) };

@@ -10,7 +10,7 @@ use kernels::mandelbrot::heights::Look;
 use kernels::mandelbrot::sheet::{GLANCE, Grain, ROUGH, SHARP, Sheet};
 use serde_json::{Value, json};
 
-use super::atlas::{Key, Tile, Want};
+use super::atlas::{Key, Tile, TileError, Want};
 use super::http::{self, Answer};
 use super::studio::{Seat, Studio};
 use super::view::{MOST_ITERATIONS, View};
@@ -47,7 +47,8 @@ struct Show<'a> {
 pub(super) fn show(
     studio: &Studio,
     view: &View,
-    (look, place): (&Look, &[String]),
+    look: &Look,
+    place: &[String],
     stream: &mut TcpStream,
 ) -> io::Result<()> {
     http::begin(stream, Answer::STREAM)?;
@@ -78,7 +79,7 @@ impl Show<'_> {
             match self.round() {
                 Ok(true) => return self.send(&json!({ "done": true }), &[]),
                 Ok(false) => {}
-                Err(Over::Problem(problem)) => break problem,
+                Err(Over::Tile(error)) => break error.to_string(),
                 Err(Over::Gone(error)) => return Err(error),
             }
         };
@@ -139,7 +140,7 @@ impl Show<'_> {
     /// Tells the page what was chosen, and the command that draws the same.
     fn tell_look(&mut self) -> Result<(), Over> {
         let from_count = self.from_count.unwrap_or_default();
-        let command = super::save::command(self.place, &self.view.options((self.limit, from_count)));
+        let command = super::save::command(self.place, &self.view.options(self.limit, from_count));
         let from_count = self.is_deep.then_some(from_count);
         let look = json!({ "iterations": self.limit, "from_count": from_count, "command": command });
         Ok(self.send(&look, &[])?)
@@ -181,23 +182,13 @@ fn supersedes(sent: &Key, other: &Key) -> bool {
 }
 
 /// End of a view before all of it was sent.
+#[derive(Debug, thiserror::Error)]
 enum Over {
-    /// A sentence for the person.
-    Problem(String),
-    /// Nobody reads it any more.
-    Gone(io::Error),
-}
-
-impl From<io::Error> for Over {
-    fn from(error: io::Error) -> Self {
-        Self::Gone(error)
-    }
-}
-
-impl From<String> for Over {
-    fn from(problem: String) -> Self {
-        Self::Problem(problem)
-    }
+    #[error(transparent)]
+    Tile(#[from] TileError),
+    /// The page has disconnected.
+    #[error(transparent)]
+    Gone(#[from] io::Error),
 }
 
 /// Returns a limit that hardly any of these counts comes near, and that isn't far above all of them.

@@ -12,7 +12,7 @@ use titan_config::Error;
 use titan_config::toml_file::anchor::Anchor;
 use titan_spec::named_file;
 
-use super::view::MOST_ITERATIONS;
+use super::view::{MOST_ITERATIONS, RequestError};
 
 /// Number of colors in the preview of a palette.
 const SWATCH_COLORS: usize = 32;
@@ -78,9 +78,8 @@ impl Startup {
         Ok(Self { palettes, json: json!({ "location": location, "palettes": listed, "palette": chosen.first() }) })
     }
 
-    /// Finds a palette. The error is a message for the page.
-    pub(super) fn palette(&self, name: &str) -> Result<&Palette, String> {
-        self.palettes.get(name).ok_or_else(|| format!("unknown palette '{name}'"))
+    pub(super) fn palette(&self, name: &str) -> Result<&Palette, RequestError> {
+        self.palettes.get(name).ok_or_else(|| RequestError::UnknownPalette { name: name.to_owned() })
     }
 }
 

@@ -9,7 +9,7 @@ use titan::{Cluster, Error, HostState, Kernel, Parts};
 use titan_collections::SortedMap;
 use titan_platform::sync::lock;
 
-use super::atlas::{Atlas, Want};
+use super::atlas::{Atlas, TileError, Want};
 
 /// Points that each slot has before it, so that none waits for the network: some tiles.
 const POINTS_AHEAD: u64 = 8 * 128 * 128;
@@ -55,7 +55,8 @@ impl Studio {
             let mut inner = self.lock();
             match next {
                 Ok(Some(part)) => {
-                    inner.atlas.ended(part.number, part.result, part.host.as_deref().unwrap_or_default());
+                    let result = part.result.map_err(|reason| TileError::Task { reason });
+                    inner.atlas.ended(part.number, result, part.host.as_deref().unwrap_or_default());
                 }
                 Ok(None) => return,
                 Err(error) => {
@@ -130,11 +131,11 @@ impl Seat<'_> {
     }
 
     /// Looks at the atlas until `look` finds something there. None: it is time to see whether the page is still there. An error ends the view.
-    pub(super) fn wait<T>(&self, mut look: impl FnMut(&mut Atlas) -> Option<T>) -> Result<Option<T>, String> {
+    pub(super) fn wait<T>(&self, mut look: impl FnMut(&mut Atlas) -> Option<T>) -> Result<Option<T>, TileError> {
         let mut inner = self.studio.lock();
         loop {
             if !self.is_newest(&inner) {
-                return Err("the request was superseded by a newer view".to_owned());
+                return Err(TileError::Superseded);
             }
             if let Some(problem) = inner.atlas.problem(self.number) {
                 return Err(problem.clone());

@@ -46,30 +46,50 @@ pub(super) struct SheetGeometry {
     pub(super) columns: u32,
 }
 
+/// Why a request is refused. The page shows the message.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum RequestError {
+    #[error("invalid {request} request: {source}")]
+    Json { request: &'static str, source: serde_json::Error },
+    #[error("the view is outside the tile grid")]
+    OutsideGrid,
+    #[error("the view is too large; choose fewer samples per pixel")]
+    TooLarge,
+    #[error("the iteration limit must be between 1 and {MOST_ITERATIONS}")]
+    Iterations,
+    #[error("samples per pixel must be 1, 4, 9 or 16")]
+    Samples,
+    #[error("unknown palette '{name}'")]
+    UnknownPalette { name: String },
+    #[error(transparent)]
+    Sheet(#[from] OptionError),
+}
+
 impl View {
-    /// Reads a view. The error is a sentence for the person who looks at the page.
-    pub(super) fn read(bytes: &[u8]) -> Result<Self, String> {
-        let view: Self = serde_json::from_slice(bytes).map_err(|error| format!("invalid view request: {error}"))?;
+    /// Parses and validates a view.
+    pub(super) fn read(bytes: &[u8]) -> Result<Self, RequestError> {
+        let view: Self =
+            serde_json::from_slice(bytes).map_err(|source| RequestError::Json { request: "view", source })?;
         view.check()?;
         Ok(view)
     }
 
     /// Checks that everything is within its bounds.
-    pub(super) fn check(&self) -> Result<(), String> {
+    pub(super) fn check(&self) -> Result<(), RequestError> {
         let is_inside = |at: u32, size: u32| size > 0 && at.checked_add(size).is_some_and(|end| end <= SIDE);
         if !is_inside(self.at.0, self.size.0) || !is_inside(self.at.1, self.size.1) {
-            return Err("the view is outside the tile grid".to_owned());
+            return Err(RequestError::OutsideGrid);
         }
         if u64::from(self.size.0) * u64::from(self.size.1) * u64::from(self.samples.max(1)) > MOST_PIXELS * 4 {
-            return Err("the view is too large; choose fewer samples per pixel".to_owned());
+            return Err(RequestError::TooLarge);
         }
         if !(1..=MOST_ITERATIONS).contains(&self.iterations) {
-            return Err(format!("the iteration limit must be between 1 and {MOST_ITERATIONS}"));
+            return Err(RequestError::Iterations);
         }
         if !matches!(self.samples, 1 | 4 | 9 | 16) {
-            return Err("samples per pixel must be 1, 4, 9 or 16".to_owned());
+            return Err(RequestError::Samples);
         }
-        self.sheet(self.iterations).map_err(|error| error.to_string())?;
+        self.sheet(self.iterations)?;
         Ok(())
     }
 
@@ -92,7 +112,7 @@ impl View {
     }
 
     /// Returns the options of `titan run mandelbrot` that draw the same, with this limit and this count at which colours begin.
-    pub(super) fn options(&self, (iterations, from_count): (u32, u32)) -> Vec<(&'static str, String)> {
+    pub(super) fn options(&self, iterations: u32, from_count: u32) -> Vec<(&'static str, String)> {
         let mut options = vec![
             ("center", self.center.clone()),
             ("width", self.sheet.width.clone()),
@@ -132,7 +152,7 @@ pub(super) mod tests {
             tiles[..4].iter().all(|(column, row)| (63..=64).contains(column) && (63..=64).contains(row)),
             "{tiles:?}"
         );
-        let options = view.options((700, 0));
+        let options = view.options(700, 0);
         assert!(
             options.contains(&("size", "800x600".to_owned())) && options.contains(&("iterations", "700".to_owned()))
         );
