@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use raft::eraftpb::{self, MessageType};
 use raft::{INVALID_ID, RawNode, StateRole};
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{RngCore, SeedableRng};
 
 use crate::log::Store;
 use crate::queue::Inbox;
@@ -33,7 +35,7 @@ pub(crate) struct Node {
     shared: Arc<Shared>,
     raw: RawNode<Store>,
     leader: Option<Leader>,
-    random: u64,
+    random: SplitMix64,
     election_ticks: usize,
 }
 
@@ -75,7 +77,7 @@ impl Node {
         };
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         let raw = RawNode::new(&config, store, &logger).expect("the configuration is valid");
-        let random = shared.config.seed ^ (config.id << 48) ^ (raw.raft.term << 24);
+        let random = SplitMix64::seed_from_u64(shared.config.seed ^ (config.id << 48) ^ (raw.raft.term << 24));
         Self { shared, raw, leader: None, random, election_ticks: MIN_ELECTION_TICKS }
     }
 
@@ -308,14 +310,6 @@ impl Node {
     }
 }
 
-fn draw_election_ticks(random: &mut u64) -> usize {
-    MIN_ELECTION_TICKS + (split_mix(random) % (MAX_ELECTION_TICKS - MIN_ELECTION_TICKS) as u64) as usize
-}
-
-/// Advances a SplitMix64 generator.
-fn split_mix(state: &mut u64) -> u64 {
-    *state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
-    let mixed = (*state ^ (*state >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    mixed ^ (mixed >> 31)
+fn draw_election_ticks(random: &mut SplitMix64) -> usize {
+    MIN_ELECTION_TICKS + (random.next_u64() % (MAX_ELECTION_TICKS - MIN_ELECTION_TICKS) as u64) as usize
 }
