@@ -1,12 +1,13 @@
-//! A page that tells how a batch went: one file, which opens anywhere and asks nobody for anything.
+//! The HTML report of a batch, and its Prometheus metrics.
+//!
+//! The report is one self-contained file that makes no network requests. [`page()`] renders it from the journal of a running or finished
+//! batch. [`check`] and [`at_end`] implement `--report` and `--metrics`.
 //!
 //! # Layout
-//! - this file: from a stored batch to the page.
-//! - [`story`]: what the journal tells of hosts, jobs and times. [`chronicle`]: why tasks waited, and when hosts were away.
-//!   [`lives`]: when titans worked on the batch.
-//! - [`findings`]: what is worth a sentence or a row. [`path`]: the tasks that decided how long it took.
-//! - [`mod@page`]: the page itself, with its style and its script beside it. [`tables`]: its tables; [`data`]: what its script draws.
-//! - [`metrics`]: figures for a monitoring system, which are written while the batch runs too.
+//! - [`story`] reads the attempts from the journal, with wait reasons and host outages in [`chronicle`] and the manager's runs in [`lives`].
+//! - [`findings`] derives utilization, stragglers and groups of failures, and [`path`] the critical path.
+//! - [`mod@page`] and [`tables`] are the HTML templates. [`data`] is the JSON from which `page.js` draws the timeline.
+//! - [`metrics`] writes the metrics file, also while the batch runs.
 
 #![forbid(unsafe_code)]
 #![expect(missing_docs, reason = "an internal crate: names that explain themselves have no comment")]
@@ -50,7 +51,7 @@ pub fn page(batch: &Stored, recorded: Option<Batch>, directory: &Path, view: &Vi
     let is_early = batch.specification(&refuse).is_err();
     let story = Story::read(directory, recorded, view)?;
     let findings = Findings::of(&story, directory);
-    Ok(page::write(batch, view, &story, &findings, is_early))
+    Ok(page::render(batch, view, &story, &findings, is_early).into_string())
 }
 
 /// Checks before anything runs that the page and the figures can be written.

@@ -1,7 +1,6 @@
-//! The page. Texts and tables are written here; the script only draws what the data in the page says, and asks nobody for anything.
+//! The template of the report. Text and tables are rendered here, and the script only draws the timeline.
 
-use std::fmt::Write as _;
-
+use maud::{Markup, PreEscaped, html};
 use titan_config::text::printable;
 use titan_config::units::human_duration;
 use titan_store::Stored;
@@ -11,46 +10,52 @@ use titan_store::view::View;
 use super::data::data;
 use super::findings::{Findings, ms};
 use super::story::Story;
-use super::tables::{escape, failures, hosts, jobs, path};
+use super::tables::{failures, hosts, jobs, path};
 
 const STYLE: &str = include_str!("page.css");
 const TIMELINE: &str = include_str!("timeline.html");
 const SCRIPT: &str = include_str!("page.js");
-/// The browser itself keeps the page from asking anybody for anything.
+/// Makes the browser block all network requests.
 const POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'";
+const EARLY_NOTE: &str = "This batch was started by Titan 0.1.0, which did not record wait reasons, host outages, \
+    lost attempts or uploaded bytes.";
 
-/// Writes the page. `is_early`: titan 0.1.0 has begun the batch.
-pub(super) fn write(batch: &Stored, view: &View, story: &Story, findings: &Findings, is_early: bool) -> String {
+/// Renders the report. `is_early` is true if Titan 0.1.0 started the batch.
+pub(super) fn render(batch: &Stored, view: &View, story: &Story, findings: &Findings, is_early: bool) -> Markup {
     let heading = batch.heading.clone().unwrap_or_default();
-    let title = escape(&format!("{} {}", printable(&heading.name), batch.id));
-    // The script can't be ended by a text in its data.
+    let title = format!("{} {}", printable(&heading.name), batch.id);
+    // A script element does not decode entities. Without `<`, the JSON can contain neither `</script>` nor `<!--`.
     let data = data(story, findings).to_string().replace('<', "\\u003c");
-    let mut page = format!(
-        "<!doctype html>\n<html lang=\"en\">\n<head>\n<meta charset=\"utf-8\">\n\
-         <meta http-equiv=\"Content-Security-Policy\" content=\"{POLICY}\">\n\
-         <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\n\
-         <title>{title}</title>\n<style>{STYLE}</style>\n</head>\n<body>\n\
-         <header><h1>{title}</h1>\n<p class=\"command\"><code>{}</code></p>\n\
-         <p class=\"finding\">{}</p>\n<p>{}</p></header>\n<main>\n{TIMELINE}",
-        escape(&heading.shown),
-        escape(&findings.sentence(story)),
-        escape(&state(view, story)),
-    );
-    failures(&mut page, &findings.failures);
-    path(&mut page, story, findings);
-    jobs(&mut page, story, &findings.spreads);
-    hosts(&mut page, story, findings);
-    if is_early {
-        page.push_str(
-            "<p class=\"note\">This batch was started by Titan 0.1.0, which did not record wait reasons, host outages, \
-             lost attempts or uploaded bytes.</p>\n",
-        );
+    html! {
+        (PreEscaped("<!doctype html>\n"))
+        html lang="en" { "\n"
+            head { "\n"
+                meta charset="utf-8"; "\n"
+                meta http-equiv="Content-Security-Policy" content=(POLICY); "\n"
+                meta name="viewport" content="width=device-width, initial-scale=1"; "\n"
+                title { (title) } "\n"
+                style { (PreEscaped(STYLE)) } "\n"
+            } "\n"
+            body { "\n"
+                header {
+                    h1 { (title) } "\n"
+                    p.command { code { (heading.shown) } } "\n"
+                    p.finding { (findings.sentence(story)) } "\n"
+                    p { (state(view, story)) }
+                } "\n"
+                main { "\n"
+                    (PreEscaped(TIMELINE))
+                    @if !findings.failures.is_empty() { (failures(&findings.failures)) "\n" }
+                    @if findings.path.len() > 1 && story.jobs.len() > 1 { (path(story, &findings.path)) "\n" }
+                    @if !findings.spreads.is_empty() { (jobs(story, &findings.spreads)) "\n" }
+                    (hosts(story, &findings.hosts)) "\n"
+                    @if is_early { p.note { (EARLY_NOTE) } "\n" }
+                } "\n"
+                script type="application/json" id="data" { (PreEscaped(data)) } "\n"
+                script { (PreEscaped(SCRIPT)) } "\n"
+            } "\n"
+        } "\n"
     }
-    let _ = write!(
-        page,
-        "</main>\n<script type=\"application/json\" id=\"data\">{data}</script>\n<script>{SCRIPT}</script>\n</body>\n</html>\n"
-    );
-    page
 }
 
 fn state(view: &View, story: &Story) -> String {
