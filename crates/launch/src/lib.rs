@@ -15,6 +15,18 @@
 //! - [`helper`]: requests to a host outside a session.
 //! - [`each_host`]: runs an operation on all hosts.
 //! - [`gate`]: limits the logins to one sshd at once.
+//!
+//! # Allocations
+//! - The engine's driver decides when the hosts of a pool are wanted, and an `Allocator` requests them.
+//! - A local `srun` job ends with its connection. An `sbatch` job or a pod does not: its main process is a *placeholder*, which starts a
+//!   shell for each connection. The agent therefore belongs to the job, and not to the step or `exec` session that reached it.
+//! - Tasks run elsewhere without waiting for the lease once the scheduler reports that their job has ended.
+//! - A *gateway* process on a login node runs all Slurm commands over one ssh session, because sshd allows only ten per connection. The
+//!   leader of a detached batch reaches the same gateway through the login node's daemon.
+//! - If Titan is killed, the guard ([`control`]) cancels its jobs and pods. A leader has no guard, since its successor adopts them.
+//!
+//! # Logins
+//! Titan tries its own ssh login before the user's ControlMaster, which may be stale or closed at any time.
 
 #![forbid(unsafe_code)]
 #![expect(missing_docs, reason = "an internal crate: names that explain themselves have no comment")]

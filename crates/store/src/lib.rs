@@ -18,6 +18,26 @@
 //! - [`request`]: requests to the owner of a batch; [`ending`]: reasons to stop a batch early.
 //! - [`system`]: threads, log files and clocks, which the simulation replaces.
 //! - `prune`: removes old batches.
+//!
+//! # One owner
+//! A running batch has one active manager: in the process that holds the lock of the batch directory, or on the Raft leader. A local
+//! owner receives requests as files, because a socket would not work between login nodes that share the directory.
+//!
+//! # The log
+//! `Log` has three implementations, chosen when the batch is opened: none (for `titan explore`, where a sync takes longer than a tile),
+//! a local write-ahead log, and a replicated log. Appending never waits; it returns a position to wait for.
+//!
+//! - A busy log, local or replicated, delays each sync by 10 ms to cover more entries.
+//! - Results are synced before their entries. `titan run` skips that sync for tasks under a second, which can be recomputed.
+//! - Locally, a start needs no sync: the epoch is synced first, so the next manager recognizes unknown attempts as old. With Raft, an
+//!   attempt starts only after its entry is committed.
+//! - The spool keeps output files until their move is logged, so a crash cannot mix two attempts.
+//! - A job is closed only when all its values are read, so a truncated list is never COMPLETED.
+//!
+//! # Formats
+//! A batch is stored as JSON, not as arguments, so options can change; new fields have defaults. Tasks are regenerated from it and
+//! checked against a hash in the log. [`specification`] migrates format 2, and the command line converts format 1. Format 4 only adds
+//! kinds of entries. A leader leaves them out for a batch of format 3, whose other replicas may not know them.
 
 #![forbid(unsafe_code)]
 #![expect(missing_docs, reason = "an internal crate: names that explain themselves have no comment")]

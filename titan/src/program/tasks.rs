@@ -36,6 +36,8 @@ pub struct Tasks {
     open: u64,
     /// True if the values that the command began with aren't all taken.
     is_growing: bool,
+    /// True if the batch has stopped a task, so that its end, and the reason for it, will follow.
+    is_stopping: bool,
 }
 
 /// News for the program.
@@ -65,7 +67,7 @@ impl Tasks {
         let startable = Startable::create(batch, store, options).map_err(to_error)?;
         let batch = Batch::of(&startable);
         let running = startable.spawn(reporter, move |end| drop(ended.send(News::Ended(end))))?;
-        Ok(Self { batch, running, more: Some(more), news, open: 0, is_growing: true })
+        Ok(Self { batch, running, more: Some(more), news, open: 0, is_growing: true, is_stopping: false })
     }
 
     /// Submits a task. An array or a vector creates a single task with multiple values.
@@ -108,16 +110,18 @@ impl Iterator for Tasks {
     /// # Errors
     /// Fails if the batch cannot continue: no usable host remains, or results cannot be stored on the local machine.
     fn next(&mut self) -> Option<Self::Item> {
-        while self.open > 0 || self.is_growing {
+        while self.open > 0 || self.is_growing || self.is_stopping {
             match self.news.recv().ok()? {
                 News::Taken => self.open += 1,
                 News::AllTaken => self.is_growing = false,
                 News::Done(done) => {
                     self.open -= 1;
+                    self.is_stopping |= !done.is_completed && done.reason.is_none();
                     return Some(Ok(*done));
                 }
                 News::Ended(ended) => {
                     (self.open, self.is_growing, self.more) = (0, false, None);
+                    self.is_stopping = false;
                     return ended.err().map(|error| Err(to_error(error)));
                 }
             }
