@@ -1,5 +1,5 @@
 //! Options that several commands share, by what they are about, and the batch that they make. Those that say where to run are in
-//! `host_selection`.
+//! `host_options`.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -10,6 +10,7 @@ use titan_config::cluster::{parse_policy, parse_speculate};
 use titan_config::units::parse_duration;
 use titan_control::client::Placement;
 use titan_manager::policy::PolicyKind;
+use titan_spec::batch::printing::Verbosity;
 use titan_spec::batch::{Batch, Kind, Printing, ProgressMode, Rules};
 use titan_spec::hosts::{Environment, HostSelection};
 
@@ -70,8 +71,7 @@ impl CommonOptions {
             metrics: noise.metrics.clone(),
             on_finish: noise.on_finish.clone(),
             progress: noise.progress,
-            is_quiet: noise.quiet,
-            verbose: noise.verbose,
+            verbosity: Verbosity::new(noise.quiet, noise.verbose),
             ..Printing::default()
         };
         titan_report::check(&printing, &folder)?;
@@ -109,13 +109,21 @@ pub(crate) enum Managers {
     Hosts(Placement),
 }
 
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ManagersError {
+    #[error("expected 1 to {MOST_MANAGERS} managers")]
+    Count,
+    #[error("expected a number, a list of hosts, or 'local'")]
+    Empty,
+}
+
 /// Parses `--managers`. `local` is parsed as a host name, because a cluster may have a host with that name.
-pub(crate) fn parse_managers(text: &str) -> Result<Managers, String> {
+pub(crate) fn parse_managers(text: &str) -> Result<Managers, ManagersError> {
     match (text, text.parse::<usize>()) {
         ("here", _) => Ok(Managers::Here),
         (_, Ok(count)) if (1..=MOST_MANAGERS).contains(&count) => Ok(Managers::Hosts(Placement::Count(count))),
-        (_, Ok(_)) => Err(format!("expected 1 to {MOST_MANAGERS} managers")),
-        ("", _) => Err("expected a number, a list of hosts, or 'local'".to_owned()),
+        (_, Ok(_)) => Err(ManagersError::Count),
+        ("", _) => Err(ManagersError::Empty),
         (names, _) => {
             Ok(Managers::Hosts(Placement::Hosts(names.split(',').map(|name| name.trim().to_owned()).collect())))
         }

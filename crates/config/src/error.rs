@@ -1,5 +1,6 @@
-//! The error type of this crate.
+//! The errors that users see.
 
+use std::borrow::Cow;
 use std::{fmt, io};
 
 /// An error message with an optional hint on how to fix the problem.
@@ -90,5 +91,28 @@ impl<E: Diagnostic> From<E> for Error {
 impl From<io::Error> for Error {
     fn from(error: io::Error) -> Self {
         if error.kind() == io::ErrorKind::InvalidInput { Self::asked(error) } else { Self::here(error) }
+    }
+}
+
+/// Why a text is not a valid value. It displays as `problem: hint`; a TOML file shows the hint beside the value instead.
+///
+/// `P` is an enum, or a fixed phrase for a parser whose errors carry no data.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{problem}{}{hint}", if hint.is_empty() { "" } else { ": " })]
+pub struct ValueError<P = &'static str> {
+    pub problem: P,
+    /// What to write instead. May be empty.
+    pub hint: Cow<'static, str>,
+}
+
+impl<P> ValueError<P> {
+    pub fn new(problem: P, hint: impl Into<Cow<'static, str>>) -> Self {
+        Self { problem, hint: hint.into() }
+    }
+}
+
+impl<P> From<P> for ValueError<P> {
+    fn from(problem: P) -> Self {
+        Self::new(problem, "")
     }
 }

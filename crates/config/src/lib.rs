@@ -1,6 +1,6 @@
 //! Parses and validates what users write: the cluster file, value lists, command patterns and units.
 //!
-//! This crate is internal, except for [`cluster`] and the error types, which the crate `titan` re-exports.
+//! This crate is internal, except for [`cluster`], [`Error`] and [`ErrorKind`], which the crate `titan` re-exports.
 
 #![forbid(unsafe_code)]
 #![expect(missing_docs, reason = "an internal crate: names that explain themselves have no comment")]
@@ -18,4 +18,7 @@ pub mod toml_file;
 pub mod units;
 pub mod values;
 
-pub use error::{Diagnostic, Error, ErrorKind};
+// These are not exported from `cluster`, where they would become part of the released API.
+pub use cluster::pod_settings::{PodError, parse_partial_pod, parse_pod};
+pub use cluster::srun_options::{SrunError, SrunProblem, parse_srun_options};
+pub use error::{Diagnostic, Error, ErrorKind, ValueError};

@@ -1,5 +1,18 @@
 //! Host ranges in the notation of Slurm and pdsh: `node[01-16]`, `rack[1-2]n[1,3,5-7]`.
 
+/// An invalid range. The message continues the text of the host.
+#[derive(Debug, thiserror::Error)]
+pub enum RangeError {
+    #[error("is missing a closing ']'")]
+    Unclosed,
+    #[error("has an invalid range (hint: write it as node[01-16,20])")]
+    Invalid,
+    #[error("has a descending range (hint: write {last}-{first})")]
+    Descending { first: String, last: String },
+    #[error("expands to too many hosts")]
+    TooManyHosts,
+}
+
 /// Splits a list at the commas that are outside brackets.
 pub fn split(list: &str) -> impl Iterator<Item = &str> {
     let mut is_inside = false;
@@ -9,11 +22,11 @@ pub fn split(list: &str) -> impl Iterator<Item = &str> {
     })
 }
 
-/// Expands the ranges in a host. Brackets that contain a colon are an IPv6 address. The error is a clause about the host.
-pub fn expand(host: &str, max_hosts: usize) -> Result<Vec<String>, String> {
+/// Expands the ranges in a host. Brackets that contain a colon are an IPv6 address.
+pub fn expand(host: &str, max_hosts: usize) -> Result<Vec<String>, RangeError> {
     let (mut hosts, mut rest) = (vec![String::new()], host);
     while let Some((before, after)) = rest.split_once('[') {
-        let (inside, after) = after.split_once(']').ok_or("is missing a closing ']'")?;
+        let (inside, after) = after.split_once(']').ok_or(RangeError::Unclosed)?;
         let parts =
             if inside.contains(':') { vec![format!("[{inside}]")] } else { numbers(inside, max_hosts / hosts.len())? };
         hosts = hosts.iter().flat_map(|host| parts.iter().map(move |part| format!("{host}{before}{part}"))).collect();
@@ -23,19 +36,18 @@ pub fn expand(host: &str, max_hosts: usize) -> Result<Vec<String>, String> {
 }
 
 /// Expands `1,3,05-07`. Each number has at least as many digits as the start of its range.
-fn numbers(ranges: &str, max_count: usize) -> Result<Vec<String>, String> {
+fn numbers(ranges: &str, max_count: usize) -> Result<Vec<String>, RangeError> {
     let mut numbers = Vec::new();
     for range in ranges.split(',').map(str::trim) {
         let (first, last) = range.split_once('-').unwrap_or((range, range));
         let parse =
             |digits: &str| digits.parse::<u32>().ok().filter(|_| !digits.starts_with('+') && digits.len() <= 10);
-        let (start, end) =
-            parse(first).zip(parse(last)).ok_or("has an invalid range (hint: write it as node[01-16,20])")?;
+        let (start, end) = parse(first).zip(parse(last)).ok_or(RangeError::Invalid)?;
         if start > end {
-            return Err(format!("has a descending range (hint: write {last}-{first})"));
+            return Err(RangeError::Descending { first: first.to_owned(), last: last.to_owned() });
         }
         if numbers.len() + (end - start) as usize >= max_count {
-            return Err("expands to too many hosts".to_owned());
+            return Err(RangeError::TooManyHosts);
         }
         numbers.extend((start..=end).map(|number| format!("{number:0width$}", width = first.len())));
     }
@@ -46,7 +58,7 @@ fn numbers(ranges: &str, max_count: usize) -> Result<Vec<String>, String> {
 mod tests {
     use super::*;
 
-    fn expanded(list: &str) -> Result<String, String> {
+    fn expanded(list: &str) -> Result<String, RangeError> {
         Ok(split(list).map(|host| expand(host, 100)).collect::<Result<Vec<_>, _>>()?.concat().join(" "))
     }
 
@@ -75,7 +87,7 @@ mod tests {
             ("n[0-4294967295]", "too many"),
             ("n[1-20]m[1-6]", "too many"),
         ] {
-            assert!(expanded(list).unwrap_err().contains(problem), "{list}");
+            assert!(expanded(list).unwrap_err().to_string().contains(problem), "{list}");
         }
     }
 }

@@ -18,7 +18,7 @@ use titan_launch::{LaunchError, Launching, launcher_for};
 use titan_manager::journal::{Aside, Entry};
 use titan_manager::{End, Verdict};
 use titan_proto::id::Epoch;
-use titan_spec::batch::Printing;
+use titan_spec::batch::printing::{Order, Printing, Tag, TaskOutput, Verbosity};
 use titan_store::detached::Detached;
 use titan_store::dir::{BatchDir, Conclusion, Opened};
 use titan_store::ended::{BatchState, EndMark};
@@ -180,8 +180,12 @@ impl BatchHandle {
         }
         batch.add_hosts(&past.added_hosts);
         // The manager also delivers the results that were not printed yet.
-        let is_mute = batch.printing.is_mute || batch.printing.json;
-        batch.printing = Printing { is_quiet: true, is_mute, tags: batch.printing.tags, ..Printing::default() };
+        let tag = if *batch.printing.tasks.tag() == Tag::None { Tag::None } else { Tag::Values };
+        let mut tasks = TaskOutput::grouped(Order::Completion, tag);
+        if batch.printing.tasks.is_mute() || batch.printing.json {
+            tasks.mute();
+        }
+        batch.printing = Printing { tasks, verbosity: Verbosity::Quiet, ..Printing::default() };
         directory.journal().append([Entry::CancelRequested], None);
         past.add(Entry::CancelRequested, true);
         match execute(open) {

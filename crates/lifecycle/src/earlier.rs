@@ -47,7 +47,7 @@ pub(crate) fn reuse(batch: &Batch, store: &Store, frontend: &dyn Frontend) -> Re
 pub(crate) fn suggest_reuse(batch: &Batch, store: &Store, frontend: &dyn Frontend) {
     let Kind::File(file) = &batch.kind else { return };
     let has_only_services = batch.jobs.iter().all(|job| job.service.is_some());
-    if batch.rules.reuses || batch.printing.is_quiet || batch.printing.json || has_only_services {
+    if batch.rules.reuses || batch.printing.verbosity.is_quiet() || batch.printing.json || has_only_services {
         return;
     }
     let Some((newest, mark)) = of_same_file(batch, store, frontend).find(|(other, _)| is_idle(other)) else { return };
@@ -67,7 +67,7 @@ pub(crate) fn suggest_reuse(batch: &Batch, store: &Store, frontend: &dyn Fronten
 /// Warns about batches of the file that write the same outputs: running ones, and those that are newer than a `resumed` one.
 pub(crate) fn warn(batch: &Batch, store: &Store, resumed: Option<&BatchId>, frontend: &dyn Frontend) {
     let Kind::File(file) = &batch.kind else { return };
-    if batch.printing.is_quiet {
+    if batch.printing.verbosity.is_quiet() {
         return;
     }
     let name = file.shown.display();

@@ -83,7 +83,7 @@ impl OpenBatch {
     pub fn prepare(&mut self) -> Result<Run<'_>, LifecycleError> {
         let past = std::mem::take(&mut self.past);
         let mut options = std::mem::take(&mut self.options);
-        if !self.batch.printing.is_quiet {
+        if !self.batch.printing.verbosity.is_quiet() {
             let frontend = Arc::clone(&self.handle.frontend);
             options.warn = Arc::new(move |message| frontend.warn(message));
         }

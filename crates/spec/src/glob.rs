@@ -6,6 +6,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
+use titan_config::Diagnostic;
 use titan_config::paths::{at, is_temporary};
 use titan_proto::files::{has_glob, without_escapes};
 
@@ -55,12 +56,28 @@ fn search(root: &Path, folder: &[u8], names: &[&[u8]], found: &mut Vec<Vec<u8>>)
     }
 }
 
+/// A valid pattern in the syntax of `.gitignore`.
+#[derive(Debug, Clone)]
+pub struct Exclude(pub(crate) String);
+
+impl Exclude {
+    pub fn new(pattern: String) -> Result<Self, ExcludeError> {
+        compile_excludes(Path::new(""), std::slice::from_ref(&pattern)).map(|_| Self(pattern))
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("invalid exclude pattern: {0}")]
+pub struct ExcludeError(#[from] ignore::Error);
+
+impl Diagnostic for ExcludeError {}
+
 /// Compiles patterns in the syntax of `.gitignore`.
-pub fn compile_excludes(root: &Path, patterns: &[String]) -> Result<Gitignore, String> {
+pub fn compile_excludes(root: &Path, patterns: &[String]) -> Result<Gitignore, ExcludeError> {
     let mut builder = GitignoreBuilder::new(root);
     for pattern in patterns {
         let pattern = pattern.strip_prefix("./").map_or_else(|| pattern.clone(), |below| format!("/{below}"));
-        builder.add_line(None, &pattern).map_err(|error| format!("invalid exclude pattern: {error}"))?;
+        builder.add_line(None, &pattern)?;
     }
-    builder.build().map_err(|error| format!("invalid exclude pattern: {error}"))
+    Ok(builder.build()?)
 }

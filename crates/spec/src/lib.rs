@@ -1,9 +1,9 @@
 //! The specification of a batch: what to run, with which values and files, and where.
 //!
 //! # Layout
-//! - [`batch`]: the batch and its jobs, as they are stored; [`order`]: which tasks precede which.
+//! - [`batch`]: the batch and its jobs, as they are stored, and the builder that validates a job; [`order`]: which tasks precede which.
 //! - [`batch_file`]: reads a batch file; [`rules`]: parses short settings such as `--halt`.
-//! - [`hosts`]: selects hosts.
+//! - [`hosts`]: selects hosts, and compares them with what tasks request.
 //! - [`paths`]: declared inputs and outputs; [`glob`]: path patterns; [`named_file`]: kernel options that name a file.
 
 #![forbid(unsafe_code)]

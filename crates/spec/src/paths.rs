@@ -8,8 +8,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
-use titan_config::as_text;
 use titan_config::text::printable;
+use titan_config::{Diagnostic, as_text};
 use titan_proto::files::{OutputPattern, escape_glob, is_inside, without_escapes};
 
 /// Separator between the folder here and the place in a task's folder, as rsync has it.
@@ -38,9 +38,31 @@ pub struct Output {
     pub folder: PathBuf,
 }
 
+/// A path that has no place in the task directory. The variants hold its printable text.
+#[derive(Debug, thiserror::Error)]
+pub enum PathError {
+    #[error("the path is empty")]
+    Empty,
+    #[error("'{0}' is not a valid file name")]
+    NoFileName(String),
+    #[error("'{0}' is the whole directory: name the files in it, or use --sync to upload and download a project")]
+    WholeDirectory(String),
+    #[error("'{0}': the path must not contain '..'")]
+    ParentComponent(String),
+    #[error("'{0}': the part after '/./' must be a relative path that stays inside the directory before it")]
+    OutsideAnchor(String),
+    #[error(
+        "'{path}' is outside the current directory: insert '/./' before the part of the path to recreate in the task \
+         directory, as in {anchored}"
+    )]
+    Outside { path: String, anchored: String },
+}
+
+impl Diagnostic for PathError {}
+
 impl Input {
-    /// Makes a declared input. Fails with a sentence if its place would be outside of the task's folder.
-    pub fn new(text: &[u8], is_glob: bool) -> Result<Self, String> {
+    /// Makes a declared input. Fails if its place would be outside of the task's folder.
+    pub fn new(text: &[u8], is_glob: bool) -> Result<Self, PathError> {
         let (folder, place) = split(text);
         check_place(text, &place)?;
         let text = if folder.is_empty() { place.clone() } else { [folder, b"/", &place].concat() };
@@ -48,7 +70,7 @@ impl Input {
     }
 
     /// Makes an input for all tasks. Unlike others, it may stand for the whole task directory: `.` or `DIR/./`.
-    pub fn shared(text: &[u8], is_glob: bool) -> Result<Self, String> {
+    pub fn shared(text: &[u8], is_glob: bool) -> Result<Self, PathError> {
         let (directory, place) = split(text);
         if text.is_empty() || !place.is_empty() {
             return Self::new(text, is_glob);
@@ -59,13 +81,13 @@ impl Input {
 
     /// Makes an input of a file, wherever it is. If it is outside of the batch's folder, its place in the task's folder
     /// is its last name. Fails if the text names no file.
-    pub fn from_anywhere(text: &[u8]) -> Result<Self, String> {
+    pub fn from_anywhere(text: &[u8]) -> Result<Self, PathError> {
         if let Ok(input) = Self::new(text, false) {
             return Ok(input);
         }
         let path = Path::new(OsStr::from_bytes(text));
         let (Some(folder), Some(name)) = (path.parent(), path.file_name()) else {
-            return Err(format!("'{}' is not a valid file name", shown(text)));
+            return Err(PathError::NoFileName(shown(text)));
         };
         Self::new(&[folder.as_os_str().as_bytes(), ANCHOR, name.as_bytes()].concat(), false)
     }
@@ -77,8 +99,8 @@ impl Input {
 }
 
 impl Output {
-    /// Makes a declared output. Fails with a sentence if its place would be outside of the task's folder.
-    pub fn new(text: &[u8], is_glob: bool) -> Result<Self, String> {
+    /// Makes a declared output. Fails if its place would be outside of the task's folder.
+    pub fn new(text: &[u8], is_glob: bool) -> Result<Self, PathError> {
         let (folder, place) = split(text);
         check_place(text, &place)?;
         let folder = if is_glob { without_escapes(folder) } else { folder.to_vec() };
@@ -148,32 +170,20 @@ fn tidy(place: &[u8]) -> Vec<u8> {
     if is_absolute { [b"/", &tidy[..]].concat() } else { tidy }
 }
 
-fn check_place(text: &[u8], place: &[u8]) -> Result<(), String> {
+fn check_place(text: &[u8], place: &[u8]) -> Result<(), PathError> {
     if is_inside(place) {
         return Ok(());
     }
     let shown = shown(text);
     let climbs = place.split(|byte| *byte == b'/').any(|name| name == b"..") && !place.starts_with(b"../");
     Err(match text {
-        b"" => "the path is empty".to_owned(),
-        _ if place.is_empty() => {
-            format!(
-                "'{shown}' is the whole directory: name the files in it, or use --sync to upload and download a project"
-            )
-        }
-        _ if climbs => format!("'{shown}': the path must not contain '..'"),
-        _ if has_anchor(text) => {
-            format!("'{shown}': the part after '/./' must be a relative path that stays inside the directory before it")
-        }
+        b"" => PathError::Empty,
+        _ if place.is_empty() => PathError::WholeDirectory(shown),
+        _ if climbs => PathError::ParentComponent(shown),
+        _ if has_anchor(text) => PathError::OutsideAnchor(shown),
         _ => {
-            let (folder, name) = match shown.rsplit_once('/') {
-                Some((folder, name)) => (folder, name),
-                None => (".", shown.as_str()),
-            };
-            format!(
-                "'{shown}' is outside the current directory: insert '/./' before the part of the path to recreate in \
-                 the task directory, as in {folder}/./{name}"
-            )
+            let (folder, name) = shown.rsplit_once('/').unwrap_or((".", &shown));
+            PathError::Outside { anchored: format!("{folder}/./{name}"), path: shown }
         }
     })
 }
@@ -191,14 +201,20 @@ impl FileVersion {
     }
 
     /// Fails if a file is no longer this version.
-    pub fn check(self, path: &Path, metadata: &Metadata) -> Result<(), String> {
+    pub fn check(self, path: &Path, metadata: &Metadata) -> Result<(), FileChanged> {
         let now = Self::of(metadata);
         // A copy on another file system may have lost the fraction of a second.
         if now == self || now == (Self { modified: (self.modified.0, 0), ..self }) {
             return Ok(());
         }
-        Err(format!("'{}' has changed since it was split into chunks", printable(&path.to_string_lossy())))
+        Err(FileChanged { path: path.to_owned() })
     }
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("'{}' has changed since it was split into chunks", shown(bytes_of(path)))]
+pub struct FileChanged {
+    path: PathBuf,
 }
 
 pub fn cannot(path: &Path, error: &io::Error) -> String {
@@ -229,12 +245,12 @@ mod tests {
     #[test]
     fn paths_without_a_place_are_refused_with_the_way_out() {
         assert_eq!(
-            Input::new(b"/data/a.mov", false).unwrap_err(),
+            Input::new(b"/data/a.mov", false).unwrap_err().to_string(),
             "'/data/a.mov' is outside the current directory: insert '/./' before the part of the path to recreate in \
              the task directory, as in /data/./a.mov"
         );
-        assert!(Input::new(b"../a", false).unwrap_err().contains(".././a"));
-        assert!(Input::new(b"/data/./../a", false).unwrap_err().contains("the part after '/./'"));
-        assert_eq!(Input::new(b"", false).unwrap_err(), "the path is empty");
+        assert!(Input::new(b"../a", false).unwrap_err().to_string().contains(".././a"));
+        assert!(Input::new(b"/data/./../a", false).unwrap_err().to_string().contains("the part after '/./'"));
+        assert_eq!(Input::new(b"", false).unwrap_err().to_string(), "the path is empty");
     }
 }

@@ -2,84 +2,93 @@
 
 use std::time::Duration;
 
+use titan_config::ValueError;
 use titan_config::text::shorten;
 use titan_config::toml_file::is_resource_name;
 use titan_config::units::parse_duration;
 use titan_manager::{Condition, Halt, HaltWhy, LoadLimit};
 
-use crate::batch::Checkpoint;
-use crate::batch::job::gpu_thousandths;
+use crate::batch::job::{Checkpoint, CheckpointError};
 
 /// Conditions of `--where A,!B,k=v`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Wanted(pub Vec<Condition>);
 
+const HALT_SYNTAX: &str = "expected WHEN,IF (such as now,fail=1), where WHEN is 'now' or 'soon', and IF is one of \
+     fail=N, fail=N%, success=N or done=N";
+
+pub type RuleError = ValueError<RuleProblem>;
+
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum RuleProblem {
+    #[error("{HALT_SYNTAX}")]
+    HaltSyntax,
+    #[error("invalid {what} '{text}'")]
+    Invalid { what: &'static str, text: String },
+}
+
+fn invalid(what: &'static str, text: &str, hint: &'static str) -> RuleError {
+    RuleError::new(RuleProblem::Invalid { what, text: shorten(text) }, hint)
+}
+
 /// Reads `now|soon,fail=N|fail=N%|success=N|done=N`.
-pub fn parse_halt(text: &str) -> Result<Halt, String> {
-    const REMEDY: &str = "expected WHEN,IF (such as now,fail=1), where WHEN is 'now' or 'soon', and IF is one of \
-         fail=N, fail=N%, success=N or done=N";
+pub fn parse_halt(text: &str) -> Result<Halt, RuleError> {
     if text == "never" {
         return Ok(Halt { now: false, why: HaltWhy::Ended(u64::MAX) });
     }
-    let (when, why) = text.split_once(',').ok_or(REMEDY)?;
+    let (when, why) = text.split_once(',').ok_or(RuleProblem::HaltSyntax)?;
     let now = match when {
         "now" => true,
         "soon" => false,
-        _ => return Err(format!("invalid halt mode '{}': {REMEDY}", shorten(when))),
+        _ => return Err(invalid("halt mode", when, HALT_SYNTAX)),
     };
-    let (what, number) = why.split_once('=').ok_or(REMEDY)?;
+    let (what, number) = why.split_once('=').ok_or(RuleProblem::HaltSyntax)?;
     let percent = number.strip_suffix('%');
-    let count = || {
-        number
-            .parse()
-            .ok()
-            .filter(|count: &u64| *count > 0)
-            .ok_or(format!("invalid task count '{}': {REMEDY}", shorten(number)))
-    };
+    let count =
+        || number.parse().ok().filter(|count: &u64| *count > 0).ok_or(invalid("task count", number, HALT_SYNTAX));
     let why = match (what, percent) {
         ("fail", Some(percent)) => {
             let percent = percent.parse().ok().filter(|percent: &u32| (1..=100).contains(percent));
-            HaltWhy::FailedPercent(percent.ok_or(format!("invalid percentage '{}': {REMEDY}", shorten(number)))?)
+            HaltWhy::FailedPercent(percent.ok_or(invalid("percentage", number, HALT_SYNTAX))?)
         }
         ("fail", None) => HaltWhy::Failed(count()?),
         ("success", None) => HaltWhy::Completed(count()?),
         ("done", None) => HaltWhy::Ended(count()?),
-        _ => return Err(format!("invalid halt condition '{}': {REMEDY}", shorten(why))),
+        _ => return Err(invalid("halt condition", why, HALT_SYNTAX)),
     };
     Ok(Halt { now, why })
 }
 
 /// Reads a load average, or a percentage of the cores.
-pub fn parse_load(text: &str) -> Result<LoadLimit, String> {
-    let remedy =
-        || format!("invalid load '{}': expected a load average or a percentage, such as 3.5 or 80%", shorten(text));
+pub fn parse_load(text: &str) -> Result<LoadLimit, RuleError> {
+    let error = || invalid("load", text, "expected a load average or a percentage, such as 3.5 or 80%");
     let (number, is_percent) = match text.strip_suffix('%') {
         Some(number) => (number, true),
         None => (text, false),
     };
-    let value: f64 = number.parse().map_err(|_| remedy())?;
+    let value: f64 = number.parse().map_err(|_| error())?;
     if !(value > 0.0 && value <= 1e6) {
-        return Err(remedy());
+        return Err(error());
     }
     Ok(if is_percent { LoadLimit::PercentOfCores(value as u32) } else { LoadLimit::Absolute((value * 100.0) as u32) })
 }
 
 /// Reads `NAME=N`.
-pub fn parse_resource(text: &str) -> Result<(String, u32), String> {
-    let remedy = || format!("invalid resource '{}': expected a name and a count, such as gpu=1", shorten(text));
-    let (name, number) = text.split_once('=').ok_or_else(remedy)?;
+pub fn parse_resource(text: &str) -> Result<(String, u32), RuleError> {
+    let error = || invalid("resource", text, "expected a name and a count, such as gpu=1");
+    let (name, number) = text.split_once('=').ok_or_else(error)?;
     match number.parse().ok().filter(|number: &u32| *number > 0) {
         Some(number) if is_resource_name(name) => Ok((name.to_owned(), number)),
-        _ => Err(remedy()),
+        _ => Err(error()),
     }
 }
 
 /// Reads `A,!B,k=v`.
-pub fn parse_where(text: &str) -> Result<Wanted, String> {
+pub fn parse_where(text: &str) -> Result<Wanted, RuleError> {
     text.split(',').map(condition).collect::<Result<_, _>>().map(Wanted)
 }
 
-fn condition(text: &str) -> Result<Condition, String> {
+fn condition(text: &str) -> Result<Condition, RuleError> {
     let (negated, label) = match text.strip_prefix('!') {
         Some(label) => (true, label),
         None => (false, text),
@@ -89,18 +98,13 @@ fn condition(text: &str) -> Result<Condition, String> {
         None => (label, None),
     };
     if label.is_empty() || label.starts_with('!') {
-        return Err(format!("invalid label '{}': expected labels such as audio,!slow,os=linux", shorten(text)));
+        return Err(invalid("label", text, "expected labels such as audio,!slow,os=linux"));
     }
     Ok(Condition { label: label.to_owned(), value, negated })
 }
 
-/// Parses a number of GPUs, and returns it in thousandths.
-pub fn parse_gpus(text: &str) -> Result<u32, String> {
-    gpu_thousandths(text.trim().parse().unwrap_or(f64::NAN))
-}
-
-pub fn parse_checkpoint_interval(text: &str) -> Result<Duration, String> {
-    parse_duration(text).and_then(Checkpoint::check_interval)
+pub fn parse_checkpoint_interval(text: &str) -> Result<Duration, CheckpointError> {
+    Checkpoint::check_interval(parse_duration(text)?)
 }
 
 #[cfg(test)]

@@ -5,11 +5,11 @@ use std::io::{self, BufRead, BufReader, Cursor, Read};
 use std::path::Path;
 
 use titan_config::text::printable;
-use titan_config::values::Warn;
 use titan_config::values::columns::Columns;
 use titan_config::values::combine::{Opened, Rows, Tasks, Values, combine};
 use titan_config::values::records::Skip;
 use titan_config::values::split::Chunk;
+use titan_config::values::{ValuesError, Warn};
 use titan_config::{Error, saved};
 use titan_spec::batch::{Lists, Source, SourceKind};
 use titan_spec::paths::cannot;
@@ -27,7 +27,7 @@ pub fn open(lists: &Lists, folder: &Path, intake: Option<&Intake>, warn: &Warn) 
     }
     let open = |source: &Source| Ok((open_one(lists, &source.kind, folder, intake)?, source.is_linked));
     let opened = lists.sources.iter().map(open).collect::<Result<_, Error>>()?;
-    let mut tasks = combine(opened, &lists.reading, warn).map_err(Error::asked)?;
+    let mut tasks = combine(opened, &lists.reading, warn)?;
     if let Some(separator) = lists.earlier.as_ref().and_then(|earlier| earlier.separator.clone()) {
         let columns = Columns::text(separator);
         let split = move |values: Values| values.iter().flat_map(|value| columns.split(value)).collect();
@@ -63,7 +63,7 @@ pub fn chunks(lists: &Lists, folder: &Path, intake: Option<&Intake>, after: Opti
     };
     let intake = intake.cloned();
     Ok(Box::new(splitting.chunks(input, after).map(move |chunk| {
-        let chunk = chunk.map_err(|error| format!("cannot split {name}: {error}"))?;
+        let chunk = chunk.map_err(|source| ValuesError::Split { name: name.clone(), source })?;
         intake.iter().for_each(|intake| intake.retain(&chunk));
         Ok(chunk.to_values())
     })))
@@ -117,7 +117,7 @@ impl Read for Gone {
 }
 
 fn shuffled(values: Rows, seed: u64) -> Result<Vec<Values>, Error> {
-    let mut all = values.collect::<Result<Vec<_>, _>>().map_err(Error::asked)?;
+    let mut all = values.collect::<Result<Vec<_>, _>>()?;
     let mut state = seed;
     for last in (1..all.len()).rev() {
         let other = next_random(&mut state) % (last as u64 + 1);

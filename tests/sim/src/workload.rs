@@ -14,6 +14,7 @@ use titan_config::values::split::{HeaderRule, Splitting};
 use titan_manager::{Dependency, Rerun};
 use titan_proto::id::JobId;
 use titan_proto::message::Part;
+use titan_spec::batch::printing::{Order, Tag, TaskOutput};
 use titan_spec::batch::service::Check;
 use titan_spec::batch::{
     Array, Batch, InputSpec, Job, Lists, Printing, ProjectSync, Rules, Run, Service, Set, Source, SourceKind, Stdin,
@@ -56,7 +57,13 @@ pub(crate) fn batch(scenario: &Scenario, directory: &Path) -> io::Result<Batch> 
             ..Rules::default()
         },
         jobs,
-        printing: Printing { keeps_order: scenario.keeps_order, tags: scenario.tags, ..Printing::default() },
+        printing: Printing {
+            tasks: TaskOutput::grouped(
+                if scenario.keeps_order { Order::Input } else { Order::Completion },
+                if scenario.tags { Tag::Values } else { Tag::None },
+            ),
+            ..Printing::default()
+        },
         ..Batch::default()
     })
 }

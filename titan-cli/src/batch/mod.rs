@@ -50,7 +50,7 @@ async fn present(open: &mut OpenBatch) -> Result<u8, LifecycleError> {
     let Display { batch, mode, stored, .. } = display;
     let result = match background::handed_to() {
         Some(placement) => run.detach(placement, &display, endings).await.map(|detached| {
-            if !batch.printing.is_quiet {
+            if !batch.printing.verbosity.is_quiet() {
                 announce_detached(&detached, stored);
             }
             exit::SUCCESS
@@ -58,7 +58,7 @@ async fn present(open: &mut OpenBatch) -> Result<u8, LifecycleError> {
         None => run.execute(&mut display, endings).await.map(|finished| match (finished.outcome, mode) {
             // The viewer that has started this download reports its own exit code.
             (BatchOutcome::Detached, RunMode::Download(_)) => exit::SUCCESS,
-            (BatchOutcome::Detached, _) if !batch.printing.is_quiet => {
+            (BatchOutcome::Detached, _) if !batch.printing.verbosity.is_quiet() => {
                 tell::to_stderr(&format!(
                     "titan: batch {} was detached; attach with: {}",
                     stored.id,
@@ -106,7 +106,7 @@ impl<'a> Display<'a> {
         if !ready.is_new() && !is_download {
             progress.say(&going_on(directory.id(), ready.past()));
         }
-        let prints = batch.kind != Kind::Kernel && !batch.printing.is_mute;
+        let prints = batch.kind != Kind::Kernel && !batch.printing.tasks.is_mute();
         Self {
             batch,
             directory,
@@ -174,7 +174,7 @@ pub(crate) fn announce_detached(detached: &Detached, batch: &Stored) {
 
 /// Returns the line that says where the batch runs, if people want to see it.
 fn place(batch: &Batch) -> Option<String> {
-    let is_looked_at = io::IsTerminal::is_terminal(&io::stderr()) || batch.printing.verbose > 0;
+    let is_looked_at = io::IsTerminal::is_terminal(&io::stderr()) || batch.printing.verbosity.level() > 0;
     match (&batch.place, &batch.kind) {
         // For a command the hosts aren't named if nobody is looking, or if they are the default.
         (place, Kind::Command) => place.clone().filter(|_| is_looked_at),

@@ -107,7 +107,7 @@ fn read(lists: &Lists, pipe: Option<&Intake>) -> Result<Vec<Values>, Error> {
     check_header(lists, &tasks.headers)?;
     let (mut all, mut bytes) = (Vec::new(), 0);
     for values in tasks.problem.map(Err).into_iter().chain(tasks.values) {
-        let values = values.map_err(Error::asked)?;
+        let values = values?;
         if added_bytes(&values) > MAX_REQUEST_BYTES {
             let number = all.len() + 1;
             return Err(Error::asked(format!("the values of added task {number} are too long for a command line")));

@@ -33,7 +33,9 @@ pub(super) fn run(CancelArgs { target, tasks }: &CancelArgs) -> Result<u8, Failu
         return target.confirm(&batch, "cancel", "cancelled those of the named tasks that had not finished");
     }
     let execute = |mut open: OpenBatch| {
-        open.batch.printing.is_mute |= target.json;
+        if target.json {
+            open.batch.printing.tasks.mute();
+        }
         crate::batch::run(open).map(drop)
     };
     let Cancellation { end, has_remote_results } = batch.cancel(&execute)?;

@@ -16,7 +16,7 @@ use titan_proto::codec;
 use titan_proto::files::BlobId;
 use titan_spec::batch::job::KernelRun;
 use titan_spec::batch::lists::Earlier as Rules;
-use titan_spec::batch::{Batch, FileMark, Kind, Lists, Origin, Source, SourceKind, Values};
+use titan_spec::batch::{Batch, FileMark, Job, Kind, Lists, Origin, Source, SourceKind, Values};
 use titan_spec::batch_file::{RecordedFile, Surroundings};
 use titan_spec::hosts::Environment;
 use titan_store::intake::Intake;
@@ -25,7 +25,7 @@ use titan_store::specification::{Earlier, Heading, Specification};
 use crate::commands::batch::BatchArgs;
 use crate::commands::map::args::MapArgs;
 use crate::commands::map::{self, job, lists, sources};
-use crate::commands::{Cli, Command, batch, run};
+use crate::commands::{Cli, Command, batch};
 use crate::exit::{self, Failure};
 use crate::options::CommonOptions;
 
@@ -121,7 +121,7 @@ impl Recorded {
         match self.command()? {
             Command::Run(args) => {
                 let run = KernelRun { slots: self.slots, ..args.kernel.known()?.clone() };
-                Ok(Batch { jobs: vec![run::job(run)], ..self.begun(&args.common, Kind::Kernel)? })
+                Ok(Batch { jobs: vec![run.into()], ..self.begun(&args.common, Kind::Kernel)? })
             }
             Command::Map(args) => self.map(&args, directory),
             Command::Batch(args) => self.file(&args),
@@ -144,10 +144,8 @@ impl Recorded {
         let whole = options.replace.as_deref().map_or(&b"{}"[..], OsStrExt::as_bytes);
         let language = Language { whole, names: &self.names, values: None, headers: &[], renamed: &[], plus: None };
         let env = self.variables.iter().map(|(name, value)| map::checks::set(name, value)).collect();
-        batch.jobs = vec![job::job(args, &batch, &command, &language, env, Values::Lists(lists))?];
-        if args.process.each_host {
-            map::on_each_host(&mut batch)?;
-        }
+        let job = job::job(args, &batch, &command, &language, env, None)?;
+        map::set_jobs(args, &mut batch, Job { values: Values::Lists(lists), ..job })?;
         Ok(batch)
     }
 

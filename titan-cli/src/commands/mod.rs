@@ -1,9 +1,11 @@
 //! The command line: one file for each command, with its arguments beside its code.
 //!
 //! # Layout
+//! Every module that is not listed here is the command of that name; `pause` also has `unpause`.
 //! - this file: the list of commands.
 //! - [`control`]: sends a change to a running batch, for several commands.
 //! - [`dry_run`]: shows tasks instead of running them, for several commands.
+//! - [`frontend`]: connects the batch lifecycle to the terminal, for several commands.
 //! - [`legacy_format`]: opens batches of Titan 0.1.0 by parsing their stored command lines.
 //! - [`short_help`]: the options that `-h` shows.
 //! - `reference` (tests only): generates `docs/reference/cli.md`.

@@ -9,6 +9,7 @@ use titan_config::Error;
 use titan_config::text::printable;
 use titan_config::units::parse_duration;
 use titan_lifecycle::{BatchHandle, InputVersion, ResumeOptions, Resumption, default_to_resume};
+use titan_spec::batch::printing::Verbosity;
 use titan_spec::batch::{Batch, Kind, ProgressMode};
 use titan_store::ended::EndMark;
 use titan_store::owner::Owner;
@@ -114,15 +115,16 @@ fn adjust(batch: &mut Batch, stored: &Stored, args: &ResumeArgs) -> Result<(), E
     }
     printing.json |= noise.json;
     // With JSON, stdout has nothing else.
-    printing.is_mute |= noise.json && matches!(batch.kind, Kind::File(_));
+    if noise.json && matches!(batch.kind, Kind::File(_)) {
+        printing.tasks.mute();
+    }
     // The batch may have been started in another directory.
     let absolute = |file: &Option<PathBuf>| file.as_ref().and_then(|file| std::path::absolute(file).ok());
     printing.report = absolute(&noise.report).or(printing.report.take());
     printing.metrics = absolute(&noise.metrics).or(printing.metrics.take());
     printing.on_finish = noise.on_finish.clone().or(printing.on_finish.take());
     if noise.quiet || noise.verbose > 0 {
-        printing.is_quiet = noise.quiet;
-        printing.verbose = noise.verbose;
+        printing.verbosity = Verbosity::new(noise.quiet, noise.verbose);
     }
     Ok(super::run::check_stdout(batch)?)
 }

@@ -7,10 +7,9 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 
 use clap::Args;
-use titan_config::cluster::kubernetes::Pod;
 use titan_config::cluster::slots::{Jobs, parse_jobs};
-use titan_config::cluster::slurm::Asked;
 use titan_config::text::printable;
+use titan_config::{PodError, SrunError, SrunProblem, parse_partial_pod, parse_srun_options};
 use titan_spec::hosts::{Environment, HostRequest, HostSelection};
 
 use crate::exit::Failure;
@@ -102,29 +101,38 @@ impl HostOptions {
     }
 }
 
-/// Reads the number of `--local=N`. The error is a clause that follows the value after a colon.
-fn parse_local(text: &str) -> Result<u32, String> {
-    if text.is_empty() || !text.bytes().all(|digit| digit.is_ascii_digit()) {
-        return Err(
-            "expected a number of agents: use --local=N; to omit the number, write 'titan run KERNEL --local' or \
-             'titan map --local -- COMMAND'"
-                .to_owned(),
-        );
-    }
-    let count = text.parse().ok().filter(|count| (1..=MOST_AGENTS).contains(count));
-    count.ok_or_else(|| format!("expected 1 to {MOST_AGENTS} agents"))
+#[derive(Debug, thiserror::Error)]
+enum OptionError {
+    #[error(
+        "expected a number of agents: use --local=N; to omit the number, write 'titan run KERNEL --local' or 'titan map \
+         --local -- COMMAND'"
+    )]
+    AgentsNotANumber,
+    #[error("expected 1 to {MOST_AGENTS} agents")]
+    AgentsOutOfRange,
+    #[error(transparent)]
+    Slurm(SrunError),
+    /// The shell has probably split the options of srun into several arguments.
+    #[error("{0}; quote all options together, as in --slurm '-p batch -c 8'")]
+    UnquotedSlurm(#[source] SrunError),
 }
 
-/// Reads the value of `--slurm`. The error is a clause that follows the value after a colon.
-fn parse_slurm(text: &str) -> Result<String, String> {
-    Asked::parse(text).map(|_| text.to_owned()).map_err(|problem| match problem.strip_prefix(text) {
-        Some(" requires a value") => format!("{problem}; quote all options together, as in --slurm '-p batch -c 8'"),
-        _ => problem,
+fn parse_local(text: &str) -> Result<u32, OptionError> {
+    if text.is_empty() || !text.bytes().all(|digit| digit.is_ascii_digit()) {
+        return Err(OptionError::AgentsNotANumber);
+    }
+    text.parse().ok().filter(|count| (1..=MOST_AGENTS).contains(count)).ok_or(OptionError::AgentsOutOfRange)
+}
+
+fn parse_slurm(text: &str) -> Result<String, OptionError> {
+    parse_srun_options(text).map(|_| text.to_owned()).map_err(|error| match &error.problem {
+        SrunProblem::MissingValue { option } if option == text => OptionError::UnquotedSlurm(error),
+        _ => OptionError::Slurm(error),
     })
 }
 
-fn parse_kubernetes(text: &str) -> Result<String, String> {
-    Pod::parse_partial(text).map(|_| text.to_owned())
+fn parse_kubernetes(text: &str) -> Result<String, PodError> {
+    parse_partial_pod(text).map(|_| text.to_owned())
 }
 
 /// Warns if two hosts are most likely the same one. That works, but is probably a mistake.

@@ -243,10 +243,10 @@ fn what_can_not_be_is_refused_with_what_to_do() {
 
 #[test]
 fn a_word_after_local_that_is_no_number_is_told_what_to_write() {
-    assert_eq!(parse_local("4"), Ok(4));
+    assert_eq!(parse_local("4").unwrap(), 4);
     insta::assert_snapshot!(parse_local("mandelbrot").expect_err("refused"), @"expected a number of agents: use --local=N; to omit the number, write 'titan run KERNEL --local' or 'titan map --local -- COMMAND'");
     for text in ["0", "1025", "99999999999"] {
-        assert_eq!(parse_local(text), Err("expected 1 to 1024 agents".to_owned()));
+        assert_eq!(parse_local(text).unwrap_err().to_string(), "expected 1 to 1024 agents");
     }
 }
 

@@ -15,7 +15,8 @@ use titan_engine::sinks::record::TaskRecord;
 use titan_lifecycle::logs::record::json_line;
 use titan_manager::Lifecycle;
 use titan_proto::capture::Channel;
-use titan_spec::batch::{Batch, Kind, Printing};
+use titan_spec::batch::printing::TaskOutput;
+use titan_spec::batch::{Batch, Kind};
 use titan_store::dir::BatchDir;
 use titan_store::spool::Spool;
 
@@ -33,7 +34,7 @@ const FREE_SPACE_DIVISOR: u64 = 16;
 
 /// Reports the tasks of a batch.
 pub(crate) struct TaskReporter {
-    printing: Printing,
+    output: TaskOutput,
     /// Id of the batch.
     batch: String,
     console: Option<(Streams, BacklogLimits)>,
@@ -52,18 +53,18 @@ impl TaskReporter {
         progress: &Progress,
         retries_failed: bool,
     ) -> Result<Self, titan_config::Error> {
-        let (printing, examples) = (batch.printing.clone(), progress.examples.clone());
-        let prints = batch.kind != Kind::Kernel && (printing.json_tasks || !printing.is_mute);
+        let output = batch.printing.tasks.clone();
+        let prints = batch.kind != Kind::Kernel && (output.is_json() || !output.is_mute());
         let streams = prints.then(|| Streams::new(progress.stage.clone())).transpose()?;
         let console = streams.map(|streams| (streams, backlog_limits(directory.path())));
         let canvas = progress.room.map(|room| (progress.stage.clone(), room));
         Ok(Self {
-            printing,
+            output,
             batch: directory.id().to_string(),
             console,
             directory: directory.path().to_owned(),
             retries_failed,
-            examples,
+            examples: progress.examples.clone(),
             canvas,
         })
     }
@@ -83,10 +84,10 @@ impl Reporter for TaskReporter {
     fn prepare(&mut self, record: &TaskRecord, spool: &Spool) -> io::Result<Option<Vec<u8>>> {
         let has_run = record.end.state != Lifecycle::Cancelled;
         self.examples.look_at(record, spool)?;
-        if self.printing.json_tasks {
+        if self.output.is_json() {
             return Ok(Some((json_line(record, &self.batch, spool)? + "\n").into_bytes()));
         }
-        let Some(directory) = self.printing.stdout_directory.as_ref().filter(|_| has_run) else { return Ok(None) };
+        let Some(directory) = self.output.stdout_directory().filter(|_| has_run) else { return Ok(None) };
         let path = directory.join(format!("titan-{}-{}.out", self.batch, record.sequence()));
         save_stdout(record, spool, &path).map_err(|error| named(&path, &error))?;
         Ok(Some([path.as_os_str().as_bytes(), b"\n"].concat()))

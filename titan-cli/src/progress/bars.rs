@@ -6,12 +6,13 @@ use std::time::{Duration, Instant};
 
 use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget, ProgressStyle};
 use kernels::Piece;
+use kernels::picture::Size;
+use titan_config::text::{columns, printable};
+use titan_engine::tally::HostTally;
 
 use super::canvas::{Canvas, Room};
 use super::screen::{Screen, View};
 use crate::tell::to_stderr;
-use titan_config::text::{columns, printable};
-use titan_engine::tally::HostTally;
 
 /// Time before the first bar is drawn: short batches show no bars.
 const PATIENCE: Duration = Duration::from_millis(500);
@@ -96,7 +97,7 @@ impl Screen for Bars {
         let Some(room) = self.room else { return };
         let is_first = self.picture.is_none();
         let (canvas, lines) = self.picture.get_or_insert_with(|| {
-            let canvas = Canvas::new(room, piece.whole);
+            let canvas = Canvas::new(room, Size::new(piece.whole.0, piece.whole.1));
             let style = ProgressStyle::with_template("{msg}").expect("the template is fixed");
             let lines = (0..canvas.lines().count()).map(|_| ProgressBar::hidden().with_style(style.clone()));
             let lines = lines.collect();
@@ -201,7 +202,7 @@ fn rest_line(hosts: &[HostTally]) -> String {
 pub(super) fn room_for_picture(hosts: usize) -> Option<Room> {
     let size = rustix::termios::tcgetwinsize(std::io::stderr()).ok()?;
     let lines = usize::from(size.ws_row).checked_sub(hosts + BESIDE_PICTURE)?;
-    Room::in_terminal((u32::from(size.ws_col), lines as u32), |name| std::env::var(name).unwrap_or_default())
+    Room::in_terminal(size.ws_col.into(), lines as u32, |name| std::env::var(name).unwrap_or_default())
 }
 
 /// Returns the number of lines of the terminal; a screenful if it doesn't tell.

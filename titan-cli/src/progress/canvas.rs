@@ -5,6 +5,7 @@ use std::fmt::Write as _;
 
 use image::{Rgba, RgbaImage, imageops};
 use kernels::Piece;
+use kernels::picture::Size;
 
 use super::graphics::Protocol;
 
@@ -23,7 +24,7 @@ pub(crate) struct Room {
 
 impl Room {
     /// Returns the room in a terminal of that size where these variables are set. None: it is too small, or has no colours.
-    pub(super) fn in_terminal((columns, lines): (u32, u32), variable: impl Fn(&str) -> String) -> Option<Self> {
+    pub(super) fn in_terminal(columns: u32, lines: u32, variable: impl Fn(&str) -> String) -> Option<Self> {
         let protocol = Protocol::of(&variable);
         let has_colours = protocol.is_some() || ["truecolor", "24bit"].contains(&&variable("COLORTERM")[..]);
         let is_wanted = has_colours && variable("NO_COLOR").is_empty() && lines >= LEAST_LINES && columns > 0;
@@ -50,8 +51,8 @@ pub(super) struct Canvas {
 }
 
 impl Canvas {
-    pub(super) fn new(room: Room, size: (u32, u32)) -> Self {
-        Self { room, image: RgbaImage::new(size.0, size.1) }
+    pub(super) fn new(room: Room, size: Size) -> Self {
+        Self { room, image: RgbaImage::new(size.width, size.height) }
     }
 
     pub(super) fn add(&mut self, Piece { at, size, rgb, .. }: &Piece) {
@@ -66,7 +67,7 @@ impl Canvas {
         let rgb = self.image.pixels().map(opaque).collect::<Option<Vec<_>>>()?.concat();
         let columns = self.image.width().div_ceil(self.room.fine()) as usize;
         Some(match self.room.protocol {
-            Some(protocol) => protocol.show(&rgb, self.image.dimensions(), columns),
+            Some(protocol) => protocol.show(&rgb, Size::new(self.image.width(), self.image.height()), columns),
             None => self.lines().collect::<Vec<_>>().join("\n"),
         })
     }
@@ -115,12 +116,12 @@ mod tests {
     use super::*;
 
     fn room(variable: &str, value: &str) -> Option<Room> {
-        Room::in_terminal((2, 8), |name| if name == variable { value.to_owned() } else { String::new() })
+        Room::in_terminal(2, 8, |name| if name == variable { value.to_owned() } else { String::new() })
     }
 
     #[test]
     fn each_character_shows_two_pixels() {
-        let mut canvas = Canvas::new(room("COLORTERM", "truecolor").unwrap(), (2, 3));
+        let mut canvas = Canvas::new(room("COLORTERM", "truecolor").unwrap(), Size::new(2, 3));
         assert_eq!(canvas.lines().count(), 2);
         canvas.add(&Piece { whole: (2, 3), at: (1, 0), size: (1, 3), rgb: vec![1, 2, 3, 4, 5, 6, 7, 8, 9] });
         assert_eq!(canvas.whole(), None);
@@ -135,7 +136,7 @@ mod tests {
         assert!(room("COLORTERM", "").is_none());
         let room = room("KITTY_WINDOW_ID", "1").unwrap();
         assert_eq!(room.pixels(), (16, 128));
-        let mut canvas = Canvas::new(room, (16, 16));
+        let mut canvas = Canvas::new(room, Size::new(16, 16));
         canvas.add(&Piece { whole: (16, 16), at: (0, 0), size: (16, 16), rgb: vec![7; 768] });
         assert_eq!(canvas.lines().count(), 1);
         assert!(canvas.whole().unwrap().starts_with("\x1b_G"));

@@ -40,14 +40,14 @@ impl Protocol {
     }
 
     /// Returns what shows a picture in the terminal, so many characters wide. Its pixels have three bytes each.
-    pub(super) fn show(self, rgb: &[u8], size: (u32, u32), columns: usize) -> String {
+    pub(super) fn show(self, rgb: &[u8], size: Size, columns: usize) -> String {
         match self {
-            Self::Kitty => kitty(&png(rgb, Size::new(size.0, size.1)), columns),
+            Self::Kitty => kitty(&png(rgb, size), columns),
             Self::Iterm => {
-                let file = png(rgb, Size::new(size.0, size.1));
+                let file = png(rgb, size);
                 format!("\x1b]1337;File=inline=1;size={};width={columns}:{}\x07", file.len(), STANDARD.encode(file))
             }
-            Self::Sixel => sixels(rgb, size.0 as usize),
+            Self::Sixel => sixels(rgb, size.width as usize),
         }
     }
 }
@@ -127,7 +127,7 @@ mod tests {
 
     #[test]
     fn pictures_are_whole_in_each_protocol() {
-        let (size, rgb) = ((3, 7), [[255, 0, 0]; 21].concat());
+        let (size, rgb) = (Size::new(3, 7), [[255, 0, 0]; 21].concat());
         let kitty = Protocol::Kitty.show(&rgb, size, 10);
         let text = kitty.strip_prefix("\x1b_Ga=T,f=100,q=2,c=10,m=0;").unwrap().strip_suffix("\x1b\\").unwrap();
         assert!(STANDARD.decode(text).unwrap().starts_with(b"\x89PNG"));

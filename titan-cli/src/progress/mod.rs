@@ -112,7 +112,7 @@ impl Progress {
         let printing = &batch.printing;
         let mode = match printing.progress {
             // `titan attach` has bars of its own.
-            ProgressMode::Auto if printing.is_quiet || background::is_here() => ProgressMode::None,
+            ProgressMode::Auto if printing.verbosity.is_quiet() || background::is_here() => ProgressMode::None,
             ProgressMode::Auto if io::stderr().is_terminal() => ProgressMode::Bar,
             // People want to see the output of a command, and nothing else.
             ProgressMode::Auto if batch.kind == Kind::Command => ProgressMode::None,
@@ -132,8 +132,8 @@ impl Progress {
             examples: Examples::default(),
             stage: Stage::open(screen),
             is_events: mode == ProgressMode::Json,
-            quiet: printing.is_quiet,
-            verbose: printing.verbose,
+            quiet: printing.verbosity.is_quiet(),
+            verbose: printing.verbosity.level(),
             told_failures: 0,
             last_failed: None,
             told: SortedSet::new(),
@@ -326,7 +326,7 @@ impl Observer for Progress {
 /// Shows a message about a batch whose progress is not shown yet.
 pub(crate) fn announce(batch: &Batch, message: &str) {
     let line = format!("titan: {message}");
-    if !batch.printing.is_quiet {
+    if !batch.printing.verbosity.is_quiet() {
         crate::tell::to_stderr(&if batch.printing.progress == ProgressMode::Json {
             events::message(&line)
         } else {

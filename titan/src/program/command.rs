@@ -10,9 +10,9 @@ use titan_config::cluster::Cluster;
 use titan_config::pattern::language::Language;
 use titan_config::pattern::{Pattern, ShellLine};
 use titan_engine::run::Options;
-use titan_manager::Rerun;
-use titan_spec::batch::job::{Variable, gpu_thousandths};
-use titan_spec::batch::{Batch as BatchSpec, Checkpoint, InputSpec, Job, Run, Values, Workdir};
+use titan_spec::batch::job::Variable;
+use titan_spec::batch::{Batch as BatchSpec, FrontEnd, Gpus, InputSpec, Job, JobBuilder, Run, Values};
+use titan_spec::glob::Exclude;
 use titan_spec::paths::Input;
 
 use super::running::{Startable, batch};
@@ -29,10 +29,8 @@ const LANGUAGE: Language<'static> =
 /// last arguments.
 #[derive(Debug, Clone)]
 pub struct Command {
-    job: Job,
+    builder: JobBuilder,
     words: Vec<Pattern>,
-    checkpoint: Option<Pattern>,
-    checkpoint_interval: Option<Duration>,
     store: Option<PathBuf>,
     problem: Option<Error>,
 }
@@ -40,8 +38,8 @@ pub struct Command {
 impl Command {
     /// Creates a command that runs `program` without a shell.
     pub fn new(program: impl AsRef<OsStr>) -> Self {
-        let job = Job { name: program_name(), values: Values::Given, workdir: Workdir::OfHost, ..Job::default() };
-        Self { job, words: Vec::new(), checkpoint: None, checkpoint_interval: None, store: None, problem: None }
+        let job = Job { name: program_name(), values: Values::Given, ..Job::default() };
+        Self { builder: JobBuilder { job, ..JobBuilder::default() }, words: Vec::new(), store: None, problem: None }
             .arg(program)
     }
 
@@ -50,7 +48,7 @@ impl Command {
         let mut command = Self::new("");
         command.words.clear();
         match ShellLine::new(pattern(line.as_ref())) {
-            Ok(line) => command.job.run = Run::Shell(line),
+            Ok(line) => command.builder.job.run = Run::Shell(line),
             Err(refusal) => {
                 command.refuse(Error::asked(format!("cannot use a placeholder at this position: {}", refusal.reason)));
             }
@@ -74,7 +72,7 @@ impl Command {
     /// Sets an environment variable.
     #[must_use]
     pub fn env(mut self, name: impl AsRef<OsStr>, value: impl AsRef<OsStr>) -> Self {
-        self.job.env.push(Variable { name: name.as_ref().as_bytes().to_vec(), value: pattern(value.as_ref()) });
+        self.builder.job.env.push(Variable { name: name.as_ref().as_bytes().to_vec(), value: pattern(value.as_ref()) });
         self
     }
 
@@ -82,7 +80,7 @@ impl Command {
     /// task's working directory.
     #[must_use]
     pub fn input(mut self, path: impl AsRef<OsStr>) -> Self {
-        self.job.inputs.push(InputSpec::Path(pattern(path.as_ref())));
+        self.builder.job.inputs.push(InputSpec::Path(pattern(path.as_ref())));
         self
     }
 
@@ -90,17 +88,15 @@ impl Command {
     /// it does not create the file.
     #[must_use]
     pub fn output(mut self, path: impl AsRef<OsStr>) -> Self {
-        self.job.outputs.push(pattern(path.as_ref()));
+        self.builder.job.outputs.push(pattern(path.as_ref()));
         self
     }
 
     /// Declares a file or directory as an input shared by all tasks. It is uploaded once per host.
     #[must_use]
     pub fn base(mut self, path: impl AsRef<Path>) -> Self {
-        match Input::shared(path.as_ref().as_os_str().as_bytes(), false) {
-            Ok(input) => self.job.base.push(input),
-            Err(problem) => self.refuse(Error::asked(problem)),
-        }
+        let input = self.valid(Input::shared(path.as_ref().as_os_str().as_bytes(), false));
+        self.builder.shared_inputs.get_or_insert_default().extend(input);
         self
     }
 
@@ -108,81 +104,79 @@ impl Command {
     /// are downloaded, unless [`Command::output`] names the ones to download.
     #[must_use]
     pub fn sync(mut self) -> Self {
-        self.job.sync.get_or_insert_default();
+        self.builder.sync = Some(true);
         self
     }
 
     /// Leaves out the files that match a `.gitignore` pattern. Implies [`Command::sync`].
     #[must_use]
     pub fn exclude(mut self, pattern: impl Into<String>) -> Self {
-        self.job.sync.get_or_insert_default().exclude.push(pattern.into());
-        self
+        let pattern = self.valid(Exclude::new(pattern.into()));
+        self.builder.exclude.get_or_insert_default().extend(pattern);
+        self.sync()
     }
 
     /// Runs tasks in the Python environment of the current directory's `uv.lock`, `pyproject.toml` or
     /// `requirements.txt`. Requires uv on the local machine.
     #[must_use]
     pub fn venv(mut self) -> Self {
-        self.job.has_venv = true;
+        self.builder.venv = Some(true);
         self
     }
 
     /// Sets a shell script that runs once per host before the first task. Tasks inherit its environment.
     #[must_use]
     pub fn setup(mut self, script: impl AsRef<OsStr>) -> Self {
-        self.job.setup = Some(script.as_ref().as_bytes().to_vec());
+        self.builder.job.setup = Some(script.as_ref().as_bytes().to_vec());
         self
     }
 
     /// Declares a file or directory that the next attempt of a task gets from the previous one, on any host.
     #[must_use]
     pub fn checkpoint(mut self, path: impl AsRef<OsStr>) -> Self {
-        self.checkpoint = Some(pattern(path.as_ref()));
+        self.builder.checkpoint = Some(pattern(path.as_ref()));
         self
     }
 
     /// Sets the time between two saves of the checkpoint while a task runs. The default is one minute.
     #[must_use]
     pub fn checkpoint_interval(mut self, interval: Duration) -> Self {
-        self.checkpoint_interval = Some(interval);
+        self.builder.checkpoint_interval = Some(interval);
         self
     }
 
     /// Reserves free GPUs for each task: a whole number, or a fraction such as 0.5 for tasks that share a device.
     #[must_use]
     pub fn gpus(mut self, gpus: impl Into<f64>) -> Self {
-        match gpu_thousandths(gpus.into()) {
-            Ok(thousandths) => self.job.request.gpu_thousandths = thousandths,
-            Err(problem) => self.refuse(Error::asked(problem)),
-        }
+        self.builder.gpus = self.valid(Gpus::try_from(gpus.into()));
         self
     }
 
     /// Reserves CPU cores for each task and pins the task to them.
     #[must_use]
     pub fn cpus(mut self, cpus: u32) -> Self {
-        self.job.request.cpus = cpus;
+        self.builder.job.request.cpus = cpus;
         self
     }
 
     /// Reserves memory for each task. A task that exceeds this limit is killed.
     #[must_use]
     pub fn memory_bytes(mut self, bytes: u64) -> Self {
-        self.job.request.memory_bytes = bytes;
+        self.builder.job.request.memory_bytes = bytes;
         self
     }
 
     /// Sets the maximum run time of a task. A task that runs longer is killed.
     #[must_use]
     pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.job.timeout = Some(timeout);
+        self.builder.job.timeout = Some(timeout);
         self
     }
 
     /// Sets the number of retries for a failed task.
     #[must_use]
     pub fn retries(mut self, retries: u32) -> Self {
-        self.job.retries = Some(retries);
+        self.builder.job.retries = Some(retries);
         self
     }
 
@@ -190,7 +184,7 @@ impl Command {
     /// is slow or unresponsive (speculative execution). This is the default for commands with declared outputs.
     #[must_use]
     pub fn idempotent(mut self) -> Self {
-        self.job.rerun = Some(Rerun::Anytime);
+        self.builder.idempotent = Some(true);
         self
     }
 
@@ -252,19 +246,25 @@ impl Command {
         )
     }
 
-    fn into_batch(mut self, cluster: &Cluster) -> Result<BatchSpec, Error> {
+    fn into_batch(self, cluster: &Cluster) -> Result<BatchSpec, Error> {
+        Ok(BatchSpec { jobs: vec![self.into_job()?], ..batch(cluster)? })
+    }
+
+    fn into_job(mut self) -> Result<Job, Error> {
         if let Some(problem) = self.problem {
             return Err(problem);
         }
-        let checkpoint = self.checkpoint.map(|path| Checkpoint::new(path, self.checkpoint_interval));
-        self.job.checkpoint = checkpoint.transpose().map_err(Error::asked)?;
         if !self.words.is_empty() {
             if !self.words.iter().any(Pattern::has_holes) {
                 self.words.push(pattern(OsStr::new("{}")));
             }
-            self.job.run = Run::Command(self.words);
+            self.builder.job.run = Run::Command(self.words);
         }
-        Ok(BatchSpec { jobs: vec![self.job], ..batch(cluster)? })
+        Ok(self.builder.build(FrontEnd::Program)?)
+    }
+
+    fn valid<T>(&mut self, value: Result<T, impl Into<Error>>) -> Option<T> {
+        value.map_err(|error| self.refuse(error.into())).ok()
     }
 
     fn refuse(&mut self, problem: Error) {
@@ -274,4 +274,37 @@ impl Command {
 
 fn pattern(word: &OsStr) -> Pattern {
     LANGUAGE.parse(word.as_bytes()).expect("without headers and a number of values no word is refused")
+}
+
+#[cfg(test)]
+mod tests {
+    use titan_manager::Rerun;
+    use titan_spec::batch::Workdir;
+    use titan_spec::batch_file;
+
+    use super::*;
+
+    #[test]
+    fn equivalent_methods_and_keys_give_the_same_job() {
+        let command =
+            Command::new("train").arg("{#}").exclude("*.tmp").base("data").venv().gpus(0.5).cpus(2).retries(3);
+        let command = command.checkpoint("state").checkpoint_interval(Duration::from_secs(5)).memory_bytes(1 << 30);
+        let command =
+            command.timeout(Duration::from_secs(60)).env("A", "1").setup("true").input("in*").output("out-{#}");
+        let keys = "[[job]]
+            name = 'a'\ncommand = ['train', '{#}']\nsync = true\nexclude = ['*.tmp']\nshared_inputs = ['data']\nvenv = true
+            gpus = 0.5\ncpus = 2\nretries = 3\ncheckpoint = 'state'\ncheckpoint_interval = '5s'\nmemory = '1G'
+            timeout = '1m'\nenv = { A = 1 }\nsetup = 'true'\ninputs = ['in*']\noutputs = ['out-{#}']";
+        let mut file = batch_file::parse(Path::new("b.toml"), "b.toml", keys, &Default::default()).unwrap();
+        let job = file.entries.remove(0).job;
+        let expected = Job { name: program_name(), values: Values::Given, workdir: Workdir::OfHost, ..job };
+        assert_eq!(command.into_job().unwrap(), expected);
+    }
+
+    #[test]
+    fn a_program_keeps_the_leniency_and_the_rerun_policy_of_released_versions() {
+        let command = Command::new("x").checkpoint_interval(Duration::ZERO).output("/{%}").input("/a").cpus(5_000);
+        let job = command.idempotent().into_job().unwrap();
+        assert_eq!((job.rerun, job.is_idempotent), (Some(Rerun::Anytime), false));
+    }
 }

@@ -11,7 +11,7 @@ use titan_engine::run::Options;
 use titan_engine::sinks::deferred::NoReporter;
 use titan_engine::tasks::spec::plan;
 use titan_spec::batch::job::{KernelRun, Target};
-use titan_spec::batch::{Batch, Job, Kind, Run};
+use titan_spec::batch::{Batch, Kind};
 
 use super::Parts;
 use super::running::{Startable, batch, to_error};
@@ -58,8 +58,7 @@ impl Kernel {
             image_format::check(&*plan, output.name, path)?;
             self.run.options.extend(plan.found().into_iter().map(|(name, value)| (name.to_owned(), value)));
         }
-        let job = Job { name: self.run.kernel.clone(), run: Run::Kernel(self.run), ..Job::default() };
-        let batch = Batch { kind: Kind::Kernel, jobs: vec![job], ..batch(cluster)? };
+        let batch = Batch { kind: Kind::Kernel, jobs: vec![self.run.into()], ..batch(cluster)? };
         let (ended, end) = mpsc::channel();
         let tell = move |end| drop(ended.send(end));
         let startable = Startable::create(batch, self.store.as_deref(), Options::default()).map_err(to_error)?;

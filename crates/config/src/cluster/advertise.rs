@@ -4,6 +4,7 @@ use std::net::IpAddr;
 
 use super::Host;
 use super::destination::{Destination, DestinationError};
+use crate::ValueError;
 
 /// The entry of [`Host::env`] that holds the key's value. A new field would break programs that build a `Host` literal.
 pub(super) const VARIABLE: &str = "TITAN_ADVERTISE";
@@ -28,19 +29,22 @@ impl Host {
 }
 
 impl Advertise {
-    /// Parses `ADDRESS` or `ADDRESS:PORT`. The error has the form `problem: remedy`.
-    pub(super) fn parse(text: &str) -> Result<Self, String> {
-        let invalid = "not an IP address or DNS name: expected \"ADDRESS\", \"ADDRESS:PORT\" or \"[IPV6]:PORT\"";
+    /// Parses `ADDRESS` or `ADDRESS:PORT`.
+    pub(super) fn parse(text: &str) -> Result<Self, ValueError> {
+        let invalid =
+            ValueError::new("not an IP address or DNS name", r#"expected "ADDRESS", "ADDRESS:PORT" or "[IPV6]:PORT""#);
         let (host, port) = match Destination::parse(text) {
             Ok(Destination { user: None, host, port }) => (host, port),
-            Err(DestinationError::Port { .. }) => return Err("invalid port: use a number from 1 to 65535".to_owned()),
-            Ok(_) | Err(_) => return Err(invalid.to_owned()),
+            Err(DestinationError::Port { .. }) => {
+                return Err(ValueError::new("invalid port", "use a number from 1 to 65535"));
+            }
+            Ok(_) | Err(_) => return Err(invalid),
         };
         match host.parse::<IpAddr>() {
             Ok(address) if address.is_unspecified() || address.is_multicast() => {
-                Err("not the address of a single host: use the address that other hosts connect to".to_owned())
+                Err(ValueError::new("not the address of a single host", "use the address that other hosts connect to"))
             }
-            Err(_) if !is_dns_name(&host) => Err(invalid.to_owned()),
+            Err(_) if !is_dns_name(&host) => Err(invalid),
             Ok(_) | Err(_) => Ok(Self { host, port }),
         }
     }

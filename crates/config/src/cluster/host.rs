@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::PathBuf;
 
+use super::srun_options::parse_srun_options;
 use super::{Advertise, Host, Reach, Trust, advertise};
+use crate::ValueError;
 use crate::cluster::destination::Destination;
 use crate::cluster::kubernetes::{self, Pod};
 use crate::cluster::slots::{MOST_SLOTS, Slots};
@@ -237,10 +239,10 @@ fn pool(section: &mut Section<'_, '_>) -> Option<PoolKind> {
         }
         _ => {}
     }
-    if let Some(pod) = Pod::read(section) {
+    if let Some(pod) = super::pod_settings::read(section) {
         return Some(PoolKind::Kubernetes(Pod { idle: idle.unwrap_or(pod.idle), ..pod }));
     }
-    let mut asked = section.parsed("slurm", Asked::parse)?;
+    let mut asked = section.parsed("slurm", parse_srun_options)?;
     asked.node.idle = idle.unwrap_or(asked.node.idle);
     let nodes = nodes.unwrap_or_else(|| asked.max_nodes());
     Some(PoolKind::Slurm(asked, nodes))
@@ -289,9 +291,9 @@ fn local(section: &mut Section<'_, '_>) -> Option<Reach> {
 }
 
 /// Returns the command that gives a shell in a container: `docker:NAME`, `podman:NAME` or `kubectl:[NAMESPACE/]POD`.
-fn container(text: &str) -> Result<Vec<String>, String> {
+fn container(text: &str) -> Result<Vec<String>, ValueError> {
     let remedy = "expected \"docker:NAME\", \"podman:NAME\" or \"kubectl:NAMESPACE/POD\"";
-    let (engine, name) = text.split_once(':').ok_or(format!("missing container engine: {remedy}"))?;
+    let (engine, name) = text.split_once(':').ok_or(ValueError::new("missing container engine", remedy))?;
     let is_name = |name: &str| {
         name.starts_with(|c: char| c.is_ascii_alphanumeric())
             && name.bytes().all(|b| b.is_ascii_alphanumeric() || b"_.-".contains(&b))
@@ -302,9 +304,12 @@ fn container(text: &str) -> Result<Vec<String>, String> {
         ("kubectl", Some((space, pod))) if is_name(space) && is_name(pod) => {
             vec!["kubectl", "exec", "-i", "-n", space, pod, "--", "sh"]
         }
-        ("docker" | "podman" | "kubectl", _) => return Err(format!("invalid container name: {remedy}")),
+        ("docker" | "podman" | "kubectl", _) => return Err(ValueError::new("invalid container name", remedy)),
         _ => {
-            return Err(format!("unknown container engine: {remedy}, or use command = [\"…\", \"sh\"]"));
+            return Err(ValueError::new(
+                "unknown container engine",
+                format!("{remedy}, or use command = [\"…\", \"sh\"]"),
+            ));
         }
     };
     Ok(words.into_iter().map(str::to_owned).collect())
@@ -352,20 +357,20 @@ fn is_shell_or_option(word: &str) -> bool {
 }
 
 /// Refuses names that can't be written in `--hosts` or can't be shown.
-fn check_name(name: &str) -> Result<(), String> {
+fn check_name(name: &str) -> Result<(), ValueError> {
     let looks_like_slots = name.split_once('/').is_some_and(|(slots, _)| slots.bytes().all(|b| b.is_ascii_digit()));
-    let problem = match name {
-        "" => "the name is empty",
-        _ if name.len() > MOST_NAME_BYTES => "the name is too long",
-        _ if name.starts_with('-') => "the name starts with '-': it would be parsed as an option",
-        _ if name.chars().any(char::is_control) => "the name contains a control character",
-        _ if name.contains(',') => "the name contains a comma: --hosts uses commas to separate hosts",
-        _ if name == ":" => "the name is reserved for the local machine: choose another name",
-        _ if looks_like_slots => "the name has the form NUMBER/TEXT: --hosts would read the number as a slot count",
-        _ if name.trim() != name => "the name starts or ends with whitespace",
+    let (problem, hint) = match name {
+        "" => ("the name is empty", ""),
+        _ if name.len() > MOST_NAME_BYTES => ("the name is too long", ""),
+        _ if name.starts_with('-') => ("the name starts with '-'", "it would be parsed as an option"),
+        _ if name.chars().any(char::is_control) => ("the name contains a control character", ""),
+        _ if name.contains(',') => ("the name contains a comma", "--hosts uses commas to separate hosts"),
+        _ if name == ":" => ("the name is reserved for the local machine", "choose another name"),
+        _ if looks_like_slots => ("the name has the form NUMBER/TEXT", "--hosts would read the number as a slot count"),
+        _ if name.trim() != name => ("the name starts or ends with whitespace", ""),
         _ => return Ok(()),
     };
-    Err(problem.to_owned())
+    Err(ValueError::new(problem, hint))
 }
 
 fn labels(section: &mut Section<'_, '_>) -> Vec<String> {

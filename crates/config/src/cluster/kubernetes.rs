@@ -7,31 +7,13 @@ use serde::{Deserialize, Serialize};
 use titan_proto::command::GPU_RESOURCE;
 
 use super::Host;
-use super::slurm::{IDLE, MOST_NODES};
+use super::pod_settings::{parse_partial_pod, parse_pod};
+use super::slurm::IDLE;
 use crate::as_text;
-use crate::suggest::nearest;
-use crate::text::shorten;
-use crate::toml_file::{Rules, Section, written};
-use crate::units::parse_memory;
 
 /// Default pool name.
 pub const NAME: &str = "kubernetes";
 const MAX_CPUS: f64 = 10_000.0;
-const MAX_GPUS: u32 = 1_000;
-
-pub(super) const RULES: Rules = Rules {
-    name: "'kubernetes'",
-    keys: &["image", "namespace", "context", "cpus", "memory", "gpus", "pods", "template"],
-    aliases: &[],
-    instead_of: &[
-        ("cpu", "cpus"),
-        ("cores", "cpus"),
-        ("gpu", "gpus"),
-        ("mem", "memory"),
-        ("nodes", "pods"),
-        ("replicas", "pods"),
-    ],
-};
 
 /// The settings of a pool's pods. What is unset comes from the template or from the user's kubeconfig.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,7 +35,7 @@ pub struct Pod {
 }
 
 impl Pod {
-    fn new() -> Self {
+    pub(super) fn new() -> Self {
         Self {
             pool: NAME.to_owned(),
             image: None,
@@ -70,81 +52,12 @@ impl Pod {
 
     /// Parses `[IMAGE,]KEY=VALUE,…`. The error describes the problem and how to fix it.
     pub fn parse(text: &str) -> Result<Self, String> {
-        Self::parse_partial(text)?.checked()
+        parse_pod(text).map_err(|error| error.to_string())
     }
 
     /// Like [`Pod::parse`], but accepts settings that are enough to find pods and not to create one.
     pub fn parse_partial(text: &str) -> Result<Self, String> {
-        let mut pod = Self::new();
-        for (index, item) in text.split(',').map(str::trim).enumerate() {
-            let (key, value) = match item.split_once('=') {
-                Some(pair) => pair,
-                None if index == 0 => ("image", item),
-                None => return Err(format!("'{}' is not a setting: expected KEY=VALUE", shorten(item))),
-            };
-            pod.set(key, value).map_err(|problem| format!("{}={}: {problem}", shorten(key), shorten(value)))?;
-        }
-        Ok(pod)
-    }
-
-    /// Reads the host key `kubernetes`: a table, or a string as for [`Pod::parse`].
-    pub(super) fn read(host: &mut Section<'_, '_>) -> Option<Self> {
-        let value = host.value("kubernetes")?;
-        if value.get_ref().is_str() {
-            return host.parsed("kubernetes", Self::parse);
-        }
-        let mut section = Section::open_value(&RULES, value, host.problems())?;
-        let (mut pod, mut is_valid) = (Self::new(), true);
-        for key in RULES.keys {
-            let Some(value) = section.value(key) else { continue };
-            let text = written(value.get_ref()).ok_or_else(|| "expected a string or a number".to_owned());
-            if let Err(problem) = text.and_then(|text| pod.set(key, &text)) {
-                section.refuse(key, format!("invalid value for {key}"), problem);
-                is_valid = false;
-            }
-        }
-        is_valid.then_some(pod)?.checked().map_err(|problem| host.refuse("kubernetes", problem, "")).ok()
-    }
-
-    fn set(&mut self, key: &str, value: &str) -> Result<(), String> {
-        let count = |min: u32, max: u32| {
-            let count = value.parse().ok().filter(|count| (min..=max).contains(count));
-            count.ok_or_else(|| format!("expected an integer from {min} to {max}"))
-        };
-        let name = || match value.is_empty() || value.starts_with('-') || value.contains(char::is_control) {
-            true => Err("expected a name".to_owned()),
-            false => Ok(Some(value.to_owned())),
-        };
-        match key {
-            "image" if value.contains(char::is_whitespace) => {
-                return Err("an image name has no spaces; separate the settings with commas".to_owned());
-            }
-            "image" => self.image = name()?,
-            "namespace" => self.namespace = name()?,
-            "context" => self.context = name()?,
-            "template" => self.template = name()?.map(PathBuf::from),
-            "cpus" => self.millicpus = Some(millicpus(value).ok_or("expected a number of CPUs, such as 4 or 500m")?),
-            // `4Gi` is how Kubernetes writes `4GiB`.
-            "memory" if value.ends_with('i') => self.memory_bytes = Some(parse_memory(&format!("{value}B"))?),
-            "memory" => self.memory_bytes = Some(parse_memory(value)?),
-            "gpus" => self.gpus = Some(count(0, MAX_GPUS)?),
-            "pods" => self.pods = count(1, MOST_NODES)?,
-            _ => {
-                let meant = RULES.instead_of.iter().find(|(other, _)| *other == key).map(|(_, meant)| *meant);
-                return Err(match meant.or_else(|| nearest(key, RULES.keys.iter().copied())) {
-                    Some(meant) => format!("unknown setting; did you mean '{meant}'?"),
-                    None => format!("unknown setting; the settings are {}", RULES.keys.join(", ")),
-                });
-            }
-        }
-        Ok(())
-    }
-
-    fn checked(self) -> Result<Self, String> {
-        match self.image.is_some() || self.template.is_some() {
-            true => Ok(self),
-            false => Err("Kubernetes pods need an 'image' or a 'template'".to_owned()),
-        }
+        parse_partial_pod(text).map_err(|error| error.to_string())
     }
 
     /// Returns the hosts of the pool, with `like` as the template.

@@ -16,12 +16,14 @@ mod host;
 pub mod kubernetes;
 pub mod labels;
 mod paths;
+pub(crate) mod pod_settings;
 mod pool;
 #[cfg(test)]
 mod refusals;
 pub(crate) mod scheduler;
 pub mod slots;
 pub mod slurm;
+pub(crate) mod srun_options;
 mod ssh;
 mod state;
 #[cfg(test)]

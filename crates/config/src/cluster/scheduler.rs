@@ -5,6 +5,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use titan_manager::policy::PolicyKind as Policy;
 
+use crate::ValueError;
 use crate::suggest::nearest;
 use crate::toml_file::{Rules, Section};
 use crate::units::exact_duration;
@@ -134,10 +135,14 @@ impl Scheduler {
 /// # Errors
 /// Returns an error for any other value.
 pub fn parse_speculate(text: &str) -> Result<bool, String> {
+    speculation_mode(text).map_err(|error| error.to_string())
+}
+
+fn speculation_mode(text: &str) -> Result<bool, ValueError> {
     match text {
         "auto" => Ok(true),
         "off" => Ok(false),
-        _ => Err("unknown mode: expected \"auto\" or \"off\"".to_owned()),
+        _ => Err(ValueError::new("unknown mode", "expected \"auto\" or \"off\"")),
     }
 }
 
@@ -160,18 +165,23 @@ impl SchedulerError {
 
 /// Parses the name of a scheduling policy. The error describes why the value is invalid.
 pub fn parse_policy(text: &str) -> Result<Policy, String> {
+    policy(text).map_err(|error| error.to_string())
+}
+
+fn policy(text: &str) -> Result<Policy, ValueError> {
     let names = Policy::ALL.map(Policy::name);
-    Policy::find(text).ok_or_else(|| match nearest(text, names) {
-        Some(near) => format!("unknown policy: did you mean '{near}'?"),
-        None => format!("unknown policy: expected one of {}", names.join(", ")),
-    })
+    let hint = || match nearest(text, names) {
+        Some(near) => format!("did you mean '{near}'?"),
+        None => format!("expected one of {}", names.join(", ")),
+    };
+    Policy::find(text).ok_or_else(|| ValueError::new("unknown policy", hint()))
 }
 
 /// Reads `[scheduler]`. Keys that are missing or wrong get their default.
 pub(super) fn read(section: &mut Section<'_, '_>) -> Scheduler {
     let default = Scheduler::default();
     let scheduler = Scheduler {
-        policy: section.parsed("policy", parse_policy).unwrap_or(default.policy),
+        policy: section.parsed("policy", policy).unwrap_or(default.policy),
         tick: section.duration("tick").unwrap_or(default.tick),
         heartbeat: section.duration("heartbeat").unwrap_or(default.heartbeat),
         unhealthy_after: section.duration("unhealthy_after").unwrap_or(default.unhealthy_after),
@@ -182,7 +192,7 @@ pub(super) fn read(section: &mut Section<'_, '_>) -> Scheduler {
         retry_wait: section.duration("retry_wait"),
         crash_limit: section.integer("crash_limit", 1..=MOST).unwrap_or(default.crash_limit),
         min_workers: section.integer("min_workers", 1..=MOST).unwrap_or(default.min_workers),
-        speculates: section.parsed("speculate", parse_speculate).unwrap_or(default.speculates),
+        speculates: section.parsed("speculate", speculation_mode).unwrap_or(default.speculates),
         ports: section.parsed("ports", parse_ports),
     };
     if let Err(error) = scheduler.check() {
@@ -203,12 +213,12 @@ pub struct Ports {
 }
 
 /// Parses a port, or a range such as `7000-7010`.
-fn parse_ports(text: &str) -> Result<Ports, String> {
+fn parse_ports(text: &str) -> Result<Ports, ValueError> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     let number = |text: &str| text.trim().parse::<u16>().ok().filter(|port| *port > 0);
     match (number(first), number(last)) {
         (Some(first), Some(last)) if first <= last => Ok(Ports { first, last }),
-        _ => Err("expected a port or port range, such as \"7000-7010\"".to_owned()),
+        _ => Err("expected a port or port range, such as \"7000-7010\"".into()),
     }
 }
 

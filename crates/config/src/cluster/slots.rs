@@ -46,24 +46,17 @@ pub fn parse_jobs(text: &str) -> Result<Jobs, String> {
         (text, Jobs::Count)
     };
     let (digits, jobs_of) = kind;
-    let number = number(digits)?;
-    match jobs_of(number) {
+    // `str::parse` would take a second sign.
+    if digits.is_empty() || !digits.bytes().all(|digit| digit.is_ascii_digit()) {
+        return Err("expected N, N%, +N or -N (for example, 4 means four tasks and 50% means half of the cores)".into());
+    }
+    match jobs_of(digits.parse().map_err(|_| "the number is too large")?) {
         Jobs::Count(0) | Jobs::Percent(0) => {
             Err("the number of concurrent tasks must be at least 1 (-j0 does not mean unlimited in Titan)".to_owned())
         }
         Jobs::Count(count) if count > MOST_SLOTS => Err(format!("the maximum is {MOST_SLOTS} concurrent tasks")),
         jobs => Ok(jobs),
     }
-}
-
-/// Digits only: `str::parse` would take a second sign.
-fn number(digits: &str) -> Result<u32, String> {
-    if digits.is_empty() || !digits.bytes().all(|digit| digit.is_ascii_digit()) {
-        return Err(
-            "expected N, N%, +N or -N (for example, 4 means four tasks and 50% means half of the cores)".to_owned()
-        );
-    }
-    digits.parse().map_err(|_| "the number is too large".to_owned())
 }
 
 impl fmt::Display for Jobs {

@@ -6,9 +6,8 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use titan_proto::command::GPU_RESOURCE;
 
+use super::srun_options::{gpu_request, listed_nodes, parse_srun_options};
 use super::{Host, Reach};
-use crate::ranges;
-use crate::text::shorten;
 use crate::units::parse_duration;
 
 /// Default pool name.
@@ -17,18 +16,6 @@ pub const NAME: &str = "slurm";
 pub const MOST_NODES: u32 = 1_000;
 /// Default idle timeout after which a node is released.
 pub const IDLE: Duration = Duration::from_secs(120);
-
-/// Options that titan says itself, since each node is a job with one task.
-const OWN: [(&str, &str, &str); 8] = [
-    ("-n", "--ntasks", "Titan starts one agent per node; use -N for the number of nodes and -c for the cores per node"),
-    ("", "--ntasks-per-node", "Titan starts one agent per node; use -c for the cores per node"),
-    ("-J", "--job-name", "Titan names each Slurm job after its batch"),
-    ("-i", "--input", "Titan uses the Slurm job's stdin and stdout to communicate with the agent"),
-    ("-o", "--output", "Titan uses the Slurm job's stdin and stdout to communicate with the agent"),
-    ("", "--pty", "Titan uses the Slurm job's stdin and stdout to communicate with the agent"),
-    ("-l", "--label", "Titan uses the Slurm job's stdin and stdout to communicate with the agent"),
-    ("-D", "--chdir", "use --workdir to set the working directory of tasks"),
-];
 
 /// The Slurm allocation request for one node of a pool.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -63,11 +50,6 @@ const SHELL: &str = "echo titan-allocated $SLURM_JOB_ID $SLURM_CPUS_ON_NODE $SLU
 /// Ends the job if `srun` was killed, which would leave it allocated but empty. Unlike `scancel`, this prints no error
 /// if `srun` is still there.
 const END_JOB: &str = "scontrol update JobId=$SLURM_JOB_ID TimeLimit=1 >/dev/null 2>&1";
-/// Common options that would take Titan's command for their missing value.
-const WITH_VALUE: [&str; 10] =
-    ["-A", "-C", "-p", "-q", "--account", "--constraint", "--mem", "--mem-per-cpu", "--partition", "--qos"];
-/// The spellings of "no time limit", besides zero.
-const UNLIMITED: [&str; 3] = ["-1", "INFINITE", "UNLIMITED"];
 
 impl SlurmNode {
     /// Returns the `srun` command that starts a shell on the node, with `job` as the Slurm job name.
@@ -111,119 +93,26 @@ impl SlurmNode {
         self.words.iter().any(|word| word == "--exclusive")
     }
 
-    fn option(&self, prefix: &str) -> Option<&str> {
+    pub(super) fn option(&self, prefix: &str) -> Option<&str> {
         self.words.iter().rev().find_map(|word| word.strip_prefix(prefix))
-    }
-
-    /// Returns the nodes that `--nodelist` names. A list that is a file is left to Slurm.
-    fn listed_nodes(&self) -> Result<Vec<String>, String> {
-        let mut nodes = Vec::new();
-        for item in self.option("--nodelist=").filter(|list| !list.contains('/')).into_iter().flat_map(ranges::split) {
-            let room = (MOST_NODES as usize).saturating_sub(nodes.len());
-            nodes.extend(ranges::expand(item, room).map_err(|problem| format!("-w {} {problem}", shorten(item)))?);
-        }
-        Ok(nodes)
     }
 }
 
 impl Asked {
     /// Parses `srun` options. The error describes the problem and how to fix it.
     pub fn parse(text: &str) -> Result<Self, String> {
-        let words = shlex::split(text).ok_or("unclosed quote")?;
-        let node =
-            SlurmNode { pool: NAME.to_owned(), words: Vec::new(), time: None, idle: IDLE, cores: None, node: None };
-        let mut asked = Self { node, nodes: None, resources: BTreeMap::new() };
-        let mut words = words.into_iter().peekable();
-        while let Some(word) = words.next() {
-            if !word.starts_with('-') {
-                return Err(format!(
-                    "'{}' is not an option: expected srun options, such as \"-p batch -c 8 -t 1h\"",
-                    shorten(&word)
-                ));
-            }
-            let (name, joined) = split(&word);
-            if let Some((.., why)) =
-                OWN.iter().find(|(short, long, _)| *long == name || (!short.is_empty() && *short == name))
-            {
-                return Err(format!("{name} is not allowed: {why}"));
-            }
-            let mut value = || {
-                let next = joined.clone().or_else(|| words.next_if(|next| !next.starts_with('-')));
-                next.ok_or_else(|| format!("{name} requires a value"))
-            };
-            match name.as_str() {
-                "-N" | "--nodes" => {
-                    // Nodes are allocated on demand, so only the maximum of `2-4` or `1,2,4` matters.
-                    let counts =
-                        value()?.split([',', '-']).map(|count| number(&name, count)).collect::<Result<Vec<_>, _>>()?;
-                    asked.nodes = counts.into_iter().max();
-                }
-                "-w" | "--nodelist" => asked.node.words.push(format!("--nodelist={}", value()?)),
-                "-M" | "--cluster" | "--clusters" => asked.node.words.push(format!("--clusters={}", value()?)),
-                "-t" | "--time" => {
-                    let text = value()?;
-                    let is_zero = text.bytes().all(|byte| b"0:-".contains(&byte)) && text.starts_with('0');
-                    if is_zero || UNLIMITED.iter().any(|word| text.eq_ignore_ascii_case(word)) {
-                        asked.node.words.push("--time=0".to_owned());
-                        asked.node.time = None;
-                        continue;
-                    }
-                    let time = time(&text).ok_or_else(|| {
-                        format!(
-                            "invalid time limit in {name} {}: expected a time such as 1h, 90m or 2-12:00:00",
-                            shorten(&text)
-                        )
-                    })?;
-                    asked.node.words.push(format!("--time={}", time.as_secs().div_ceil(60)));
-                    asked.node.time = Some((time, format!("-t {text}")));
-                }
-                "-c" | "--cpus-per-task" => {
-                    let text = value()?;
-                    asked.node.cores = Some(number(&name, &text)?);
-                    asked.node.words.push(format!("--cpus-per-task={text}"));
-                }
-                "-G" | "--gpus" | "--gpus-per-node" | "--gpus-per-task" => {
-                    let text = value()?;
-                    asked.resources.insert(GPU_RESOURCE.to_owned(), gpu_request(&text).1);
-                    // `hosts` divides the total among the nodes.
-                    let option = if name.starts_with("--gpus-") { "--gpus-per-node" } else { "--gpus" };
-                    asked.node.words.push(format!("{option}={text}"));
-                }
-                name if WITH_VALUE.contains(&name) => {
-                    let value = value()?;
-                    asked.node.words.push(word);
-                    asked.node.words.extend(joined.is_none().then_some(value));
-                }
-                "--gres" => {
-                    let text = value()?;
-                    for part in text.split(',') {
-                        let mut parts = part.split(':');
-                        let resource = parts.next().unwrap_or_default();
-                        let count = parts.next_back().and_then(|count| count.parse().ok());
-                        asked.resources.insert(resource.to_owned(), count.unwrap_or(1));
-                    }
-                    asked.node.words.push(format!("--gres={text}"));
-                }
-                _ => {
-                    asked.node.words.push(word);
-                    // Whether it has a value is srun's business: what begins without a dash belongs to it.
-                    asked.node.words.extend(words.next_if(|next| !next.starts_with('-')));
-                }
-            }
-        }
-        asked.node.listed_nodes()?;
-        Ok(asked)
+        parse_srun_options(text).map_err(|error| error.to_string())
     }
 
     /// Returns the number of nodes that the options ask for.
     #[doc(hidden)]
     pub fn max_nodes(&self) -> u32 {
-        self.nodes.unwrap_or_else(|| self.node.listed_nodes().map_or(1, |nodes| nodes.len().max(1) as u32))
+        self.nodes.unwrap_or_else(|| listed_nodes(&self.node).map_or(1, |nodes| nodes.len().max(1) as u32))
     }
 
     /// Returns the `nodes` hosts of a pool, with `like` as the template. Names are numbered if there are several.
     pub fn hosts(&self, like: &Host, nodes: u32) -> Vec<Host> {
-        let listed = self.node.listed_nodes().unwrap_or_default();
+        let listed = listed_nodes(&self.node).unwrap_or_default();
         let mut hosts = like.numbered(nodes);
         for (index, host) in hosts.iter_mut().enumerate() {
             let (mut node, mut resources) =
@@ -246,28 +135,6 @@ impl Asked {
         }
         hosts
     }
-}
-
-/// Splits `a100:2` into `a100:` and the number.
-fn gpu_request(text: &str) -> (&str, u32) {
-    let (kind, count) = text.split_at(text.rfind(':').map_or(0, |colon| colon + 1));
-    (kind, count.parse().unwrap_or(1))
-}
-
-/// Splits an option from a value that is joined to it: `-N4`, `--nodes=4`.
-fn split(word: &str) -> (String, Option<String>) {
-    if word.starts_with("--") {
-        let parts = word.split_once('=').map(|(name, value)| (name.to_owned(), Some(value.to_owned())));
-        return parts.unwrap_or((word.to_owned(), None));
-    }
-    let end = word.char_indices().nth(2).map_or(word.len(), |(at, _)| at);
-    let (name, value) = word.split_at(end);
-    (name.to_owned(), (!value.is_empty()).then(|| value.trim_start_matches('=').to_owned()))
-}
-
-fn number(name: &str, text: &str) -> Result<u32, String> {
-    let number = text.parse().ok().filter(|number| (1..=MOST_NODES).contains(number));
-    number.ok_or_else(|| format!("invalid count in {name} {}: expected a number from 1 to {MOST_NODES}", shorten(text)))
 }
 
 /// Reads a time as Slurm does (`90`: minutes, `1:30:00`, `2-12`), or with a unit as titan does.
@@ -365,6 +232,12 @@ mod tests {
             let said = Asked::parse(text).unwrap_err();
             assert!(said.contains(problem), "{text}: {said}");
         }
+    }
+
+    #[test]
+    fn a_cluster_file_shows_the_whole_hint_about_a_node_list() {
+        let error = crate::cluster::tests::refusal("[[host]]\nslurm = '-w n[2-1]'");
+        assert!(error.contains("-w n[2-1] has a descending range (hint: write 1-2)\n"), "{error}");
     }
 
     #[test]

@@ -6,9 +6,9 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::Trust;
-use crate::as_text;
 use crate::cluster::destination::Destination;
 use crate::toml_file::{Rules, Section};
+use crate::{ValueError, as_text};
 
 /// The keys of `[ssh]`.
 pub(super) const RULES: Rules = Rules {
@@ -138,18 +138,18 @@ fn timeout(section: &mut Section<'_, '_>, key: &str) -> Option<Duration> {
     Some(timeout)
 }
 
-fn parse_control(text: &str) -> Result<Control, String> {
+fn parse_control(text: &str) -> Result<Control, ValueError> {
     match text {
         "own" => Ok(Control::Own),
         "user" => Ok(Control::User),
-        _ => Err("unknown control mode: expected \"own\" or \"user\"".to_owned()),
+        _ => Err(ValueError::new("unknown control mode", "expected \"own\" or \"user\"")),
     }
 }
 
-fn parse_user(user: &str) -> Result<String, String> {
+fn parse_user(user: &str) -> Result<String, ValueError> {
     match Destination::parse(&format!("{user}@host")) {
         Ok(_) => Ok(user.to_owned()),
-        Err(_) => Err("not a valid SSH user name".to_owned()),
+        Err(_) => Err("not a valid SSH user name".into()),
     }
 }
 

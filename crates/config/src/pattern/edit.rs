@@ -32,11 +32,11 @@ pub enum Edit {
 impl Edit {
     /// Parses the text between the braces. Returns `None` if it is not an edit, and an error if its regular expression is
     /// invalid.
-    pub(super) fn parse(text: &str) -> Option<Result<Self, String>> {
+    pub(super) fn parse(text: &str) -> Option<Result<Self, regex_lite::Error>> {
         let edit = Self::of_path(text).or_else(|| Self::of_expansion(text))?;
         Some(match &edit {
             Self::Keep(regex) | Self::Replace { regex, .. } | Self::ChangeCase { regex, .. } => {
-                Regex::new(regex).map(|_| edit.clone()).map_err(|error| error.to_string())
+                Regex::new(regex).map(|_| edit.clone())
             }
             Self::Extract(_) | Self::Substring { .. } | Self::Default(_) => Ok(edit),
         })

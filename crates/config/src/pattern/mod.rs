@@ -377,11 +377,6 @@ impl ShellLine {
         Ok(Self { line, places })
     }
 
-    /// Returns the services that it names.
-    pub fn services(&self) -> impl Iterator<Item = &str> {
-        self.line.services()
-    }
-
     pub fn pattern(&self) -> &Pattern {
         &self.line
     }

@@ -6,6 +6,7 @@ use std::iter::Peekable;
 use serde::{Deserialize, Serialize};
 
 use super::shell::{ShellPlace, quote};
+use crate::values::ValuesError;
 use crate::values::combine::{Rows, Values};
 
 /// Limits for the values of one task.
@@ -40,7 +41,7 @@ impl Packing {
 }
 
 impl Iterator for Packed {
-    type Item = Result<Values, String>;
+    type Item = Result<Values, ValuesError>;
 
     fn next(&mut self) -> Option<Self::Item> {
         if let Some(values) = self.ready.pop_front() {
@@ -75,9 +76,12 @@ mod tests {
     const RULES: Packing = Packing { max_bytes: 6, max_rows: None, copies: 1, context_bytes: 0, spread: 1 };
 
     fn packed(values: &'static str, rules: &Packing) -> Vec<String> {
-        let row = |value: &str| if value == "!" { Err("error".to_owned()) } else { Ok(vec![value.into()]) };
+        let row = |value: &str| if value == "!" { Err(ValuesError::TooManyValues) } else { Ok(vec![value.into()]) };
         let shown = |values: Values| String::from_utf8(values.join(&b' ')).unwrap();
-        rules.pack(Box::new(values.split(' ').map(row))).map(|task| task.map_or_else(|error| error, shown)).collect()
+        rules
+            .pack(Box::new(values.split(' ').map(row)))
+            .map(|task| task.map_or_else(|_| "error".to_owned(), shown))
+            .collect()
     }
 
     #[test]

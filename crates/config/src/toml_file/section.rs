@@ -4,6 +4,7 @@
 //! are reported at once.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::ops::{Range, RangeInclusive};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -13,9 +14,10 @@ use toml::de::{DeTable, DeValue};
 
 use super::error::{Problem, Problems};
 use super::scalar::{whole, written};
+use crate::ValueError;
 use crate::suggest::nearest;
 use crate::text::shorten;
-use crate::units::{parse_duration, parse_memory, parse_size, parse_timeout};
+use crate::units::{UnitError, parse_duration, parse_memory, parse_size, parse_timeout};
 
 /// Description of a duration, for messages about values of other types.
 const DURATION: &str = "a duration such as \"10m\" or a number of seconds";
@@ -149,16 +151,20 @@ impl<'t, 'p> Section<'t, 'p> {
         }
     }
 
-    /// Reads a string that `parse` understands. The error of `parse` is a clause that follows the value after a colon.
-    pub fn parsed<T>(&mut self, key: &str, parse: impl FnOnce(&str) -> Result<T, String>) -> Option<T> {
+    /// Reads a string that `parse` understands.
+    pub fn parsed<T, P: Display>(
+        &mut self,
+        key: &str,
+        parse: impl FnOnce(&str) -> Result<T, ValueError<P>>,
+    ) -> Option<T> {
         let text = self.string(key)?;
-        parse(&text).map_err(|problem| self.refuse_text(key, &text, &problem)).ok()
+        parse(&text).map_err(|error| self.refuse(key, self.invalid(key, &text, &error.problem), error.hint)).ok()
     }
 
     /// Reads a path, and keeps it as it was written.
     pub fn path(&mut self, key: &str) -> Option<PathBuf> {
         self.parsed(key, |text| match text {
-            "" => Err("the path is empty".to_owned()),
+            "" => Err("the path is empty".into()),
             text => no_nul(text).map(|()| PathBuf::from(text)),
         })
     }
@@ -211,8 +217,8 @@ impl<'t, 'p> Section<'t, 'p> {
         &mut self,
         key: &str,
         expected: &str,
-        parse: fn(&str) -> Result<T, String>,
-        judge: fn(&str) -> Result<T, String>,
+        parse: fn(&str) -> Result<T, UnitError>,
+        judge: fn(&str) -> Result<T, UnitError>,
     ) -> Option<T> {
         let text = match self.value(key)?.get_ref() {
             DeValue::String(text) => text.to_string(),
@@ -220,10 +226,11 @@ impl<'t, 'p> Section<'t, 'p> {
             DeValue::Float(number) => number.as_str().trim_start_matches('+').to_owned(),
             other => return self.wrong_type(key, expected, other, ""),
         };
-        let value = parse(&text).map_err(|problem| self.refuse_text(key, &text, &problem)).ok()?;
-        if let Err(problem) = judge(&text) {
-            let (message, remedy) = text_problem(self.spelling(key), &text, &problem);
-            self.problems.add_mistake(self.value_span(key), message, remedy);
+        let value = parse(&text)
+            .map_err(|error| self.refuse(key, self.invalid(key, &text, &error.problem), error.hint))
+            .ok()?;
+        if let Err(error) = judge(&text) {
+            self.problems.add_mistake(self.value_span(key), self.invalid(key, &text, &error.problem), error.hint);
         }
         Some(value)
     }
@@ -327,10 +334,8 @@ impl<'t, 'p> Section<'t, 'p> {
         Some(counts)
     }
 
-    /// Notes that the text of a key isn't understood.
-    fn refuse_text(&mut self, key: &str, text: &str, problem: &str) {
-        let (message, remedy) = text_problem(self.spelling(key), text, problem);
-        self.refuse(key, message, remedy);
+    fn invalid(&self, key: &str, text: &str, problem: &dyn Display) -> String {
+        format!("invalid value '{}' for {}: {problem}", shorten(text), self.spelling(key))
     }
 
     fn wrong_type<T>(
@@ -347,21 +352,14 @@ impl<'t, 'p> Section<'t, 'p> {
     }
 }
 
-/// Returns the message and the remedy for a text that isn't understood. `problem` is "what is wrong" or "what is wrong: what to
-/// write".
-fn text_problem(key: &str, text: &str, problem: &str) -> (String, String) {
-    let (wrong, remedy) = problem.rsplit_once(": ").unwrap_or((problem, ""));
-    (format!("invalid value '{}' for {key}: {wrong}", shorten(text)), remedy.to_owned())
-}
-
 /// True if the text can name a counted resource. The name becomes part of a variable's name.
 pub fn is_resource_name(name: &str) -> bool {
     !name.is_empty() && name.len() <= 64 && name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_' || b == b'-')
 }
 
 /// Refuses a NUL character, which no argument, path or variable of a process can hold.
-pub fn no_nul(text: &str) -> Result<(), String> {
-    if text.contains('\0') { Err("the string contains a NUL character".to_owned()) } else { Ok(()) }
+pub fn no_nul(text: &str) -> Result<(), ValueError> {
+    if text.contains('\0') { Err("the string contains a NUL character".into()) } else { Ok(()) }
 }
 
 fn variable_name(name: &str) -> Result<(), &'static str> {

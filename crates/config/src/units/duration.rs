@@ -3,10 +3,10 @@
 
 use std::time::Duration;
 
-use super::{Quantity, unknown_unit};
+use super::{Quantity, UnitError, UnitProblem, unknown_unit};
 
 /// The longest duration that can be written. Beyond it adding to a point in time could overflow on some system.
-const LONGEST: Duration = Duration::from_secs(36_500 * 86_400);
+pub(super) const LONGEST: Duration = Duration::from_secs(36_500 * 86_400);
 
 /// The units, longest last, with their nanoseconds.
 const UNITS: [(&str, u128); 6] = [
@@ -32,24 +32,22 @@ const LONG_NAMES: [(&str, &str); 10] = [
     ("week", "w"),
 ];
 
-/// Reads a duration. The error is a clause that follows the value after a colon, such as "unknown unit 'x'".
-pub fn parse_duration(text: &str) -> Result<Duration, String> {
+pub fn parse_duration(text: &str) -> Result<Duration, UnitError> {
     parse(text)
-        .map_err(|problem| format!("{problem}: expected a duration such as \"90s\", \"10m\", \"1h30m\" or \"1d\""))
+        .map_err(|problem| UnitError::new(problem, r#"expected a duration such as "90s", "10m", "1h30m" or "1d""#))
 }
 
-/// Reads the time that something may take, which can't be zero. The error says what to write.
-pub fn parse_timeout(text: &str) -> Result<Duration, String> {
+/// Reads the time that something may take, which can't be zero.
+pub fn parse_timeout(text: &str) -> Result<Duration, UnitError> {
     match parse_duration(text)? {
         Duration::ZERO => {
-            Err("a zero timeout would expire immediately: omit the timeout, or use a long one such as \"365d\""
-                .to_owned())
+            Err(UnitError::new(UnitProblem::ZeroTimeout, "omit the timeout, or use a long one such as \"365d\""))
         }
         timeout => Ok(timeout),
     }
 }
 
-fn parse(text: &str) -> Result<Duration, String> {
+fn parse(text: &str) -> Result<Duration, UnitProblem> {
     let mut rest = text;
     let first = Quantity::take(&mut rest)?;
     let is_alone = rest.is_empty();
@@ -59,21 +57,21 @@ fn parse(text: &str) -> Result<Duration, String> {
     }
     match u64::try_from(total_ns).map(Duration::from_nanos) {
         Ok(duration) if duration <= LONGEST => Ok(duration),
-        _ => Err(format!("the maximum is {}", exact_duration(LONGEST))),
+        _ => Err(UnitProblem::TooLong),
     }
 }
 
 /// Converts a quantity to nanoseconds. Only a number that is alone needs no unit: the 30 of `1h30` may be minutes or seconds.
-fn in_ns(quantity: &Quantity<'_>, is_alone: bool) -> Result<u128, String> {
+fn in_ns(quantity: &Quantity<'_>, is_alone: bool) -> Result<u128, UnitProblem> {
     let unit_ns = match quantity.unit {
         "" if is_alone => 1_000_000_000,
-        "" => return Err("missing unit after a number".to_owned()),
+        "" => return Err(UnitProblem::NoUnit),
         unit => unit_ns(unit)?,
     };
     Ok(quantity.times(unit_ns).unwrap_or(u128::MAX))
 }
 
-fn unit_ns(unit: &str) -> Result<u128, String> {
+fn unit_ns(unit: &str) -> Result<u128, UnitProblem> {
     let of_short = |short: &str| UNITS.iter().find(|(name, _)| *name == short).map(|(_, unit_ns)| *unit_ns);
     // Short units have to be in small letters: a capital M would be months elsewhere.
     if let Some(unit_ns) = of_short(unit) {
@@ -83,7 +81,7 @@ fn unit_ns(unit: &str) -> Result<u128, String> {
     let singular = folded.strip_suffix('s').unwrap_or(&folded);
     let short = LONG_NAMES.iter().find(|(name, _)| *name == singular).and_then(|(_, short)| of_short(short));
     short.ok_or_else(|| match unit.starts_with(':') {
-        true => "HH:MM:SS format is not supported (for 01:30:00, use 1h30m)".to_owned(),
+        true => UnitProblem::ClockFormat,
         false => unknown_unit(unit, &UNITS.map(|(name, _)| name)),
     })
 }

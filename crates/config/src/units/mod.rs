@@ -3,8 +3,9 @@
 //! Defines the grammar "a number, then perhaps a unit". Refuses limits that can't be meant: no time at all, or less memory than any
 //! program takes.
 
+use crate::ValueError;
 use crate::suggest::nearest;
-use crate::text::shorten;
+use crate::text::{counted, shorten};
 
 mod duration;
 mod size;
@@ -14,6 +15,41 @@ pub use size::{human_size, parse_memory, parse_size};
 
 /// Number of parts that a unit is cut in, so that `1.5h` is exact without floating point: nine decimal digits.
 const PARTS_PER_ONE: u128 = 1_000_000_000;
+
+pub type UnitError = ValueError<UnitProblem>;
+
+/// What is wrong with a duration or a size.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum UnitProblem {
+    #[error("the value is empty")]
+    Empty,
+    #[error("the number is negative")]
+    Negative,
+    #[error("invalid number")]
+    InvalidNumber,
+    #[error("the value does not start with a number")]
+    NoNumber,
+    #[error("the value contains more than one number")]
+    SeveralNumbers,
+    #[error("the decimal separator must be a period, as in 1.5")]
+    DecimalComma,
+    #[error("HH:MM:SS format is not supported (for 01:30:00, use 1h30m)")]
+    ClockFormat,
+    #[error("missing unit after a number")]
+    NoUnit,
+    #[error("unknown unit '{unit}' (did you mean '{near}'?)")]
+    MisspelledUnit { unit: String, near: &'static str },
+    #[error("unknown unit '{unit}' (valid units are {})", known.join(", "))]
+    UnknownUnit { unit: String, known: Vec<&'static str> },
+    #[error("the number is too large")]
+    TooLarge,
+    #[error("the maximum is {}", exact_duration(duration::LONGEST))]
+    TooLong,
+    #[error("a zero timeout would expire immediately")]
+    ZeroTimeout,
+    #[error("{} is too little memory to run a program", counted(*bytes, "byte"))]
+    TooLittleMemory { bytes: u64 },
+}
 
 /// A decimal number and the unit that follows it, such as `1.5` and `GiB`.
 #[derive(Debug, PartialEq, Eq)]
@@ -27,29 +63,29 @@ struct Quantity<'t> {
 impl<'t> Quantity<'t> {
     /// Takes the first number and the unit behind it off a text, or says what is wrong with the number. Blanks of any kind may stand
     /// anywhere but within the number.
-    fn take(text: &mut &'t str) -> Result<Self, String> {
+    fn take(text: &mut &'t str) -> Result<Self, UnitProblem> {
         let rest = text.trim_start();
         if rest.is_empty() {
-            return Err("the value is empty".to_owned());
+            return Err(UnitProblem::Empty);
         }
         if rest.starts_with('-') {
-            return Err("the number is negative".to_owned());
+            return Err(UnitProblem::Negative);
         }
         let end = rest.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(rest.len());
         let (number, rest) = rest.split_at(end);
         let (whole, fraction) = match number.split_once('.') {
             Some((whole, fraction)) if !fraction.is_empty() && !fraction.contains('.') => (whole, fraction),
-            Some(_) => return Err("invalid number".to_owned()),
+            Some(_) => return Err(UnitProblem::InvalidNumber),
             None => (number, ""),
         };
         if whole.is_empty() {
-            return Err("the value does not start with a number".to_owned());
+            return Err(UnitProblem::NoNumber);
         }
-        let whole: u64 = whole.parse().map_err(|_| "the number is too large".to_owned())?;
+        let whole: u64 = whole.parse().map_err(|_| UnitProblem::TooLarge)?;
         let parts = u128::from(whole) * PARTS_PER_ONE + billionths(fraction);
         let rest = rest.trim_start();
         if rest.starts_with(',') {
-            return Err("the decimal separator must be a period, as in 1.5".to_owned());
+            return Err(UnitProblem::DecimalComma);
         }
         let (unit, rest) = rest.split_at(rest.find(|c: char| c.is_ascii_digit()).unwrap_or(rest.len()));
         *text = rest;
@@ -68,12 +104,10 @@ fn billionths(fraction: &str) -> u128 {
     digits.fold(0, |sum, digit| sum * 10 + u128::from(digit - b'0'))
 }
 
-/// Returns the message about an unknown unit: with the near miss if there is one, and otherwise with all units.
-fn unknown_unit(unit: &str, known: &[&str]) -> String {
-    let shown = shorten(unit);
+fn unknown_unit(unit: &str, known: &[&'static str]) -> UnitProblem {
     match nearest(unit, known.iter().copied()) {
-        Some(near) => format!("unknown unit '{shown}' (did you mean '{near}'?)"),
-        None => format!("unknown unit '{shown}' (valid units are {})", known.join(", ")),
+        Some(near) => UnitProblem::MisspelledUnit { unit: shorten(unit), near },
+        None => UnitProblem::UnknownUnit { unit: shorten(unit), known: known.to_vec() },
     }
 }
 
@@ -81,7 +115,7 @@ fn unknown_unit(unit: &str, known: &[&str]) -> String {
 mod tests {
     use super::*;
 
-    fn all(mut text: &str) -> Result<Vec<(u128, &str)>, String> {
+    fn all(mut text: &str) -> Result<Vec<(u128, &str)>, UnitProblem> {
         let mut quantities = Vec::new();
         while quantities.is_empty() || !text.is_empty() {
             let Quantity { parts, unit } = Quantity::take(&mut text)?;

@@ -1,7 +1,6 @@
 //! Sizes in bytes: `512`, `K M G T` and `KiB MiB GiB TiB` (or `Ki Mi Gi Ti`) = 1024ⁿ, `KB MB GB TB` = 1000ⁿ, in capitals or not.
 
-use super::{Quantity, unknown_unit};
-use crate::text::counted;
+use super::{Quantity, UnitError, UnitProblem, unknown_unit};
 
 /// Least memory that any program takes, in bytes. A smaller size means that a unit was forgotten.
 const LEAST_MEMORY: u64 = 1 << 20;
@@ -30,20 +29,16 @@ const OTHER_NAMES: [(&str, &str); 6] =
 /// The units in which sizes are shown to people, each 1024 times the one before.
 const SHOWN_UNITS: [&str; 7] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
 
-/// Reads a size in bytes. The error is a clause that follows the value after a colon, such as "invalid number".
-pub fn parse_size(text: &str) -> Result<u64, String> {
-    parse(text).map_err(|problem| {
-        format!("{problem}: expected a size such as \"512MiB\", \"4G\" or \"4GB\", or a number of bytes")
-    })
+/// Reads a size in bytes.
+pub fn parse_size(text: &str) -> Result<u64, UnitError> {
+    let hint = r#"expected a size such as "512MiB", "4G" or "4GB", or a number of bytes"#;
+    parse(text).map_err(|problem| UnitError::new(problem, hint))
 }
 
-/// Reads the memory that something may take: 0, as if nothing was said, or as much as some program runs in. The error
-/// says what was probably meant.
-pub fn parse_memory(text: &str) -> Result<u64, String> {
+/// Reads the memory that something may take: 0, as if nothing was said, or as much as some program runs in.
+pub fn parse_memory(text: &str) -> Result<u64, UnitError> {
     match parse_size(text)? {
-        bytes @ 1..LEAST_MEMORY => {
-            Err(format!("{} is too little memory to run a program: {}", counted(bytes, "byte"), meant(text.trim())))
-        }
+        bytes @ 1..LEAST_MEMORY => Err(UnitError::new(UnitProblem::TooLittleMemory { bytes }, meant(text.trim()))),
         bytes => Ok(bytes),
     }
 }
@@ -57,11 +52,11 @@ fn meant(text: &str) -> String {
     }
 }
 
-fn parse(text: &str) -> Result<u64, String> {
+fn parse(text: &str) -> Result<u64, UnitProblem> {
     let mut rest = text;
     let quantity = Quantity::take(&mut rest)?;
     if !rest.is_empty() {
-        return Err("the value contains more than one number".to_owned());
+        return Err(UnitProblem::SeveralNumbers);
     }
     let find = |unit: &str| UNITS.iter().find(|(name, _)| name.eq_ignore_ascii_case(unit));
     let other = |unit: &str| OTHER_NAMES.iter().find(|(name, _)| name.eq_ignore_ascii_case(unit));
@@ -73,7 +68,7 @@ fn parse(text: &str) -> Result<u64, String> {
             .ok_or_else(|| unknown_unit(unit, &UNITS.map(|(name, _)| name)))?,
     };
     let bytes = quantity.times(unit_bytes).and_then(|bytes| u64::try_from(bytes).ok());
-    bytes.ok_or_else(|| "the number is too large".to_owned())
+    bytes.ok_or(UnitProblem::TooLarge)
 }
 
 /// A size for people, in two or three figures: `512 B`, `3.1 GiB`.

@@ -8,12 +8,11 @@ use serde::{Deserialize, Serialize};
 
 use super::Warn;
 use super::columns::Columns;
+use super::error::{MAX_HELD_VALUES, ValuesError};
 use super::header::Header;
 use super::lines::{End, Lines};
 use super::table::{Cutter, Table};
 
-/// Most values of a source that is combined with others: all of them are held in memory.
-const MAX_HELD_VALUES: usize = 10_000_000;
 /// Number of values that are read before anything begins, so that their problems are reported first.
 const MAX_AHEAD: usize = 256;
 
@@ -21,7 +20,7 @@ const MAX_AHEAD: usize = 256;
 pub type Values = Vec<Vec<u8>>;
 
 /// The values of one source, each with its columns.
-pub type Rows = Box<dyn Iterator<Item = Result<Values, String>> + Send>;
+pub type Rows = Box<dyn Iterator<Item = Result<Values, ValuesError>> + Send>;
 
 /// Rules for making values of lines.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -89,7 +88,7 @@ pub struct Tasks {
     pub headers: Vec<Header>,
     /// Problem with the values that were read before anything begins. A name that no column has is reported before it, since that
     /// message says more.
-    pub problem: Option<String>,
+    pub problem: Option<ValuesError>,
     /// One item for each task.
     pub values: Rows,
 }
@@ -102,9 +101,9 @@ struct Source {
     rows: Rows,
 }
 
-/// Combines sources. Each comes with a flag that says if it is linked to the one before. Fails with a sentence if a source can't be read,
+/// Combines sources. Each comes with a flag that says if it is linked to the one before. Fails if a source can't be read,
 /// or if lengths that have to be equal aren't.
-pub fn combine(sources: Vec<(Opened, bool)>, reading: &Reading, warn: &Warn) -> Result<Tasks, String> {
+pub fn combine(sources: Vec<(Opened, bool)>, reading: &Reading, warn: &Warn) -> Result<Tasks, ValuesError> {
     match <[(Opened, bool); 1]>::try_from(sources) {
         Ok([(source, _)]) => single(Source::open(source, reading, warn)?, reading),
         Err(sources) => several(sources, reading, warn),
@@ -112,7 +111,7 @@ pub fn combine(sources: Vec<(Opened, bool)>, reading: &Reading, warn: &Warn) -> 
 }
 
 impl Source {
-    fn open(opened: Opened, reading: &Reading, warn: &Warn) -> Result<Self, String> {
+    fn open(opened: Opened, reading: &Reading, warn: &Warn) -> Result<Self, ValuesError> {
         let mut source = Self::open_unfiltered(opened, reading, warn)?;
         if reading.filter != Filter::default() {
             source.rows = reading.filter.clone().apply(source.rows);
@@ -124,7 +123,7 @@ impl Source {
         Ok(source)
     }
 
-    fn open_unfiltered(opened: Opened, reading: &Reading, warn: &Warn) -> Result<Self, String> {
+    fn open_unfiltered(opened: Opened, reading: &Reading, warn: &Warn) -> Result<Self, ValuesError> {
         match opened {
             Opened::Known(values) => Self::known(values, reading),
             Opened::Lines { name, reader, is_file } => {
@@ -135,30 +134,30 @@ impl Source {
         }
     }
 
-    fn known(values: Vec<Vec<u8>>, reading: &Reading) -> Result<Self, String> {
+    fn known(values: Vec<Vec<u8>>, reading: &Reading) -> Result<Self, ValuesError> {
         let mut total = values.len() as u64;
         let mut numbered = (1_u64..).zip(values);
         let mut cutter = reading.columns.clone().map(Columns::of_typed).map(Cutter::new);
         let mut cut = move |number: u64, value: Vec<u8>| match &mut cutter {
-            Some(cutter) => cutter.cut(&value).map_err(|problem| format!("value {number}: {problem}")),
+            Some(cutter) => cutter.cut(&value).map_err(|source| ValuesError::Argument { number, source }),
             None => Ok(vec![value]),
         };
         let first = if reading.has_header { numbered.next() } else { None };
         let header = first.map(|(number, value)| {
             total -= 1;
-            Ok::<_, String>(Header::new("the values", number, &value, &cut(number, value.clone())?))
+            cut(number, value.clone()).map(|cells| Header::new("the values", number, &value, &cells))
         });
         let header = header.transpose()?;
         let fitting = header.clone();
         let rows = numbered.map(move |(number, value)| {
             let mut cells = cut(number, value)?;
             let fitted = fitting.as_ref().map_or(Ok(None), |header| header.fit(&mut cells));
-            fitted.map_err(|problem| format!("value {number}: {problem}")).map(|_| cells)
+            fitted.map_err(|source| ValuesError::Argument { number, source }).map(|_| cells)
         });
         Ok(Self { header, total: Some(total), is_file: false, rows: Box::new(rows) })
     }
 
-    fn lines(lines: Lines, reading: &Reading) -> Result<(Option<Header>, Rows), String> {
+    fn lines(lines: Lines, reading: &Reading) -> Result<(Option<Header>, Rows), ValuesError> {
         let Some(columns) = reading.columns.clone() else {
             let mut list = List { lines, skips_empty: reading.skips_empty, has_failed: false };
             if reading.has_header {
@@ -172,7 +171,7 @@ impl Source {
     }
 }
 
-fn single(source: Source, reading: &Reading) -> Result<Tasks, String> {
+fn single(source: Source, reading: &Reading) -> Result<Tasks, ValuesError> {
     let Source { header, total, is_file, mut rows } = source;
     let at_once = reading.at_once.max(1);
     let mut width = header.as_ref().map(|header| header.names().len());
@@ -200,7 +199,7 @@ fn single(source: Source, reading: &Reading) -> Result<Tasks, String> {
     })
 }
 
-fn several(sources: Vec<(Opened, bool)>, reading: &Reading, warn: &Warn) -> Result<Tasks, String> {
+fn several(sources: Vec<(Opened, bool)>, reading: &Reading, warn: &Warn) -> Result<Tasks, ValuesError> {
     let mut groups: Vec<Vec<Vec<Values>>> = Vec::new();
     let mut headers = Vec::new();
     let mut width = 0;
@@ -229,7 +228,7 @@ fn several(sources: Vec<(Opened, bool)>, reading: &Reading, warn: &Warn) -> Resu
     let lengths = groups.iter().map(|group| linked_length(group)).collect::<Result<Vec<_>, _>>();
     let lengths = if problem.is_some() { vec![0; groups.len()] } else { lengths? };
     let total = lengths.iter().try_fold(1_u64, |total, length| total.checked_mul(*length as u64));
-    let total = total.ok_or("the input sources have too many combinations")?;
+    let total = total.ok_or(ValuesError::TooManyCombinations)?;
     let at_once = reading.at_once.max(1) as u64;
     let task = move |number: u64| combination(&groups, &lengths, number);
     let values = (0..total.div_ceil(at_once))
@@ -243,28 +242,22 @@ fn several(sources: Vec<(Opened, bool)>, reading: &Reading, warn: &Warn) -> Resu
     })
 }
 
-fn read_whole(rows: Rows) -> Result<Vec<Values>, String> {
+fn read_whole(rows: Rows) -> Result<Vec<Values>, ValuesError> {
     let mut values = Vec::new();
     for row in rows {
         values.push(row?);
         if values.len() > MAX_HELD_VALUES {
-            return Err(format!(
-                "an input source has more than {MAX_HELD_VALUES} values, which is too many to combine with other \
-                 sources"
-            ));
+            return Err(ValuesError::TooManyValues);
         }
     }
     Ok(values)
 }
 
-fn linked_length(group: &[Vec<Values>]) -> Result<usize, String> {
+fn linked_length(group: &[Vec<Values>]) -> Result<usize, ValuesError> {
     let first = group[0].len();
     match group.iter().find(|values| values.len() != first) {
         None => Ok(first),
-        Some(other) => Err(format!(
-            "linked input sources must have the same number of values, but one has {first} and another has {}",
-            other.len()
-        )),
+        Some(other) => Err(ValuesError::UnequalLengths(first, other.len())),
     }
 }
 
@@ -290,7 +283,7 @@ struct Chunks {
 }
 
 impl Iterator for Chunks {
-    type Item = Result<Values, String>;
+    type Item = Result<Values, ValuesError>;
 
     fn next(&mut self) -> Option<Self::Item> {
         let mut chunk = match self.rows.next()? {
@@ -316,7 +309,7 @@ struct List {
 }
 
 impl Iterator for List {
-    type Item = Result<Values, String>;
+    type Item = Result<Values, ValuesError>;
 
     fn next(&mut self) -> Option<Self::Item> {
         while !self.has_failed {
@@ -339,7 +332,7 @@ mod tests {
 
     use super::*;
 
-    fn combine(sources: Vec<(Opened, bool)>, reading: &Reading) -> Result<Tasks, String> {
+    fn combine(sources: Vec<(Opened, bool)>, reading: &Reading) -> Result<Tasks, ValuesError> {
         super::combine(sources, reading, &crate::values::silent())
     }
 
@@ -438,7 +431,7 @@ mod tests {
         for (sources, reading) in
             [(vec![(lines(&text), false)], table()), (vec![(lines(&text), false), (known(&["a"]), true)], reading())]
         {
-            let error = combine(sources, &reading).unwrap().problem.unwrap();
+            let error = combine(sources, &reading).unwrap().problem.unwrap().to_string();
             assert!(error.starts_with("f, line 2: the value exceeds"), "{error}");
         }
     }

@@ -1,5 +1,6 @@
 //! Names of columns, read from the first row. Finds words in braces that were meant as such a name but match none.
 
+use super::RowError;
 use crate::suggest::nearest;
 use crate::text::{counted, shorten};
 
@@ -37,12 +38,10 @@ impl Header {
     /// Makes a row as wide as the header. Cells that are missing become empty, and a warning about them is returned. Empty
     /// cells beyond the header are dropped. Other cells beyond it are refused: nobody knows which cell belongs to which
     /// name.
-    pub(super) fn fit(&self, cells: &mut Vec<Vec<u8>>) -> Result<Option<String>, String> {
+    pub(super) fn fit(&self, cells: &mut Vec<Vec<u8>>) -> Result<Option<String>, RowError> {
         let (width, given) = (self.names.len(), cells.len());
         if cells.iter().skip(width).any(|cell| !cell.trim_ascii().is_empty()) {
-            let remedy = "put double quotes around fields that contain the separator";
-            let given = counted(given as u64, "column");
-            return Err(format!("the row has {given}, but the header ('{}') has {width}: {remedy}", self.line));
+            return Err(RowError::TooWide { columns: given, header: self.line.clone(), width });
         }
         cells.resize(width, Vec::new());
         let problem = || {

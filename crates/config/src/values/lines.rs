@@ -3,14 +3,11 @@
 use std::io::{self, BufRead, Read};
 
 use memchr::{memchr, memchr2};
-
 use serde::{Deserialize, Serialize};
 
-use super::Warn;
+use super::error::MAX_VALUE_BYTES;
+use super::{RowError, ValuesError, Warn};
 use crate::as_text;
-
-/// Longest value, and longest line of a table, in bytes: an argument can't be longer.
-pub(super) const MAX_VALUE_BYTES: usize = 128 << 10;
 
 /// Delimiter that ends a value.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -78,7 +75,7 @@ fn numbered(text: &[u8], radix: u32, most: usize) -> Option<(u8, usize)> {
 
 /// Values that are read from a file or a pipe.
 pub(super) struct Lines {
-    pub(super) warn: Warn,
+    warn: Warn,
     pub(super) name: String,
     reader: Box<dyn BufRead + Send>,
     end: End,
@@ -94,22 +91,24 @@ impl Lines {
         Self { warn, name, reader, end, number: 0, is_after_cr: false, has_warned: false }
     }
 
-    /// Makes a sentence about a problem with a value, with the value's place.
-    pub(super) fn problem(&self, number: u64, what: &str) -> String {
-        format!("{}, line {number}: {what}", self.name)
+    pub(super) fn error(&self, number: u64, source: RowError) -> ValuesError {
+        ValuesError::Line { name: self.name.clone(), number, source }
+    }
+
+    pub(super) fn warn(&self, number: u64, warning: &str) {
+        (self.warn)(&format!("{}, line {number}: {warning}", self.name));
     }
 
     /// The next value without its end; None at the end of the source.
-    pub(super) fn read(&mut self) -> Result<Option<Vec<u8>>, String> {
+    pub(super) fn read(&mut self) -> Result<Option<Vec<u8>>, ValuesError> {
         self.number += 1;
         let read = match &self.end {
             End::Line => self.read_line(),
             End::Newline => read_until(&mut self.reader, b"\n"),
             End::Text(end) => read_until(&mut self.reader, end),
         };
-        let Some((value, has_ended)) = read.map_err(|error| format!("{}: {error}", self.name))? else {
-            return Ok(None);
-        };
+        let read = read.map_err(|source| ValuesError::Read { name: self.name.clone(), source })?;
+        let Some((value, has_ended)) = read else { return Ok(None) };
         self.check(&value, has_ended)?;
         Ok(Some(value))
     }
@@ -141,54 +140,47 @@ impl Lines {
     }
 
     /// Refuses values that no task could be given, before the task runs.
-    fn check(&mut self, value: &[u8], has_ended: bool) -> Result<(), String> {
-        if let Some((_, what)) = PACKED.iter().find(|(mark, _)| self.number == 1 && value.starts_with(mark)) {
-            return Err(format!("{}: the input is {what}", self.name));
+    fn check(&mut self, value: &[u8], has_ended: bool) -> Result<(), ValuesError> {
+        let starts_with = |signature: &[u8]| self.number == 1 && value.starts_with(signature);
+        if let Some((_, decompressor)) = COMPRESSED.iter().find(|(signature, _)| starts_with(signature)) {
+            return Err(ValuesError::Compressed { name: self.name.clone(), decompressor });
+        }
+        if starts_with(b"PK\x03\x04") {
+            return Err(ValuesError::Zip { name: self.name.clone() });
         }
         if memchr(0, value).is_some() {
             return Err(self.zeros(value, has_ended));
         }
         let is_list = self.end == End::Newline;
         if is_list && !has_ended && self.number == 1 && memchr(b'\r', value).is_some_and(|at| at + 1 < value.len()) {
-            return Err(format!("{}: the input has CR (classic Mac OS) line endings: add -d '\\r'", self.name));
+            return Err(ValuesError::CrLineEndings { name: self.name.clone() });
         }
         if value.len() > MAX_VALUE_BYTES {
-            let what = format!("the value exceeds the maximum argument length of {MAX_VALUE_BYTES} bytes");
-            return Err(self.problem(self.number, &what));
+            return Err(self.error(self.number, RowError::TooLong));
         }
         if is_list && value.last() == Some(&b'\r') && !self.has_warned {
             self.has_warned = true;
             let what = "the line ends in CRLF, so the value ends in a carriage return; to remove it, use -d '\\r\\n'";
-            (self.warn)(&self.problem(self.number, what));
+            self.warn(self.number, what);
         }
         Ok(())
     }
 
     /// Explains a NUL, which no argument can hold: either NUL ends the values, or half of the bytes are NUL since a character has
     /// two.
-    fn zeros(&self, value: &[u8], has_ended: bool) -> String {
+    fn zeros(&self, value: &[u8], has_ended: bool) -> ValuesError {
         let zeros = value.iter().filter(|byte| **byte == 0).count();
         // Values of one letter that end with NUL look the same, but have no line that ends.
         if !has_ended || value.len() < 2 || zeros * 2 + 1 < value.len() {
-            let what = "the value contains a NUL byte; use -0 if the input is NUL-terminated (such as the output of \
-                 find -print0)";
-            return self.problem(self.number, what);
+            return self.error(self.number, RowError::Nul);
         }
-        let order = if value[0] == 0 { "UTF-16BE" } else { "UTF-16LE" };
-        format!(
-            "{}: the input is {order} without a byte-order mark: convert it with iconv -f {order} -t UTF-8",
-            self.name
-        )
+        ValuesError::Utf16 { name: self.name.clone(), encoding: if value[0] == 0 { "UTF-16BE" } else { "UTF-16LE" } }
     }
 }
 
-/// First bytes of files that hold no lines, and what to do about them.
-const PACKED: [(&[u8], &str); 4] = [
-    (b"\x1f\x8b", "compressed; decompress it first: zcat FILE | titan map …"),
-    (b"\x28\xb5\x2f\xfd", "compressed; decompress it first: zstdcat FILE | titan map …"),
-    (b"\xfd7zXZ", "compressed; decompress it first: xzcat FILE | titan map …"),
-    (b"PK\x03\x04", "a zip archive or a spreadsheet: export it as CSV or plain text"),
-];
+/// Signatures of compressed files, and the programs that decompress them.
+const COMPRESSED: [(&[u8], &str); 3] =
+    [(b"\x1f\x8b", "zcat"), (b"\x28\xb5\x2f\xfd", "zstdcat"), (b"\xfd7zXZ", "xzcat")];
 
 /// Reads a value, and says if its end was there.
 fn read_until(reader: &mut impl BufRead, end: &[u8]) -> io::Result<Option<(Vec<u8>, bool)>> {
@@ -244,7 +236,7 @@ mod tests {
 
     #[test]
     fn what_isnt_text_of_lines_is_called_by_its_name() {
-        let first = |text: &[u8]| lines(text, End::Newline).read().unwrap_err();
+        let first = |text: &[u8]| lines(text, End::Newline).read().unwrap_err().to_string();
         let wide = |text: &str, unit: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(unit).collect::<Vec<u8>>();
         assert!(first(&wide("ab\r\n", u16::to_le_bytes)).contains("UTF-16LE"));
         assert!(first(&wide("ab\n", u16::to_be_bytes)).contains("UTF-16BE"));
@@ -266,6 +258,7 @@ mod tests {
                 lines(format!("{longest}x").as_bytes(), end)
                     .read()
                     .unwrap_err()
+                    .to_string()
                     .contains("exceeds the maximum argument length")
             );
         }

@@ -54,11 +54,11 @@ enum State {
 
 impl HeaderRule {
     /// Parses `:` (one line), a number of lines, or a regular expression.
-    pub fn parse(text: &str) -> Result<Self, String> {
+    pub fn parse(text: &str) -> io::Result<Self> {
         match text.parse() {
             _ if text == ":" => Ok(Self::Lines(1)),
             Ok(lines) => Ok(Self::Lines(lines)),
-            Err(_) => anchored(text).map(|_| Self::Matching(text.to_owned())).map_err(|error| error.to_string()),
+            Err(_) => anchored(text).map(|_| Self::Matching(text.to_owned())),
         }
     }
 }

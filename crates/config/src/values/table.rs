@@ -4,15 +4,13 @@ use std::collections::VecDeque;
 
 use super::columns::{Columns, Quotes};
 use super::combine::Values;
+use super::error::{MAX_VALUE_BYTES, RowError, SEMICOLONS, ValuesError};
 use super::header::Header;
-use super::lines::{End, Lines, MAX_VALUE_BYTES};
+use super::lines::{End, Lines};
 use super::quoted::{QuotedRow, Step};
 
 /// Beginning of the first line of some tables; the separator follows it.
 const MARK: &[u8] = b"sep=";
-
-/// Hint for a table that a spreadsheet has saved in much of Europe.
-const SEMICOLONS: &str = " (for semicolon-separated fields, use --colsep ';')";
 
 /// A line, and its number.
 type Line = (u64, Vec<u8>);
@@ -44,14 +42,14 @@ impl Table {
     }
 
     /// Reads the first row as the names of the columns; None if there is no row.
-    pub(super) fn header(&mut self) -> Result<Option<Header>, String> {
+    pub(super) fn header(&mut self) -> Result<Option<Header>, ValuesError> {
         let Some((number, line, cells)) = self.row()? else { return Ok(None) };
         self.header = Some(Header::new(&self.lines.name, number, &line, &cells));
         Ok(self.header.clone())
     }
 
     /// Reads the next row that isn't empty. Returns the number of its first line, that line, and its cells.
-    fn row(&mut self) -> Result<Option<(u64, Vec<u8>, Values)>, String> {
+    fn row(&mut self) -> Result<Option<(u64, Vec<u8>, Values)>, ValuesError> {
         while let Some((number, line)) = self.line()? {
             let cells = self.cells(number, &line)?;
             // The line that tells a spreadsheet the separator is no row either.
@@ -63,7 +61,7 @@ impl Table {
         Ok(None)
     }
 
-    fn line(&mut self) -> Result<Option<Line>, String> {
+    fn line(&mut self) -> Result<Option<Line>, ValuesError> {
         if let Some(line) = self.again.pop_front() {
             return Ok(Some(line));
         }
@@ -71,7 +69,7 @@ impl Table {
     }
 
     /// Returns the cells of the row that begins with this line, which may go on in the next ones.
-    fn cells(&mut self, number: u64, line: &[u8]) -> Result<Values, String> {
+    fn cells(&mut self, number: u64, line: &[u8]) -> Result<Values, ValuesError> {
         let mut step = self.cutter.begin(line);
         let mut ahead = Vec::new();
         let mut bytes = line.len();
@@ -87,29 +85,29 @@ impl Table {
         for line in ahead.into_iter().rev() {
             self.again.push_front(line);
         }
-        self.cutter.give_up(line).map_err(|problem| self.lines.problem(number, &problem))
+        self.cutter.give_up(line).map_err(|error| self.lines.error(number, error))
     }
 
     /// Reads the next row, and makes it as wide as the header.
-    fn fitted(&mut self) -> Result<Option<Values>, String> {
+    fn fitted(&mut self) -> Result<Option<Values>, ValuesError> {
         let Some((number, line, mut cells)) = self.row()? else { return Ok(None) };
         let Some(header) = &self.header else {
             let is_csv = matches!(self.cutter.columns.quotes, Quotes::Strict(separator) if separator != b';');
             if is_csv && cells.len() == 1 && line.contains(&b';') && !std::mem::replace(&mut self.has_warned, true) {
-                (self.lines.warn)(&self.lines.problem(number, &format!("the row has only one field{SEMICOLONS}")));
+                self.lines.warn(number, &format!("the row has only one field{SEMICOLONS}"));
             }
             return Ok(Some(cells));
         };
-        let problem = header.fit(&mut cells).map_err(|problem| self.lines.problem(number, &problem))?;
+        let problem = header.fit(&mut cells).map_err(|error| self.lines.error(number, error))?;
         if let Some(problem) = problem.filter(|_| !std::mem::replace(&mut self.has_warned, true)) {
-            (self.lines.warn)(&self.lines.problem(number, &problem));
+            self.lines.warn(number, &problem);
         }
         Ok(Some(cells))
     }
 }
 
 impl Iterator for Table {
-    type Item = Result<Values, String>;
+    type Item = Result<Values, ValuesError>;
 
     fn next(&mut self) -> Option<Self::Item> {
         if self.has_failed {
@@ -137,7 +135,7 @@ impl Cutter {
     }
 
     /// Cuts a value that is a row of its own into cells.
-    pub(super) fn cut(&mut self, value: &[u8]) -> Result<Values, String> {
+    pub(super) fn cut(&mut self, value: &[u8]) -> Result<Values, RowError> {
         match self.begin(value) {
             Step::Whole(cells) => Ok(cells),
             Step::Open | Step::Unbalanced => self.give_up(value),
@@ -156,12 +154,11 @@ impl Cutter {
     }
 
     /// Cuts a line whose quotes don't balance into cells, or refuses it if they have to.
-    fn give_up(&mut self, line: &[u8]) -> Result<Values, String> {
+    fn give_up(&mut self, line: &[u8]) -> Result<Values, RowError> {
         self.quoted.iter_mut().for_each(QuotedRow::forget);
         match self.columns.quotes {
             Quotes::Strict(separator) => {
-                let other = if separator != b';' && line.contains(&b';') { SEMICOLONS } else { "" };
-                Err(format!("unbalanced double quotes; with --csv, use \"\" for a literal quote inside a field{other}"))
+                Err(RowError::UnbalancedQuotes { has_semicolons: separator != b';' && line.contains(&b';') })
             }
             Quotes::Plain | Quotes::Balanced(_) => Ok(self.columns.split(line)),
         }
@@ -190,7 +187,7 @@ mod tests {
     }
 
     fn rows(text: &str) -> Vec<String> {
-        let shown = |row: Result<Values, String>| String::from_utf8(row.unwrap().join(&b'_')).unwrap();
+        let shown = |row: Result<Values, ValuesError>| String::from_utf8(row.unwrap().join(&b'_')).unwrap();
         table(text.as_bytes(), commas()).map(shown).collect()
     }
 
@@ -216,7 +213,7 @@ mod tests {
         let strict = Columns::typed(None, true).unwrap();
         let mut strict = table(b"a,b\n\"c,1\nd,2\n", strict);
         assert!(strict.next().unwrap().is_ok());
-        assert!(strict.next().unwrap().unwrap_err().starts_with("t, line 2: unbalanced double quotes"));
+        assert!(strict.next().unwrap().unwrap_err().to_string().starts_with("t, line 2: unbalanced double quotes"));
         assert!(strict.next().is_none());
     }
 
@@ -231,6 +228,7 @@ mod tests {
                 .next()
                 .unwrap()
                 .unwrap_err()
+                .to_string()
                 .starts_with("t, line 4: the row has 3 columns, but the header ('x,y') has 2")
         );
     }

@@ -48,7 +48,8 @@ impl Client {
         spool.prepare()?;
         // The log has all bytes of unfinished results, including those that this machine received before the handover.
         spool.remove_parts();
-        let assembler = Assembler { is_live: ready.batch().printing.is_live, ..Assembler::new(&spool, ready.past()) };
+        let assembler =
+            Assembler { is_live: ready.batch().printing.tasks.is_live(), ..Assembler::new(&spool, ready.past()) };
         // Each queued item may stand for large results in the spool.
         let (sender, downloaded) = mpsc::channel(1);
         let has_checkpoints = ready.batch().has_checkpoints();

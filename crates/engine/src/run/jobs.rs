@@ -38,7 +38,7 @@ pub(super) fn check_jobs(batch: &Batch, jobs: &[ReadyJob]) -> Result<(), Error> 
 pub(super) fn check_split_file(batch: &Batch, job: JobId) -> Result<(), Error> {
     let Stdin::FileChunk { path, version } = &batch.jobs[job.0 as usize].stdin else { return Ok(()) };
     let metadata = std::fs::metadata(batch.root.join(path)).map_err(|error| cannot(path, &error));
-    metadata.and_then(|metadata| version.check(path, &metadata)).map_err(|problem| {
+    metadata.and_then(|metadata| version.check(path, &metadata).map_err(|error| error.to_string())).map_err(|problem| {
         Error::asked(problem).with_remedy("restore the file and its modification time, or start a new batch")
     })
 }

@@ -386,7 +386,7 @@ impl<'a> Ready<'a> {
             stop_timeout: self.stop_timeout(),
             has_single_output: self.batch.jobs.iter().any(|job| matches!(job.run, Run::Kernel(_))),
             has_checkpoints: self.batch.has_checkpoints(),
-            keeps_order: self.batch.printing.keeps_order,
+            keeps_order: self.batch.printing.tasks.keeps_order(),
             reuse: self.options.reuse,
         };
         drop(self.jobs);
@@ -420,7 +420,7 @@ impl<'a> Ready<'a> {
         }
         let tasks = values::open(lists, &self.batch.folder, self.directory.intake(), &self.options.warn)?;
         match tasks.problem {
-            Some(problem) => Err(Error::asked(problem)),
+            Some(error) => Err(error.into()),
             None if is_closed => Ok((Remaining::Closed, tasks.total)),
             None => Ok((Remaining::Whole(tasks.values), tasks.total)),
         }

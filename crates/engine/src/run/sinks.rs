@@ -52,14 +52,14 @@ impl Ready<'_> {
     }
 
     fn printer(&self, console: Box<dyn Console>) -> io::Result<Printer> {
-        let (past, printing) = (&self.past, &self.batch.printing);
+        let (past, output) = (&self.past, &self.batch.printing.tasks);
         let is_result = |task, attempt| {
             past.superseded.get(&task).is_some_and(|end| end.attempt == attempt)
                 || (past.has_ended(task)
                     && past.holders().find(|holder| holder.0 == task).map(|holder| holder.1) == attempt)
         };
-        let is_unreported = |(task, attempt)| !past.is_told(task) && (printing.is_live || is_result(task, attempt));
-        Printer::open(console, printing.clone(), (self.directory.path(), self.directory.spool()), &is_unreported)
+        let is_unreported = |(task, attempt)| !past.is_told(task) && (output.is_live() || is_result(task, attempt));
+        Printer::open(console, output.clone(), (self.directory.path(), self.directory.spool()), &is_unreported)
     }
 
     /// Returns sinks that write only the files which later jobs need.
@@ -104,7 +104,7 @@ impl Ready<'_> {
             hosts: &self.hosts,
             directory: self.directory,
             past: &self.past,
-            keeps_order: self.batch.printing.keeps_order,
+            keeps_order: self.batch.printing.tasks.keeps_order(),
             reuse: self.options.reuse.clone(),
             committer: Arc::clone(committer),
         }

@@ -14,7 +14,7 @@ use titan_proto::id::JobId;
 use titan_proto::message::Part;
 use titan_spec::batch::job::words_of;
 use titan_spec::batch::{Array, InputSpec, Job, Run, Stdin, Workdir};
-use titan_spec::paths::{Input, Output};
+use titan_spec::paths::{Input, Output, PathError};
 use titan_store::intake;
 
 use super::table::Table;
@@ -103,7 +103,9 @@ impl CommandTasks {
     fn files_of(&self, values: &[Vec<u8>], number: u64) -> Result<TaskFiles, String> {
         let mut files = files(&self.job, values, number, self.in_scratch)?;
         if self.in_scratch && self.job.stdin == Stdin::Kept {
-            files.inputs.push(Input::from_anywhere(self.kept_stdin.as_os_str().as_bytes())?);
+            files
+                .inputs
+                .push(Input::from_anywhere(self.kept_stdin.as_os_str().as_bytes()).map_err(|error| error.to_string())?);
         }
         if let (Stdin::PipeChunk, Some(chunk)) = (&self.job.stdin, &mut files.chunk) {
             chunk.path.clone_from(&self.kept_stdin);
@@ -252,18 +254,22 @@ fn chunk_command(path: &Path, Chunk { header_bytes, body }: &Chunk) -> Vec<u8> {
 pub fn files(job: &Job, values: &[Vec<u8>], number: u64, in_scratch: bool) -> Result<TaskFiles, String> {
     let shared = if job.after.is_empty() { Vec::new() } else { job.base.clone() };
     let mut files = TaskFiles { shared, is_synced: job.sync.is_some(), ..TaskFiles::default() };
-    job.checkpoint.iter().try_for_each(|checkpoint| checkpoint.place(values, number).map(drop))?;
+    job.checkpoint
+        .iter()
+        .try_for_each(|checkpoint| checkpoint.place(values, number).map(drop))
+        .map_err(|error| error.to_string())?;
+    let text = |error: PathError| error.to_string();
     for input in &job.inputs {
         match input {
             InputSpec::OfJob(other) => files.of_jobs.push(*other),
             InputSpec::Path(pattern) => {
                 for path in pattern.paths(values, number) {
-                    files.inputs.push(Input::new(&path, pattern.has_glob())?);
+                    files.inputs.push(Input::new(&path, pattern.has_glob()).map_err(text)?);
                 }
             }
             InputSpec::Mapped { from, to } => {
-                let to = Input::new(&to.text(values, number), false)?.text;
-                let from = Input::from_anywhere(&from.text(values, number))?;
+                let to = Input::new(&to.text(values, number), false).map_err(text)?.text;
+                let from = Input::from_anywhere(&from.text(values, number)).map_err(text)?;
                 files.inputs.push(Input { place: Some(to), ..from });
             }
         }
@@ -273,7 +279,7 @@ pub fn files(job: &Job, values: &[Vec<u8>], number: u64, in_scratch: bool) -> Re
     {
         let stdin = stdin.text(values, number);
         if stdin != NOTHING {
-            files.inputs.push(Input::from_anywhere(&stdin)?);
+            files.inputs.push(Input::from_anywhere(&stdin).map_err(text)?);
         }
     }
     files.chunk = chunk(&job.stdin, values, number);
@@ -282,7 +288,7 @@ pub fn files(job: &Job, values: &[Vec<u8>], number: u64, in_scratch: bool) -> Re
     }
     for output in &job.outputs {
         for path in output.paths(values, number) {
-            files.outputs.push(Output::new(&path, output.has_glob())?);
+            files.outputs.push(Output::new(&path, output.has_glob()).map_err(text)?);
         }
     }
     if files.is_synced && files.outputs.is_empty() {

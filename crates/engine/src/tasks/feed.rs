@@ -118,7 +118,7 @@ async fn feed(
 ) -> Result<bool, String> {
     for values in source.after(marks)? {
         faults::checkpoint();
-        let (values, task) = (values?, TaskId { job, index: table.added() });
+        let (values, task) = (values.map_err(|error| error.to_string())?, TaskId { job, index: table.added() });
         check(task.index, &values)?;
         journal.write([Entry::Taken { task, values: values.clone() }], None);
         tokio::select! {
@@ -137,7 +137,7 @@ async fn feed(
 /// say then which values weren't taken.
 fn skip_taken(values: &mut Rows, marks: &[ValuesMark]) -> Result<(), String> {
     for (index, mark) in marks.iter().enumerate() {
-        let Some(now) = values.next().transpose()? else {
+        let Some(now) = values.next().transpose().map_err(|error| error.to_string())? else {
             return Err(format!(
                 "the input has changed: the number of values is now {index}, but Titan had already read {}",
                 marks.len()

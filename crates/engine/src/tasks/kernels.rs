@@ -14,7 +14,7 @@ use titan_proto::files::BlobId;
 use titan_proto::message::{Part, Work};
 use titan_spec::batch::job::Target;
 use titan_spec::batch::{Array, Job, Run, Values};
-use titan_spec::paths::Output;
+use titan_spec::paths::{Output, PathError};
 
 use super::{JobTasks, identity_of};
 use crate::image_format;
@@ -113,8 +113,8 @@ impl KernelRuns {
         options
     }
 
-    /// Returns the output that a run leaves. An error is a sentence about its path.
-    pub fn leaves(&self, run: u32) -> Result<Output, String> {
+    /// Returns the output that a run leaves.
+    pub fn leaves(&self, run: u32) -> Result<Output, PathError> {
         let (values, number) = (self.array.values(run), u64::from(self.array.position(run)) + 1);
         Output::new(&self.leaves.text(&values, number), false)
     }

@@ -125,7 +125,7 @@ fn command_job(batch: &Batch, job: &Job, scheduler: &Scheduler, directory: &Path
         Values::Array(array) => (TaskValues::Array(array.clone()), Some(array.count() as u32)),
         Values::OnHost(host) => (TaskValues::OnHost(host.clone()), Some(1)),
         Values::Lists(_) | Values::Given => {
-            let max_open = if batch.printing.keeps_order { MAX_OPEN_TASKS_IN_ORDER } else { MAX_OPEN_TASKS };
+            let max_open = if batch.printing.tasks.keeps_order() { MAX_OPEN_TASKS_IN_ORDER } else { MAX_OPEN_TASKS };
             let max_waiting = (job.stdin == Stdin::PipeChunk).then(|| max_waiting_chunks(&job.values));
             (TaskValues::Table(Table::new(max_open).with_max_waiting(max_waiting)), None)
         }

@@ -75,7 +75,7 @@ impl TaskChunk {
                 (chunk.clone(), None)
             }
             Position::InFile(chunk, version) => {
-                version.check(&self.path, &metadata)?;
+                version.check(&self.path, &metadata).map_err(|error| error.to_string())?;
                 (chunk.clone(), Some(Stamp::of(&metadata)))
             }
             Position::Part { index, count, rules } => {
@@ -117,7 +117,11 @@ impl Divisions {
         let mut divisions = lock(&self.0);
         let of_file = divisions.entry(path.to_owned()).or_default();
         if let Some(known) = of_file.iter().find(|known| known.rules == *rules && known.chunks.len() as u64 == count) {
-            return known.version.check(path, metadata).map(|()| Arc::clone(&known.chunks));
+            return known
+                .version
+                .check(path, metadata)
+                .map(|()| Arc::clone(&known.chunks))
+                .map_err(|error| error.to_string());
         }
         let chunks = file.try_clone().and_then(|file| rules.divide(file, metadata.len(), count));
         let chunks: Arc<[Chunk]> = chunks.map_err(|error| cannot(path, &error))?.into();

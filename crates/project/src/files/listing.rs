@@ -288,7 +288,7 @@ mod tests {
     }
 
     fn places(root: &Path, text: &str, is_glob: bool) -> Result<Vec<String>, String> {
-        let input = Input::new(text.as_bytes(), is_glob)?;
+        let input = Input::new(text.as_bytes(), is_glob).map_err(|error| error.to_string())?;
         let found = list(root, &[input])?;
         Ok(found.into_iter().map(|local| String::from_utf8(local.place).unwrap()).collect())
     }

@@ -39,7 +39,9 @@ pub struct SharedFiles {
 /// Lists the project in `root` if there are `excludes`, and adds `base`. Titan's `own` directories are never sent.
 pub fn list(root: &Path, excludes: Option<&[String]>, base: &[Input], own: &[PathBuf]) -> Result<SharedFiles, String> {
     let Listed { mut files, mut left_out, git_problem } = match excludes {
-        Some(excludes) => list_project(root, compile_excludes(root, excludes)?, own)?,
+        Some(excludes) => {
+            list_project(root, compile_excludes(root, excludes).map_err(|error| error.to_string())?, own)?
+        }
         None => Listed::default(),
     };
     for local in list_shared(root, base)? {

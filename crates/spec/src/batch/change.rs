@@ -19,6 +19,19 @@ pub struct Change {
     pub service: Job,
 }
 
+/// A difference that cannot be applied to a running batch. The variants hold the name of the job.
+#[derive(Debug, thiserror::Error)]
+pub enum ChangeError {
+    #[error("'{0}' is not a service; only services can be updated in a running batch")]
+    NotAService(String),
+    #[error("cannot add service '{0}' to a running batch")]
+    Added(String),
+    #[error("cannot remove service '{0}' from a running batch")]
+    Removed(String),
+    #[error("cannot change the {what} of '{name}' while it is running")]
+    Immutable { name: String, what: &'static str },
+}
+
 impl Batch {
     /// Returns the jobs whose output files later jobs may need.
     pub fn jobs_feeding_others(&self) -> SortedSet<JobId> {
@@ -60,19 +73,18 @@ impl Batch {
     }
 }
 
-/// Returns the services of a running batch as another reading of its file has them. The error is a sentence that names what can't change
-/// while they run.
-pub fn changes(running: &[Job], wanted: &[Job]) -> Result<Vec<Change>, String> {
+/// Returns the services of a running batch as another reading of its file has them.
+pub fn changes(running: &[Job], wanted: &[Job]) -> Result<Vec<Change>, ChangeError> {
     let named = |jobs: &[Job], name: &str| jobs.iter().position(|job| job.name == name);
     if let Some(job) = running.iter().chain(wanted).find(|job| job.service.is_none()) {
-        return Err(format!("'{}' is not a service; only services can be updated in a running batch", job.name));
+        return Err(ChangeError::NotAService(job.name.clone()));
     }
     if let Some(new) = wanted.iter().find(|job| named(running, &job.name).is_none()) {
-        return Err(format!("cannot add service '{}' to a running batch", new.name));
+        return Err(ChangeError::Added(new.name.clone()));
     }
     let change = |(job, before): (usize, &Job)| {
         let Some(place) = named(wanted, &before.name) else {
-            return Err(format!("cannot remove service '{}' from a running batch", before.name));
+            return Err(ChangeError::Removed(before.name.clone()));
         };
         let after = |jobs: &[Job], job: &Job| -> Vec<String> {
             let mut names: Vec<String> =
@@ -90,7 +102,7 @@ pub fn changes(running: &[Job], wanted: &[Job]) -> Result<Vec<Change>, String> {
             ("dependencies", after(wanted, new) != after(running, before)),
         ];
         if let Some((what, _)) = what.into_iter().find(|(_, differs)| *differs) {
-            return Err(format!("cannot change the {what} of '{}' while it is running", before.name));
+            return Err(ChangeError::Immutable { name: before.name.clone(), what });
         }
         Ok(Change { job: JobId(job as u32), service: Job { after: before.after.clone(), ..new.clone() } })
     };
@@ -122,7 +134,7 @@ mod tests {
         let running = [service("db", "1"), service("web", "1")];
         let found = changes(&running, &[service("web", "2"), service("db", "1")]).unwrap();
         assert_eq!(found.iter().map(|change| change.service.setup.clone().unwrap()).collect::<Vec<_>>(), [b"1", b"2"]);
-        let refused = |wanted: &[Job]| changes(&running, wanted).unwrap_err();
+        let refused = |wanted: &[Job]| changes(&running, wanted).unwrap_err().to_string();
         assert_eq!(refused(&running[..1]), "cannot remove service 'web' from a running batch");
         assert_eq!(refused(&[service("x", "1")]), "cannot add service 'x' to a running batch");
         let mut larger = running.clone();

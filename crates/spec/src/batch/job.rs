@@ -9,19 +9,19 @@ use serde::{Deserialize, Serialize};
 use titan_collections::SortedMap;
 use titan_config::as_text;
 use titan_config::pattern::{Pattern, ShellLine};
-use titan_config::text::printable;
+use titan_config::units::{UnitError, human_duration};
 use titan_config::values::split::Splitting;
 use titan_manager::{Dependency, Request, Rerun};
-use titan_proto::command::{WHOLE_GPU, Word};
+use titan_proto::command::Word;
 use titan_proto::id::JobId;
 
 use super::array::Array;
 use super::lists::Lists;
 use super::service::Service;
 use crate::order::{JobNode, TaskOrder};
-use crate::paths::{FileVersion, Input};
+use crate::paths::{FileVersion, Input, shown};
 
-/// A job of a batch.
+/// A job of a batch. Front ends create it with a [`JobBuilder`](super::JobBuilder).
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Job {
@@ -97,15 +97,27 @@ pub struct Checkpoint {
     pub interval: Duration,
 }
 
+#[derive(Debug, thiserror::Error)]
+pub enum CheckpointError {
+    #[error(transparent)]
+    InvalidInterval(#[from] UnitError),
+    #[error("the checkpoint interval must be at least {}", human_duration(Checkpoint::MIN_INTERVAL))]
+    ShortInterval,
+    #[error("the slot number cannot be part of a checkpoint's path")]
+    SlotInPath,
+    #[error("checkpoint '{}' must be a relative path inside the task directory", shown(path))]
+    Outside { path: Vec<u8> },
+}
+
 impl Checkpoint {
     const DEFAULT_INTERVAL: Duration = Duration::from_secs(60);
     const MIN_INTERVAL: Duration = Duration::from_millis(100);
 
-    pub fn new(path: Pattern, interval: Option<Duration>) -> Result<Self, String> {
+    pub(super) fn new(path: Pattern, interval: Option<Duration>) -> Result<Self, CheckpointError> {
         let interval = Self::check_interval(interval.unwrap_or(Self::DEFAULT_INTERVAL))?;
         let checkpoint = Self { path, interval };
         if checkpoint.path.names_slot() {
-            return Err("the slot number cannot be part of a checkpoint's path".to_owned());
+            return Err(CheckpointError::SlotInPath);
         }
         if !checkpoint.path.has_holes() {
             checkpoint.place(&[], 1)?;
@@ -113,31 +125,15 @@ impl Checkpoint {
         Ok(checkpoint)
     }
 
-    pub fn check_interval(interval: Duration) -> Result<Duration, String> {
-        let minimum = titan_config::units::human_duration(Self::MIN_INTERVAL);
-        if interval < Self::MIN_INTERVAL {
-            Err(format!("the checkpoint interval must be at least {minimum}"))
-        } else {
-            Ok(interval)
-        }
+    pub(crate) fn check_interval(interval: Duration) -> Result<Duration, CheckpointError> {
+        if interval < Self::MIN_INTERVAL { Err(CheckpointError::ShortInterval) } else { Ok(interval) }
     }
 
-    /// Returns the path for one task. The error says why it is invalid.
-    pub fn place(&self, values: &[Vec<u8>], number: u64) -> Result<Vec<u8>, String> {
-        let text = self.path.text(values, number);
-        let place = Input::new(&text, false).ok().filter(|input| input.anchor == 0).map(|input| input.text);
-        let shown = printable(&String::from_utf8_lossy(&text));
-        place.ok_or_else(|| format!("checkpoint '{shown}' must be a relative path inside the task directory"))
-    }
-}
-
-/// Converts a number of GPUs to thousandths. It must be a fraction of one device, or a whole number.
-pub fn gpu_thousandths(gpus: f64) -> Result<u32, String> {
-    const MAX_GPUS: f64 = 1_024.0;
-    match gpus {
-        _ if (0.001..1.0).contains(&gpus) => Ok((gpus * f64::from(WHOLE_GPU) + 1e-6) as u32),
-        _ if (1.0..=MAX_GPUS).contains(&gpus) && gpus.fract() == 0.0 => Ok(gpus as u32 * WHOLE_GPU),
-        _ => Err(format!("expected a whole number of GPUs up to {MAX_GPUS}, or a fraction of one such as 0.5")),
+    /// Returns the path for one task.
+    pub fn place(&self, values: &[Vec<u8>], number: u64) -> Result<Vec<u8>, CheckpointError> {
+        let path = self.path.text(values, number);
+        let input = Input::new(&path, false).ok().filter(|input| input.anchor == 0);
+        input.map(|input| input.text).ok_or(CheckpointError::Outside { path })
     }
 }
 
@@ -167,14 +163,18 @@ impl Default for Run {
 }
 
 impl Run {
+    /// Returns the arguments of a command, or its line of `sh`.
+    pub(super) fn patterns(&self) -> &[Pattern] {
+        match self {
+            Self::Command(words) => words,
+            Self::Shell(line) => std::slice::from_ref(line.pattern()),
+            Self::Kernel(_) | Self::Kernels { .. } => &[],
+        }
+    }
+
     /// Returns the services whose places stand in it.
     pub fn services(&self) -> impl Iterator<Item = &str> {
-        let found: Vec<&str> = match self {
-            Self::Command(words) => words.iter().flat_map(Pattern::services).collect(),
-            Self::Shell(line) => line.services().collect(),
-            Self::Kernel(_) | Self::Kernels { .. } => Vec::new(),
-        };
-        found.into_iter()
+        self.patterns().iter().flat_map(Pattern::services)
     }
 }
 
@@ -189,6 +189,12 @@ pub struct KernelRun {
     pub outputs: SortedMap<String, Target>,
     /// Number of slots that the work is divided for.
     pub slots: u32,
+}
+
+impl From<KernelRun> for Job {
+    fn from(run: KernelRun) -> Self {
+        Self { name: run.kernel.clone(), run: Run::Kernel(run), ..Self::default() }
+    }
 }
 
 /// Destination of a kernel's output.
@@ -273,6 +279,12 @@ pub enum InputSpec {
     },
     /// All outputs that another job has left.
     OfJob(JobId),
+}
+
+impl InputSpec {
+    pub(super) fn path(&self) -> Option<&Pattern> {
+        if let Self::Path(path) = self { Some(path) } else { None }
+    }
 }
 
 /// Standard input of tasks.

@@ -1,37 +1,40 @@
 //! A batch as a value: it says all that is to be done, and can be stored, sent and run anywhere.
 //!
 //! # Layout
-//! - this file: the batch, its rules, and how its output is printed and kept.
+//! - this file: the batch and its rules; [`printing`]: how its output is printed and kept.
 //! - [`choice`]: how its hosts were chosen.
 //! - [`service`]: jobs that run as long as others need them; [`change`]: what differs in them when their file is read again.
-//! - [`job`]: what the tasks of a job run, with which files, and what they need.
+//! - [`job`]: what the tasks of a job run, with which files, and what they need; [`builder`]: validates a job.
+//! - [`packing`]: adapts a job to many values per task.
 //! - [`mod@array`]: values that are computed from a task's number.
 //! - [`lists`]: values that are read while the batch runs.
 
 pub(crate) mod array;
+pub mod builder;
 pub mod change;
 pub mod choice;
 pub mod job;
 pub mod lists;
+pub mod packing;
+pub mod printing;
 pub mod service;
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use titan_config::as_text;
+use titan_config::cluster::{Cluster, Scheduler};
 use titan_manager::policy::PolicyKind;
 use titan_manager::{Halt, LoadLimit};
 use titan_proto::files::BlobId;
 
-use titan_config::as_text;
-use titan_config::cluster::Cluster;
-use titan_config::cluster::Scheduler;
-use titan_config::pattern::Pattern;
-
 pub use array::{Array, Set, Span};
+pub use builder::{FrontEnd, Gpus, JobBuilder};
 pub use choice::{Choice, Origin};
 pub use job::{Checkpoint, InputSpec, Job, ProjectSync, Run, Stdin, Values, Workdir};
 pub use lists::{Lists, Source, SourceKind};
+pub use printing::{Printing, ProgressMode};
 pub use service::Service;
 
 /// Default time that tasks have to stop after SIGTERM, before they get SIGKILL.
@@ -155,66 +158,4 @@ impl Rules {
             ..scheduler.clone()
         }
     }
-}
-
-/// Rules for printing and keeping the output of tasks.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-#[expect(clippy::struct_excessive_bools, reason = "each is an option of its own")]
-pub struct Printing {
-    /// True if output is printed in the order of the tasks, not of their ends.
-    pub keeps_order: bool,
-    /// True if each line begins with the task's values and a TAB.
-    pub tags: bool,
-    /// The prefix to use instead of the values.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub tag_pattern: Option<Pattern>,
-    /// True if nothing that tasks write is printed.
-    pub is_mute: bool,
-    /// True if each task is printed as a JSON object.
-    pub json_tasks: bool,
-    /// True if the summary is printed as a JSON object.
-    pub json: bool,
-    /// True if the lines of every attempt are printed as they come.
-    pub is_live: bool,
-    /// Folder for the output of each task, and a table of all of them.
-    #[serde(with = "as_text")]
-    pub results: Option<PathBuf>,
-    /// Directory in which the stdout of each task is saved. The file's path is printed instead.
-    #[serde(with = "as_text", skip_serializing_if = "Option::is_none")]
-    pub stdout_directory: Option<PathBuf>,
-    /// Log of the tasks, with GNU parallel's columns.
-    #[serde(with = "as_text")]
-    pub joblog: Option<PathBuf>,
-    /// File for a page that tells how the batch went.
-    #[serde(with = "as_text")]
-    pub report: Option<PathBuf>,
-    /// File for figures that a monitoring system reads.
-    #[serde(with = "as_text")]
-    pub metrics: Option<PathBuf>,
-    /// Shell command that gets the JSON summary when the batch finishes.
-    pub on_finish: Option<String>,
-    /// Way in which progress is shown.
-    pub progress: ProgressMode,
-    /// True if only errors are told.
-    pub is_quiet: bool,
-    /// Number of `-v`.
-    pub verbose: u8,
-}
-
-/// Way in which progress is shown.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum ProgressMode {
-    /// Bars on a terminal, lines elsewhere.
-    #[default]
-    Auto,
-    /// Bars.
-    Bar,
-    /// Lines, at growing distances.
-    Plain,
-    /// Events, one JSON object a line.
-    Json,
-    /// Nothing.
-    None,
 }

@@ -45,7 +45,6 @@ pub(super) fn check(
     let is_new = surroundings.recorded.is_none();
     for (number, entry) in entries.iter().enumerate() {
         requests::check(entry, &surroundings.hosts, problems);
-        check_workdir(entry, problems);
         // The other checks would only guess if the job itself has problems.
         if entry.is_sound {
             check_counts(&entries, number, surroundings.yes, problems);
@@ -71,20 +70,6 @@ pub(super) fn check(
 /// Checks whether the tasks of a job have folders of their own wherever they run, since they declare files.
 fn has_files(Entry { job, .. }: &Entry) -> bool {
     job.is_command() && job.has_files()
-}
-
-fn check_workdir(entry: &Entry, problems: &mut Problems) {
-    // What a service keeps may lie in a folder of its host.
-    let may_be_there = entry.job.service.is_some() && entry.job.inputs.is_empty();
-    if matches!(entry.job.workdir, Workdir::Named(_)) && has_files(entry) && !may_be_there {
-        let name = &entry.job.name;
-        let message = format!(
-            "'{name}' cannot have both declared files and a workdir: tasks with inputs or outputs run in \
-             scratch directories"
-        );
-        let remedy = "remove workdir; alternatively, if all hosts share a file system, remove both inputs and outputs";
-        problems.add(entry.places.of("workdir"), message, remedy);
-    }
 }
 
 /// Reports a workdir that has to exist on this machine and doesn't. A job with a setup, or one that waits for others, isn't checked: what
@@ -310,7 +295,7 @@ impl Made {
             let (values, sequence) = entry.task(index);
             let output = match Output::new(&output.path(&values, sequence), is_glob) {
                 Ok(output) => output,
-                Err(problem) => return Some(simple(problem, "")),
+                Err(error) => return Some(simple(error.to_string(), "")),
             };
             if is_glob {
                 self.patterns.extend(output.folder.as_os_str().is_empty().then_some((output.pattern, number)));
@@ -459,7 +444,6 @@ enum Given<'j> {
 impl Given<'_> {
     /// Returns the input for a task's values, or `None` for `/dev/null`, which exists everywhere.
     fn input(&self, values: &[Vec<u8>], sequence: u64) -> Result<Option<Input>, Wrong> {
-        let plain = |problem| (problem, String::new());
         match self {
             Self::Path(path) => Input::new(&path.path(values, sequence), path.has_glob()),
             Self::Mapped { from, .. } if from.has_glob() => {
@@ -485,6 +469,6 @@ impl Given<'_> {
             },
         }
         .map(Some)
-        .map_err(plain)
+        .map_err(|error| (error.to_string(), String::new()))
     }
 }

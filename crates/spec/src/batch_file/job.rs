@@ -2,24 +2,25 @@
 
 use std::ops::Range;
 
-use titan_collections::SortedMap;
+use titan_config::ValueError;
 use titan_config::pattern::Pattern;
 use titan_config::suggest::nearest;
 use titan_config::text::shorten;
 use titan_config::toml_file::anchor::Anchor;
-use titan_config::toml_file::{Problem, Problems, Rules, Section, array_remedy, no_nul};
-use titan_manager::{Dependency, Request, Rerun};
+use titan_config::toml_file::{Problems, Rules, Section, array_remedy};
+use titan_manager::{Dependency, Rerun};
 use titan_proto::id::JobId;
 use toml::Spanned;
 use toml::de::DeValue;
 
 use super::axis::{self, Axis, Sets};
-use super::service::port_names;
+use super::names::Others;
 use super::settings::Settings;
 use super::template::{self, AxisNames};
 use super::{Entry, Places, run, split};
+use crate::batch::builder::{JobError, JobOption, JobProblem};
 use crate::batch::job::Variable;
-use crate::batch::{Array, InputSpec, Job, Run, Stdin, Values, Workdir};
+use crate::batch::{Array, FrontEnd, InputSpec, JobBuilder, Run, Stdin, Values, Workdir};
 
 const JOB: Rules = Rules {
     name: "[[job]]",
@@ -90,81 +91,6 @@ const AFTER: Rules = Rules {
 /// Words for `when`, and whether they accept any end of the other job. `ended` is the old name of `finished`.
 const WHEN: [(&str, bool); 3] = [("completed", false), ("finished", true), ("ended", true)];
 
-/// The jobs and services of a file, as far as others have to know them.
-#[derive(Debug, Default)]
-pub(super) struct Others {
-    /// Positions in the file, by name.
-    names: SortedMap<String, usize>,
-    /// Names of the ports of each service.
-    pub(super) services: SortedMap<String, Vec<String>>,
-}
-
-impl Others {
-    /// False if the file has services alone.
-    pub(super) fn has_jobs(&self) -> bool {
-        self.names.len() > self.services.len()
-    }
-
-    /// Collects the names of all services and jobs, and reports what is wrong with them.
-    pub(super) fn of(
-        services: &[&Spanned<DeValue<'_>>],
-        jobs: &[&Spanned<DeValue<'_>>],
-        problems: &mut Problems,
-    ) -> Self {
-        let name = |service: &DeValue<'_>| Some(service.as_table()?.get("name")?.get_ref().as_str()?.to_owned());
-        let ports =
-            services.iter().filter_map(|service| Some((name(service.get_ref())?, port_names(service.get_ref()))));
-        let all: Vec<&Spanned<DeValue<'_>>> = services.iter().chain(jobs).copied().collect();
-        Self { services: ports.collect(), names: names(&all, services.len(), problems) }
-    }
-}
-
-/// Returns the positions of jobs by their names. The first `services` of them are services.
-fn names(jobs: &[&Spanned<DeValue<'_>>], services: usize, problems: &mut Problems) -> SortedMap<String, usize> {
-    let mut names: SortedMap<String, (usize, Range<usize>)> = SortedMap::new();
-    // Services by the names of their variables.
-    let mut variables: SortedMap<String, (String, Range<usize>)> = SortedMap::new();
-    for (number, job) in jobs.iter().enumerate() {
-        let name = job.get_ref().as_table().and_then(|table| table.get("name"));
-        let Some((name, span)) = name.and_then(|name| Some((name.get_ref().as_str()?.to_owned(), name.span()))) else {
-            continue;
-        };
-        let is_name = name.starts_with(|c: char| c.is_ascii_alphabetic())
-            && name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_' || b == b'-');
-        if !is_name {
-            let message = format!("'{}' is not a valid job name", shorten(&name));
-            problems.add(span.clone(), message, "use letters, digits, '_' and '-', starting with a letter");
-        }
-        let variable = name.to_ascii_uppercase().replace('-', "_");
-        if number < services
-            && let (other, first) = variables.entry(variable).or_insert_with(|| (name.clone(), span.clone()))
-            && *other != name
-        {
-            let message = format!(
-                "services '{}' and '{}' would use the same environment variable names",
-                shorten(other),
-                shorten(&name)
-            );
-            let related = Some((first.clone(), "the other service is defined"));
-            problems.add_related(Problem {
-                span: span.clone(),
-                message,
-                label: "choose another name".to_owned(),
-                related,
-            });
-        }
-        match names.entry(name) {
-            titan_collections::Entry::Vacant(free) => drop(free.insert((number, span))),
-            titan_collections::Entry::Occupied(taken) => {
-                let message = format!("duplicate job name '{}'", shorten(taken.key()));
-                let related = Some((taken.get().1.clone(), "first defined"));
-                problems.add_related(Problem { span, message, label: String::new(), related });
-            }
-        }
-    }
-    names.into_iter().map(|(name, (number, _))| (name, number)).collect()
-}
-
 pub(super) struct Reader<'t, 'p, 'n> {
     pub(super) section: Section<'t, 'p>,
     pub(super) others: &'n Others,
@@ -200,76 +126,52 @@ pub(super) fn read<'t>(
     let split = split::read(&mut section, &mut axes);
     let has_axes = section.problems().count() == before_axes;
     let link = section.boolean("link").unwrap_or(false);
-    let shared = Settings::of(&mut section, defaults);
-    let (rerun, is_idempotent) = rerun_rule(&mut section);
+    let shared = defaults.clone().read(&mut section);
     let mut reader = Reader { section, others, anchor, axes, own: None };
     if link && has_axes {
         reader.check_lengths();
     }
     let mut places = reader.places(&JOB);
-    let run = reader.run().unwrap_or_default();
-    let (inputs, outputs) = (reader.inputs(), reader.outputs());
+    let mut builder = shared.builder.clone();
+    let job = &mut builder.job;
+    job.name = name;
+    job.rerun = reader.section.parsed("rerun", parse_rerun);
+    job.run = reader.run().unwrap_or_default();
+    job.inputs = reader.inputs();
+    job.outputs = reader.outputs();
     let stdin = reader.section.string("stdin");
-    let stdin = stdin.and_then(|text| reader.parse_path(&text, reader.section.value_span("stdin")));
-    let env = reader.variables(&shared);
-    let after;
-    (after, places.after) = reader.after(&run, &env);
-    let (workdir, setup) = (reader.workdir(&shared), reader.setup(&shared));
-    let checkpoint = shared.project.checkpoint.as_ref();
-    let checkpoint = checkpoint.and_then(|text| reader.parse(text, reader.section.value_span("checkpoint")));
-    let request = Request {
-        cpus: shared.cpus.unwrap_or(0),
-        memory_bytes: shared.memory.unwrap_or(0),
-        resources: shared.resources.unwrap_or_default(),
-        wanted: shared.wanted.unwrap_or_default(),
-        ..Request::default()
+    job.stdin = match (stdin.and_then(|text| reader.parse_path(&text, places.of("stdin"))), split) {
+        (Some(file), Some((count, rules))) => Stdin::Part { file, count, rules },
+        (stdin, _) => stdin.map_or(Stdin::Nothing, Stdin::File),
     };
-    let mut job = Job { run, request, ..Job::default() };
-    shared.project.apply(checkpoint, &mut job, &mut reader.section);
-    let axes = reader.axes.into_iter().map(|axis| axis.set).collect();
-    let mut array = Array { axes, is_linked: link, only: None };
-    if problems.count() == before
-        && let Err(problem) = run::read_named_files(&mut job.run, &mut array, anchor)
-    {
-        problems.add(places.of("params"), problem, "");
+    job.env = reader.variables(&shared);
+    (job.after, places.after) = reader.after(&job.run, &job.env);
+    builder.idempotent = reader.section.boolean("idempotent");
+    builder.workdir = reader.workdir(&shared);
+    reader.check_setup(&shared);
+    if let Some(text) = &shared.checkpoint {
+        builder.checkpoint = reader.parse(text, places.of("checkpoint"));
+        // An invalid path is no reason to report the interval too.
+        builder.checkpoint_interval.take_if(|_| builder.checkpoint.is_none());
     }
-    let job = Job {
-        name,
-        values: Values::Array(array),
-        inputs,
-        outputs,
-        stdin: match (stdin, split) {
-            (Some(file), Some((count, rules))) => Stdin::Part { file, count, rules },
-            (stdin, _) => stdin.map_or(Stdin::Nothing, Stdin::File),
-        },
-        env,
-        workdir,
-        setup,
-        timeout: shared.timeout,
-        retries: shared.retries,
-        retry_wait: shared.retry_wait,
-        priority: shared.priority.unwrap_or(0),
-        rerun,
-        is_idempotent,
-        after,
-        ..job
-    };
-    Some(Entry { job, places, is_sound: problems.count() == before })
+    let axes = reader.axes.drain(..).map(|axis| axis.set).collect();
+    builder.job.values = Values::Array(Array { axes, is_linked: link, only: None });
+    let mut entry = reader.build(builder, places, before);
+    if entry.is_sound
+        && let Err(error) = run::read_named_files(&mut entry.job, anchor)
+    {
+        problems.add(entry.places.of("params"), error.to_string(), "");
+        entry.is_sound = false;
+    }
+    Some(entry)
 }
 
-/// Reads `rerun` and `idempotent`. `idempotent = false` also overrides the default of a job with outputs.
-fn rerun_rule(section: &mut Section<'_, '_>) -> (Option<Rerun>, bool) {
-    let rerun = section.parsed("rerun", |text| match text {
+fn parse_rerun(text: &str) -> Result<Rerun, ValueError> {
+    match text {
         "anytime" => Ok(Rerun::Anytime),
         "lost" => Ok(Rerun::Lost),
-        _ => Err("unknown mode: expected \"anytime\" or \"lost\"".to_owned()),
-    });
-    let Some(is_idempotent) = section.boolean("idempotent") else { return (rerun, false) };
-    if rerun.is_some() {
-        let span = section.key_span("idempotent");
-        section.problems().add(span, "a job cannot have both 'rerun' and 'idempotent'", "remove one key");
+        _ => Err(ValueError::new("unknown mode", "expected \"anytime\" or \"lost\"")),
     }
-    ((!is_idempotent).then_some(Rerun::Lost), is_idempotent)
 }
 
 fn axes(section: &mut Section<'_, '_>, anchor: Anchor<'_>, sets: &mut Sets) -> Vec<Axis> {
@@ -284,6 +186,38 @@ fn axes(section: &mut Section<'_, '_>, anchor: Anchor<'_>, sets: &mut Sets) -> V
 }
 
 impl Reader<'_, '_, '_> {
+    /// Builds the job, and reports each error at its key. `before` is the number of problems before the job was read.
+    pub(super) fn build(mut self, builder: JobBuilder, places: Places, before: usize) -> Entry {
+        let (job, errors) = builder.build_partial(FrontEnd::BatchFile);
+        let mut is_sound = self.section.problems().count() == before;
+        for JobError { option, problem } in errors {
+            let key = option.key();
+            let span = self.section.value_span(key);
+            match problem {
+                // A default applies only to the jobs that can use it.
+                JobProblem::Requires(_) | JobProblem::NotForKernels if !self.section.has(key) => continue,
+                JobProblem::Requires(needed) => {
+                    let value = if needed == JobOption::Sync { " = true" } else { "" };
+                    self.note(span, format!("{key} has no effect without {}{value}", needed.key()), "");
+                }
+                JobProblem::NotForKernels => {
+                    self.note(span, format!("a kernel job cannot have '{key}'"), "remove the key");
+                }
+                JobProblem::RerunIsSet => self.note(self.section.key_span(key), problem.to_string(), "remove one key"),
+                JobProblem::HasFiles => {
+                    let message = format!("'{}' cannot have both declared files and a workdir: {problem}", job.name);
+                    let hint = "remove workdir; alternatively, if all hosts share a file system, remove both inputs and outputs";
+                    self.note(span, message, hint);
+                    // The files of the job can still be checked.
+                    continue;
+                }
+                _ => self.note(span, problem.to_string(), ""),
+            }
+            is_sound = false;
+        }
+        Entry { job, places, is_sound }
+    }
+
     pub(super) fn places(&self, rules: &Rules) -> Places {
         let items = |key: &str| {
             let array = self.section.value(key).and_then(|value| value.get_ref().as_array());
@@ -310,8 +244,8 @@ impl Reader<'_, '_, '_> {
 
     /// Parses a text with axes. Problems are reported at `place`.
     pub(super) fn parse(&mut self, text: &str, place: Range<usize>) -> Option<Pattern> {
-        let parsed = no_nul(text).and_then(|()| template::parse(text, &self.axis_names()));
-        parsed.map_err(|problem| self.note(place, &problem)).ok()
+        let parsed = template::parse(text, &self.axis_names());
+        parsed.map_err(|error| self.note(place, error.problem.to_string(), error.hint)).ok()
     }
 
     /// Parses a path on this machine, in which `~/` stands for the home.
@@ -344,36 +278,25 @@ impl Reader<'_, '_, '_> {
         shared.env.iter().filter_map(variable).collect()
     }
 
-    pub(super) fn workdir(&mut self, shared: &Settings) -> Workdir {
-        let Some(text) = &shared.workdir else { return Workdir::Here };
-        if text == Workdir::FRESH {
-            return Workdir::Fresh;
+    pub(super) fn workdir(&mut self, shared: &Settings) -> Option<Workdir> {
+        match shared.workdir.as_deref()? {
+            Workdir::FRESH => Some(Workdir::Fresh),
+            text => self.parse(text, self.section.key_span("workdir")).map(Workdir::Named),
         }
-        let place = self.section.key_span("workdir");
-        self.parse(text, place).map_or(Workdir::Here, Workdir::Named)
     }
 
-    /// Returns the setup. It runs before anything is known of services and their ports.
-    pub(super) fn setup(&mut self, shared: &Settings) -> Option<Vec<u8>> {
-        let setup = shared.setup.clone()?;
-        let texts = ["{service.", "{port.", "{address}"];
-        let has_services = !self.others.services.is_empty();
-        if let Some(text) = texts.into_iter().find(|text| has_services && setup.contains(text)) {
-            let place = if self.section.has("setup") { self.section.key_span("setup") } else { self.section.span() };
-            self.note(
-                place,
-                &format!(
-                    "'{text}' is not available in setup: use this placeholder in the command or in the 'env' table"
-                ),
-            );
+    /// Reports placeholders for services in the setup. It runs before anything is known of them and their ports.
+    pub(super) fn check_setup(&mut self, shared: &Settings) {
+        let setup = shared.builder.job.setup.as_deref().filter(|_| !self.others.services.is_empty());
+        let setup = String::from_utf8_lossy(setup.unwrap_or_default());
+        if let Some(text) = ["{service.", "{port.", "{address}"].into_iter().find(|text| setup.contains(text)) {
+            let hint = "use this placeholder in the command or in the 'env' table";
+            self.note(self.section.key_span("setup"), format!("'{text}' is not available in setup"), hint);
         }
-        Some(setup.into_bytes())
     }
 
-    /// Reports a problem, whose text is "what is wrong" or "what is wrong: what to do".
-    pub(super) fn note(&mut self, place: Range<usize>, problem: &str) {
-        let (wrong, remedy) = problem.split_once(": ").unwrap_or((problem, ""));
-        self.section.problems().add(place, wrong, remedy);
+    pub(super) fn note(&mut self, place: Range<usize>, message: impl Into<String>, hint: impl Into<String>) {
+        self.section.problems().add(place, message, hint);
     }
 
     pub(super) fn outputs(&mut self) -> Vec<Pattern> {
@@ -387,8 +310,8 @@ impl Reader<'_, '_, '_> {
             // The search for a similar name takes time, so it is skipped if nobody will see the result.
             let is_told = !self.section.problems().are_enough();
             let near = is_told.then(|| nearest(name, self.others.names.keys().map(String::as_str))).flatten();
-            let remedy = near.map(|near| format!(": did you mean '{near}'?")).unwrap_or_default();
-            self.note(place, &format!("unknown job '{}'{remedy}", shorten(name)));
+            let remedy = near.map(|near| format!("did you mean '{near}'?")).unwrap_or_default();
+            self.note(place, format!("unknown job '{}'", shorten(name)), remedy);
         }
         found
     }
@@ -411,11 +334,9 @@ impl Reader<'_, '_, '_> {
                 let (from, to, job) = (entry.string("from"), entry.string("to"), entry.string("job"));
                 match (from, to, job) {
                     (None, None, Some(job)) if self.others.services.contains_key(&job) => {
-                        let problem = format!(
-                            "service '{job}' cannot be an input: its outputs are downloaded when it stops, and it \
-                             stops only after this job finishes"
-                        );
-                        self.note(item.span(), &problem);
+                        let hint =
+                            "its outputs are downloaded when it stops, and it stops only after this job finishes";
+                        self.note(item.span(), format!("service '{job}' cannot be an input"), hint);
                         None
                     }
                     (None, None, Some(job)) => {
@@ -427,13 +348,13 @@ impl Reader<'_, '_, '_> {
                         Some(InputSpec::Mapped { from: from?, to: to? })
                     }
                     _ => {
-                        self.note(item.span(), "an input must be a path, { from = …, to = … } or { job = … }");
+                        self.note(item.span(), "an input must be a path, { from = …, to = … } or { job = … }", "");
                         None
                     }
                 }
             }
             _ => {
-                self.note(item.span(), "an input must be a path, { from = …, to = … } or { job = … }");
+                self.note(item.span(), "an input must be a path, { from = …, to = … } or { job = … }", "");
                 None
             }
         }
@@ -471,20 +392,18 @@ impl Reader<'_, '_, '_> {
                 let mut entry = Section::open_value(&AFTER, item, self.section.problems())?;
                 let when = entry.parsed("when", |text| {
                     let known = WHEN.iter().find(|(word, _)| *word == text).map(|(_, any_end)| *any_end);
-                    known.ok_or_else(|| "unknown condition: expected \"completed\" or \"finished\"".to_owned())
+                    known.ok_or(ValueError::new("unknown condition", "expected \"completed\" or \"finished\""))
                 });
                 let Some(job) = entry.string("job") else {
-                    self.note(place, "a dependency must name a job: use { job = \"…\" }");
+                    self.note(place, "a dependency must name a job", "use { job = \"…\" }");
                     return None;
                 };
                 (job, entry.boolean("each").unwrap_or(false), when.unwrap_or(false))
             }
         };
         if (each || any_end) && self.others.services.contains_key(&job) {
-            self.note(
-                place,
-                &format!("'{job}' is a service, so 'each' and 'when' do not apply: replace this entry with \"{job}\""),
-            );
+            let message = format!("'{job}' is a service, so 'each' and 'when' do not apply");
+            self.note(place, message, format!("replace this entry with \"{job}\""));
             return None;
         }
         let job = self.job_index(&job, place)?;

@@ -4,17 +4,17 @@
 //! # Layout
 //! - this file: the content of a batch file.
 //! - [`axis`]: arrays and their values; [`split`]: an axis over the chunks of a file.
+//! - [`names`]: the names of all jobs.
 //! - [`only`]: selects one job or task.
 //! - [`template`]: `{axis}` in texts.
-//! - [`service`]: one `[[service]]`; [`job`]: one `[[job]]`; [`run`]: what it runs; [`settings`]: the keys that it has in common with `[defaults]`;
-//!   [`project`]: those for `sync`, `venv`, `gpus` and checkpoints.
+//! - [`service`]: one `[[service]]`; [`job`]: one `[[job]]`; [`run`]: what it runs; [`settings`]: the keys that it has in common with `[defaults]`.
 //! - [`check`]: problems between jobs; [`waits`]: which job waits for which; [`requests`]: requests that no host can meet.
 
 mod axis;
 mod check;
 mod job;
+mod names;
 pub mod only;
-mod project;
 mod requests;
 mod run;
 mod service;
@@ -39,8 +39,8 @@ use toml::Spanned;
 use toml::de::DeValue;
 
 use crate::batch::{Array, FileMark, Job, Values};
+use crate::hosts::KnownHost;
 use axis::Sets;
-pub use requests::KnownHost;
 
 /// Most tasks of a job without `--yes`.
 pub(crate) const MAX_UNASKED_TASKS: u64 = 10_000_000;
@@ -206,7 +206,7 @@ pub fn parse(path: &Path, file: &str, text: &str, surroundings: &Surroundings) -
         problems.add(0..0, "the batch file defines no jobs", "add a [[job]] table");
     }
     let (jobs, services) = (jobs.unwrap_or_default(), services.unwrap_or_default());
-    let others = job::Others::of(&services, &jobs, &mut problems);
+    let others = names::Others::of(&services, &jobs, &mut problems);
     let defaults =
         defaults.and_then(|defaults| settings::Settings::of_defaults(defaults, &mut problems)).unwrap_or_default();
     let mut sets = Sets::of(surroundings.recorded.as_ref());

@@ -3,60 +3,12 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use titan_config::cluster::labels::labels;
-use titan_config::cluster::slots::Slots;
-use titan_config::cluster::{Cluster, Host, Reach};
 use titan_config::toml_file::Problems;
 use titan_config::units::human_size;
 use titan_manager::{Capacity, Request};
 
 use super::Entry;
-
-/// Known properties of a host. Unknown ones have no bound.
-#[derive(Debug, Clone)]
-pub struct KnownHost {
-    pub(crate) capacity: Capacity,
-    /// True for this machine, whose operating system is known.
-    pub(crate) is_here: bool,
-}
-
-impl KnownHost {
-    /// Returns the hosts of a cluster.
-    pub fn all(cluster: &Cluster) -> Vec<Self> {
-        let share = cluster.local_share_bytes();
-        cluster.hosts.iter().map(|host| Self::of(host, share)).collect()
-    }
-
-    fn of(host: &Host, share: u64) -> Self {
-        let is_here = host.reach == Reach::Local;
-        let cores = if is_here { titan_platform::machine::cores() } else { u32::MAX };
-        let memory_bytes = host.memory.into_iter().chain(host.pod_memory_bytes()).min().unwrap_or(u64::MAX);
-        let target = if is_here { titan_platform::machine::target() } else { String::new() };
-        let slots = match host.slots {
-            Slots::Exactly(slots) => slots,
-            Slots::Cores | Slots::Jobs(_) => 0,
-        };
-        let capacity = Capacity {
-            slots,
-            cores,
-            memory_bytes: if is_here { memory_bytes.min(share) } else { memory_bytes },
-            resources: host.resources.clone(),
-            labels: labels(&host.name, &target, &host.labels),
-            gpus: host.allocated_gpus(),
-            loan: None,
-        };
-        Self { capacity, is_here }
-    }
-
-    /// Checks whether the host may have what a task requests. It may have what isn't known.
-    pub fn may_meet(&self, request: &Request) -> bool {
-        let mut request = request.clone();
-        if !self.is_here {
-            request.wanted.retain(|condition| !["os", "arch"].contains(&condition.label.as_str()));
-        }
-        self.capacity.meets(&request)
-    }
-}
+use crate::hosts::KnownHost;
 
 /// Reports each key of a job that no host can meet, or that no host can meet all of them at once.
 pub(super) fn check(Entry { job, places, .. }: &Entry, hosts: &[KnownHost], problems: &mut Problems) {

@@ -7,15 +7,15 @@ use titan_config::pattern::{Hole, Part, Pattern, ShellLine, Which};
 use titan_config::suggest::nearest;
 use titan_config::text::shorten;
 use titan_config::toml_file::anchor::Anchor;
-use titan_config::toml_file::{no_nul, quoted, written};
+use titan_config::toml_file::{quoted, written};
 use titan_config::units::human_size;
 use toml::Spanned;
 use toml::de::{DeString, DeValue};
 
 use super::job::Reader;
 use super::template;
-use crate::batch::{Array, Run, Set};
-use crate::named_file;
+use crate::batch::{Array, Job, Run, Set, Values};
+use crate::named_file::{self, NamedFileError};
 
 /// Most bytes of files that the params of a job name, over all of its runs.
 const MOST_NAMED_BYTES: usize = 64 << 20;
@@ -34,12 +34,12 @@ impl Reader<'_, '_, '_> {
             ["kernel"] => self.kernel(),
             [] => {
                 let place = self.section.span();
-                self.note(place, "job has nothing to run: add a 'command', 'shell' or 'kernel' key");
+                self.note(place, "job has nothing to run", "add a 'command', 'shell' or 'kernel' key");
                 None
             }
             _ => {
                 let place = self.section.key_span(given[1]);
-                self.note(place, &format!("{} cannot be used together: keep only one", given.join(" and ")));
+                self.note(place, format!("{} cannot be used together", given.join(" and ")), "keep only one");
                 None
             }
         }
@@ -75,8 +75,8 @@ impl Reader<'_, '_, '_> {
 
     /// Parses a line of sh. Problems are reported at `place`.
     pub(super) fn shell_line(&mut self, text: &str, place: Range<usize>) -> Option<ShellLine> {
-        let parsed = no_nul(text).and_then(|()| template::parse_shell(text, &self.axis_names()));
-        parsed.map_err(|problem| self.note(place, &problem)).ok()
+        let parsed = template::parse_shell(text, &self.axis_names());
+        parsed.map_err(|error| self.note(place, error.problem.to_string(), error.hint)).ok()
     }
 
     fn kernel(&mut self) -> Option<Run> {
@@ -111,30 +111,43 @@ impl Reader<'_, '_, '_> {
         let known = || kernel.options().iter().map(|option| option.name);
         let (option, place) = (name.get_ref().as_ref(), name.span());
         if !known().any(|known| known == option) {
-            let remedy = nearest(option, known()).map(|near| format!(": did you mean '{near}'?")).unwrap_or_default();
-            self.note(place, &format!("{} has no option '{}'{remedy}", kernel.name(), shorten(option)));
+            let remedy = nearest(option, known()).map(|near| format!("did you mean '{near}'?")).unwrap_or_default();
+            self.note(place, format!("{} has no option '{}'", kernel.name(), shorten(option)), remedy);
         }
         let text = match value.get_ref() {
             DeValue::Boolean(value) => Some(value.to_string()),
             other => written(other),
         };
         let Some(text) = text else {
-            self.note(value.span(), "a kernel parameter must be a string, a number or a boolean");
+            self.note(value.span(), "a kernel parameter must be a string, a number or a boolean", "");
             return None;
         };
         Some((option.to_owned(), self.parse(&text, value.span())?))
     }
 }
 
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ParamError {
+    #[error("{name}: {source}")]
+    File { name: &'static str, source: NamedFileError },
+    #[error(
+        "{name}: across all runs of the job, this option reads more than {} from files",
+        human_size(MOST_NAMED_BYTES as u64)
+    )]
+    TooLarge { name: &'static str },
+}
+
 /// Puts the texts of files in the place of their names in a kernel's params. If the names differ from run to run, the texts become an axis.
-pub(super) fn read_named_files(run: &mut Run, array: &mut Array, anchor: Anchor<'_>) -> Result<(), String> {
-    let Run::Kernels { kernel, options } = run else { return Ok(()) };
+pub(super) fn read_named_files(job: &mut Job, anchor: Anchor<'_>) -> Result<(), ParamError> {
+    let (Run::Kernels { kernel, options }, Values::Array(array)) = (&mut job.run, &mut job.values) else {
+        return Ok(());
+    };
     let specs = kernels::find(kernel).map_or(&[][..], |kernel| kernel.options());
     for (name, pattern) in options {
         let Some(spec) = specs.iter().find(|spec| spec.name == name && named_file::is_taken_by(spec)) else { continue };
         let text = |values: &[Vec<u8>], number| {
             let word = String::from_utf8_lossy(&pattern.text(values, number)).into_owned();
-            named_file::text_or_name(spec, &word, anchor).map_err(|problem| format!("{name}: {problem}"))
+            named_file::text_or_name(spec, &word, anchor).map_err(|source| ParamError::File { name: spec.name, source })
         };
         if !pattern.has_holes() {
             *pattern = Pattern::from(text(&[], 1)?.as_bytes());
@@ -146,10 +159,7 @@ pub(super) fn read_named_files(run: &mut Run, array: &mut Array, anchor: Anchor<
             texts.push(text(&values, u64::from(index) + 1)?.into_bytes());
             bytes += texts.last().map_or(0, Vec::len);
             if bytes > MOST_NAMED_BYTES {
-                return Err(format!(
-                    "{name}: across all runs of the job, this option reads more than {} from files",
-                    human_size(MOST_NAMED_BYTES as u64)
-                ));
+                return Err(ParamError::TooLarge { name: spec.name });
             }
             columns.iter_mut().zip(values).for_each(|(column, value)| column.push(value));
         }

@@ -2,22 +2,22 @@
 
 use std::time::Duration;
 
+use titan_config::ValueError;
 use titan_config::suggest::nearest;
 use titan_config::text::shorten;
 use titan_config::toml_file::anchor::Anchor;
 use titan_config::toml_file::{Problems, Rules, Section, whole};
-use titan_manager::Request;
 use titan_proto::service::Port;
 use toml::Spanned;
 use toml::de::DeValue;
 
 use super::Entry;
 use super::axis::Axis;
-use super::job::{self, Others, Reader};
+use super::job::{self, Reader};
+use super::names::Others;
 use super::settings::Settings;
-use crate::batch::job::Variable;
 use crate::batch::service::{Alive, Check, Service};
-use crate::batch::{Array, Job, Run, Set, Values};
+use crate::batch::{Array, Job, JobBuilder, Run, Set, Values};
 
 const SERVICE: Rules = Rules {
     name: "[[service]]",
@@ -131,8 +131,10 @@ pub(super) fn read<'t>(
     let replicas = section.integer("replicas", 1..=MAX_REPLICAS).unwrap_or(1);
     let enough = section.integer("min_ready", 1..=replicas).unwrap_or(1);
     // What a job may take, and how often it is tried, says nothing of services.
-    let shared = Settings { env: defaults.env.clone(), setup: defaults.setup.clone(), ..Settings::default() };
-    let shared = Settings::of(&mut section, &Settings { wanted: defaults.wanted.clone(), ..shared });
+    let mut shared = Settings { env: defaults.env.clone(), ..Settings::default() };
+    shared.builder.job.setup.clone_from(&defaults.builder.job.setup);
+    shared.builder.job.request.wanted.clone_from(&defaults.builder.job.request.wanted);
+    let shared = shared.read(&mut section);
     let is_stateful = section.boolean("stateful").unwrap_or_default();
     let ports = ports(&mut section);
     let (restarts, restart_wait) = restart(&mut section, if others.has_jobs() { RESTARTS } else { RESTARTS_ALONE });
@@ -144,8 +146,9 @@ pub(super) fn read<'t>(
     let mut places = reader.places(&SERVICE);
     let run = reader.run().unwrap_or_default();
     let (inputs, outputs) = (reader.inputs(), reader.outputs());
-    let env: Vec<Variable> = reader.variables(&shared);
-    let (workdir, setup) = (reader.workdir(&shared), reader.setup(&shared));
+    let env = reader.variables(&shared);
+    let workdir = reader.workdir(&shared);
+    reader.check_setup(&shared);
     let (ready, ready_within) = reader.ready(&ports);
     let alive = reader.alive(&ports);
     let after;
@@ -158,22 +161,15 @@ pub(super) fn read<'t>(
         inputs,
         outputs,
         env,
-        workdir,
-        setup,
-        request: Request {
-            cpus: shared.cpus.unwrap_or(0),
-            memory_bytes: shared.memory.unwrap_or(0),
-            resources: shared.resources.unwrap_or_default(),
-            wanted: shared.wanted.unwrap_or_default(),
-            ..Request::default()
-        },
+        setup: shared.builder.job.setup,
+        request: shared.builder.job.request,
         retries: Some(restarts),
         retry_wait: Some(restart_wait),
         after,
         service: Some(service),
         ..Job::default()
     };
-    Some(Entry { job, places, is_sound: problems.count() == before })
+    Some(reader.build(JobBuilder { job, workdir, ..JobBuilder::default() }, places, before))
 }
 
 /// Returns the names of a service's ports, as far as they can be read. Whoever reads the service itself notes what is wrong.
@@ -253,7 +249,7 @@ fn stop(section: &mut Section<'_, '_>) -> (i32, Duration) {
         let found = SIGNALS.iter().find(|(signal, _)| name.trim_start_matches("SIG") == *signal);
         found.map(|(_, number)| *number).ok_or_else(|| {
             let near = nearest(&name, SIGNALS.iter().map(|(name, _)| *name)).unwrap_or("TERM");
-            format!("unsupported stop signal: did you mean \"{near}\"?")
+            ValueError::new("unsupported stop signal", format!("did you mean \"{near}\"?"))
         })
     };
     let usual = SIGNALS[0].1;
@@ -283,7 +279,7 @@ impl Said {
             port: table.string("port"),
             http: table.parsed("http", |path| match path.starts_with('/') && !path.contains(char::is_whitespace) {
                 true => Ok(path.to_owned()),
-                false => Err("not a URL path: expected a path such as \"/health\"".to_owned()),
+                false => Err(ValueError::new("not a URL path", "expected a path such as \"/health\"")),
             }),
             status: table.integer("status", 100..=599).unwrap_or(0) as u16,
             command: table.words("command"),
@@ -313,8 +309,8 @@ impl Reader<'_, '_, '_> {
         if check.is_none() {
             self.note(
                 value.span(),
-                "the liveness check has no port to connect to: add a 'command' or 'shell' key to the check, or add \
-                 'ports' to the service",
+                "the liveness check has no port to connect to",
+                "add a 'command' or 'shell' key to the check, or add 'ports' to the service",
             );
         }
         Some(Alive { check: check?, every, tries })
@@ -328,8 +324,8 @@ impl Reader<'_, '_, '_> {
         if kinds.iter().filter(|is_given| **is_given).count() > 1 {
             self.note(
                 place,
-                "a check cannot combine 'command', 'shell' and a network probe ('port' or 'http'): keep only one of \
-                 the three",
+                "a check cannot combine 'command', 'shell' and a network probe ('port' or 'http')",
+                "keep only one of the three",
             );
             return None;
         }
@@ -345,11 +341,12 @@ impl Reader<'_, '_, '_> {
         }
         let named = port.as_deref().or_else(|| ports.first().map(|port| port.name.as_str()));
         let Some(port) = named.filter(|name| ports.iter().any(|port| port.name == *name)) else {
-            let problem = match port {
-                Some(port) => format!("the service has no port '{}': add it to ports", shorten(&port)),
-                None => "the service has no ports: add ports = [\"http\"]".to_owned(),
-            };
-            self.note(place, &problem);
+            match port {
+                Some(port) => {
+                    self.note(place, format!("the service has no port '{}'", shorten(&port)), "add it to ports");
+                }
+                None => self.note(place, "the service has no ports", "add ports = [\"http\"]"),
+            }
             return None;
         };
         let port = port.to_owned();

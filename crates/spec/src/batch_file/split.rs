@@ -1,5 +1,6 @@
 //! The `split` key of a job: divides a file into a fixed number of chunks, one for the stdin of each task.
 
+use titan_config::ValueError;
 use titan_config::toml_file::{Rules, Section};
 use titan_config::values::lines::End;
 use titan_config::values::records::Records;
@@ -37,7 +38,8 @@ pub(super) fn read(job: &mut Section<'_, '_>, axes: &mut Vec<Axis>) -> Option<(u
     axes.push(Axis { name: AXIS.to_owned(), set: Set::Range { first: 1, step: 1, count } });
 
     let is_csv = split.boolean("csv").unwrap_or(false);
-    let mut text = |key| split.parsed(key, |text| End::unescaped(text).ok_or_else(|| "invalid escape".to_owned()));
+    let mut text =
+        |key| split.parsed(key, |text| End::unescaped(text).ok_or_else(|| ValueError::from("invalid escape")));
     let records = match (text("recstart"), text("recend")) {
         (None, None) if is_csv => Records::csv(None),
         (None, None) => Records::lines(),

@@ -2,9 +2,11 @@
 //! and `}}` stand for braces. Services have `{service.NAME}`, `{port.NAME}` and `{address}` too. Any other brace, and `${…}`, stays as it is.
 
 use titan_collections::SortedMap;
+use titan_config::ValueError;
 use titan_config::pattern::{Hole, Part, Pattern, ShellLine, Which};
 use titan_config::suggest::nearest;
 use titan_config::text::shorten;
+use titan_config::toml_file::no_nul;
 
 /// Axes that can be named in braces.
 #[derive(Debug, Clone, Default)]
@@ -21,8 +23,24 @@ pub(super) struct AxisNames<'n> {
 /// Largest length to which a value is filled up with zeros.
 const MAX_WIDTH: usize = 64;
 
-/// Parses a text. An error says what is wrong and what to do, separated by `: `.
-pub(super) fn parse(text: &str, axes: &AxisNames<'_>) -> Result<Pattern, String> {
+pub(super) type TemplateError = ValueError<TemplateProblem>;
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum TemplateProblem {
+    #[error(transparent)]
+    Nul(ValueError),
+    #[error("'{{{0}}}' is not an axis of this job")]
+    UnknownAxis(String),
+    #[error("unknown {what} '{name}'")]
+    Unknown { what: &'static str, name: String },
+    #[error("only services have ports")]
+    PortOfJob,
+    #[error("cannot safely quote placeholder {number} in the shell command")]
+    Unquotable { number: usize },
+}
+
+pub(super) fn parse(text: &str, axes: &AxisNames<'_>) -> Result<Pattern, TemplateError> {
+    no_nul(text).map_err(TemplateProblem::Nul)?;
     let mut pattern = Pattern::default();
     let mut rest = text;
     while let Some(at) = rest.find(['{', '}']) {
@@ -52,10 +70,12 @@ pub(super) fn parse(text: &str, axes: &AxisNames<'_>) -> Result<Pattern, String>
 }
 
 /// Parses a line of sh. Values are quoted as their places in the line need, and refused where no quoting would do.
-pub(super) fn parse_shell(text: &str, axes: &AxisNames<'_>) -> Result<ShellLine, String> {
+pub(super) fn parse_shell(text: &str, axes: &AxisNames<'_>) -> Result<ShellLine, TemplateError> {
     ShellLine::new(parse(text, axes)?).map_err(|refusal| {
-        let reason = refusal.reason.replace("v={}", "v={…}");
-        format!("cannot safely quote placeholder {} in the shell command: {reason}", refusal.place + 1)
+        TemplateError::new(
+            TemplateProblem::Unquotable { number: refusal.place + 1 },
+            refusal.reason.replace("v={}", "v={…}"),
+        )
     })
 }
 
@@ -74,7 +94,7 @@ fn closing(text: &str) -> usize {
 }
 
 /// Parses the replacement string that a text begins with, and returns it with its length; `None` for a brace that stays.
-fn hole(text: &str, axes: &AxisNames<'_>) -> Result<Option<(Hole, usize)>, String> {
+fn hole(text: &str, axes: &AxisNames<'_>) -> Result<Option<(Hole, usize)>, TemplateError> {
     let Some(inner) = text.strip_prefix('{').and_then(|rest| rest.split_once('}')).map(|(inner, _)| inner) else {
         return Ok(None);
     };
@@ -90,7 +110,10 @@ fn hole(text: &str, axes: &AxisNames<'_>) -> Result<Option<(Hole, usize)>, Strin
     let is_name = name.starts_with(|c: char| c.is_ascii_lowercase());
     let refuse = |near: Option<String>| {
         let near = near.map(|near| format!("did you mean {{{near}}}? if not, ")).unwrap_or_default();
-        format!("'{{{}}}' is not an axis of this job: {near}use {{{{{inner}}}}} for literal braces", shorten(inner))
+        TemplateError::new(
+            TemplateProblem::UnknownAxis(shorten(inner)),
+            format!("{near}use {{{{{inner}}}}} for literal braces"),
+        )
     };
     let Some((part, width)) = form(rest).filter(|_| is_name) else {
         return match meant(inner, &axes.names) {
@@ -105,14 +128,11 @@ fn hole(text: &str, axes: &AxisNames<'_>) -> Result<Option<(Hole, usize)>, Strin
 }
 
 /// Parses what a text in braces says of services. None: it says nothing of them, or the file has none.
-fn of_services(inner: &str, axes: &AxisNames<'_>) -> Result<Option<Hole>, String> {
-    let has_none = |what: &str, name: &str, there: Vec<&str>| {
+fn of_services(inner: &str, axes: &AxisNames<'_>) -> Result<Option<Hole>, TemplateError> {
+    let has_none = |what, name: &str, there: Vec<&str>| {
         let near = nearest(name, there.iter().copied()).map(|near| format!("did you mean '{near}'? if not, "));
-        format!(
-            "unknown {what} '{}': {}use {{{{{inner}}}}} for literal braces",
-            shorten(name),
-            near.unwrap_or_default()
-        )
+        let hint = format!("{}use {{{{{inner}}}}} for literal braces", near.unwrap_or_default());
+        TemplateError::new(TemplateProblem::Unknown { what, name: shorten(name) }, hint)
     };
     if let Some(ports) = axes.ports {
         if inner == "address" {
@@ -127,9 +147,8 @@ fn of_services(inner: &str, axes: &AxisNames<'_>) -> Result<Option<Hole>, String
     }
     let services = axes.services.filter(|services| !services.is_empty());
     if axes.ports.is_none() && services.is_some() && inner.starts_with("port.") {
-        return Err(format!(
-            "only services have ports: use {{service.NAME.PORT}}, or {{{{{inner}}}}} for literal braces"
-        ));
+        let hint = format!("use {{service.NAME.PORT}}, or {{{{{inner}}}}} for literal braces");
+        return Err(TemplateError::new(TemplateProblem::PortOfJob, hint));
     }
     let Some((services, named)) = services.zip(inner.strip_prefix("service.")) else { return Ok(None) };
     let (name, port) = named.split_once('.').map_or((named, None), |(name, port)| (name, Some(port)));
@@ -216,12 +235,12 @@ mod tests {
 
     #[test]
     fn a_word_that_is_no_axis_is_refused_with_the_way_out() {
-        let refusal = parse("{wave}", &axes()).unwrap_err();
+        let refusal = parse("{wave}", &axes()).unwrap_err().to_string();
         assert_eq!(
             refusal,
             "'{wave}' is not an axis of this job: did you mean {wav}? if not, use {{wave}} for literal braces"
         );
-        let refusal = parse("{frame:04}", &axes()).unwrap_err();
+        let refusal = parse("{frame:04}", &axes()).unwrap_err().to_string();
         assert_eq!(refusal, "'{frame:04}' is not an axis of this job: use {{frame:04}} for literal braces");
     }
 
@@ -236,7 +255,7 @@ mod tests {
             ("{n:4}", "{n:04}"),
             ("{n:03d}", "{n:03}"),
         ] {
-            let refusal = parse(text, &axes()).unwrap_err();
+            let refusal = parse(text, &axes()).unwrap_err().to_string();
             assert!(
                 refusal.contains(&format!("did you mean {meant}? if not, use {{{text}}} for literal braces")),
                 "{refusal}"
@@ -252,7 +271,7 @@ mod tests {
         let line = parse_shell("echo {n} \"{wav}\" '{wav}' ${{x}}", &axes()).unwrap();
         let values = [b"it's".to_vec(), b"a b".to_vec()];
         assert_eq!(line.word(&values, 1).text, br#"echo 'it'\''s' ""'a b'"" 'a b' ${x}"#);
-        assert!(parse_shell("echo `echo {n}`", &axes()).unwrap_err().contains("inside backticks"));
+        assert!(parse_shell("echo `echo {n}`", &axes()).unwrap_err().to_string().contains("inside backticks"));
     }
 
     proptest! {

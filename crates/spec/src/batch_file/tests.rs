@@ -435,3 +435,18 @@ fn idempotent_is_refused_beside_rerun_and_for_services() {
     assert_refused(&format!("[[job]]\n{keys}rerun = 'lost'"), "cannot have both 'rerun' and 'idempotent'");
     assert_refused(&format!("[[service]]\n{keys}"), "only jobs can be idempotent");
 }
+
+#[test]
+fn a_default_applies_only_to_the_jobs_that_can_use_it() {
+    let kernel = "[[job]]\nname = 'k'\nkernel = 'mandelbrot'\noutputs = ['a.png']\n";
+    let defaults = "[defaults]\ngpus = 1\nexclude = ['x']\ncheckpoint_interval = '5s'\n";
+    let file = read_text_in(Path::new("."), &format!("{defaults}{kernel}[[job]]\nname = 'c'\nshell = 'x'")).unwrap();
+    let gpus: Vec<u32> = file.entries.iter().map(|entry| entry.job.request.gpu_thousandths).collect();
+    assert_eq!(gpus, [0, 1_000]);
+    assert_refused(&format!("{kernel}sync = false"), "a kernel job cannot have 'sync'");
+    assert_refused(&format!("{kernel}exclude = []"), "exclude has no effect without sync = true\n");
+    assert_refused(
+        &format!("{kernel}checkpoint_interval = 5"),
+        "checkpoint_interval has no effect without checkpoint\n",
+    );
+}

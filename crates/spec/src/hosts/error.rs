@@ -2,10 +2,11 @@
 
 use std::io;
 
-use titan_config::Diagnostic;
 use titan_config::cluster::destination::DestinationError;
 use titan_config::cluster::slots::MOST_SLOTS;
+use titan_config::ranges::RangeError;
 use titan_config::toml_file::ConfigError;
+use titan_config::{Diagnostic, PodError, SrunError};
 
 use super::MOST_HOSTS;
 
@@ -32,7 +33,7 @@ pub enum HostError {
     #[error("two hosts are named '{name}'")]
     DuplicateName { name: String },
     #[error("--slurm: {0}")]
-    SlurmOptions(String),
+    SlurmOptions(#[from] SrunError),
     #[error("--slurm requires srun options, because Titan is not running inside a Slurm allocation")]
     NoAllocation,
     #[error("--slurm: cannot run scontrol: {0}")]
@@ -40,7 +41,7 @@ pub enum HostError {
     #[error("--slurm: cannot list the nodes of the current allocation: {stderr}")]
     NoNodes { stderr: String },
     #[error("--kubernetes: {0}")]
-    PodSettings(String),
+    PodSettings(#[from] PodError),
     #[error("the pod template {path} does not exist")]
     MissingTemplate { path: String },
 }
@@ -68,8 +69,8 @@ pub enum ListError {
     Duplicate { name: String, short: String },
     #[error(": '{item}' has an invalid number of slots (hint: use SLOTS/HOST with SLOTS from 1 to {MOST_SLOTS})")]
     Slots { item: String },
-    #[error(": '{item}' {problem}")]
-    Range { item: String, problem: String },
+    #[error(": '{item}' {source}")]
+    Range { item: String, source: RangeError },
     #[error(": '{line}' is not a host (hint: write [SLOTS/][USER@]HOST[:PORT], and put ssh options in ~/.ssh/config)")]
     NotAHost { line: String },
     #[error(": {0}")]

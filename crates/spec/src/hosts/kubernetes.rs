@@ -1,10 +1,11 @@
 //! `--kubernetes`: pods that Titan creates on demand.
 
-use titan_config::cluster::kubernetes::{NAME, Pod};
+use titan_config::cluster::kubernetes::NAME;
 use titan_config::cluster::slots::Jobs;
 use titan_config::cluster::{Host, Reach};
 use titan_config::text::printable;
 use titan_config::toml_file::anchor::Anchor;
+use titan_config::{parse_partial_pod, parse_pod};
 
 use super::{Environment, HostError, with_slots};
 
@@ -15,8 +16,7 @@ pub(super) fn pods(
     environment: &Environment,
     creates_pods: bool,
 ) -> Result<Vec<Host>, HostError> {
-    let parsed = if creates_pods { Pod::parse(settings) } else { Pod::parse_partial(settings) };
-    let mut pod = parsed.map_err(HostError::PodSettings)?;
+    let mut pod = if creates_pods { parse_pod(settings) } else { parse_partial_pod(settings) }?;
     let anchor = Anchor { folder: &environment.current_dir, home: environment.home.as_deref() };
     pod.template = pod.template.map(|template| anchor.path(&template));
     Ok(pod.hosts(&with_slots(Host::new(NAME, Reach::Local), None, jobs)))

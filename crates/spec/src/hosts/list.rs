@@ -49,7 +49,7 @@ fn append(list: &str, hosts: &mut Vec<Listed>) -> Result<(), ListError> {
         }
         let Listed { slots, host } = parse_host(item)?;
         let expanded =
-            ranges::expand(&host, MOST_HOSTS).map_err(|problem| ListError::Range { item: shorten(item), problem })?;
+            ranges::expand(&host, MOST_HOSTS).map_err(|source| ListError::Range { item: shorten(item), source })?;
         hosts.extend(expanded.into_iter().map(|host| Listed { slots, host }));
         if hosts.len() > MOST_HOSTS {
             return Err(ListError::TooMany);

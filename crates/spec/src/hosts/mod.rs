@@ -7,6 +7,7 @@ mod file;
 mod kubernetes;
 mod list;
 mod login_file;
+mod requirements;
 mod slurm;
 
 use std::collections::HashSet;
@@ -22,6 +23,7 @@ use crate::batch::{Batch, Choice, Origin};
 pub use error::{HostError, ListError};
 use file::ClusterFile;
 pub use list::{MOST_HOSTS, THIS_MACHINE};
+pub use requirements::{KnownHost, RequirementError};
 
 /// Line for a command that runs on this machine because nobody named a host.
 pub const DEFAULT: &str = "hosts: localhost (no cluster file, no --hosts)";

@@ -6,13 +6,14 @@ use std::process::{Command, Stdio};
 use titan_config::cluster::slots::Jobs;
 use titan_config::cluster::slurm::{Asked, NAME};
 use titan_config::cluster::{Host, Reach};
+use titan_config::parse_srun_options;
 use titan_config::text::printable;
 
 use super::{HostError, with_slots};
 
 /// Returns the hosts for `--slurm`.
 pub(super) fn nodes(words: Option<&str>, jobs: Option<Jobs>) -> Result<Vec<Host>, HostError> {
-    let asked = Asked::parse(words.unwrap_or_default()).map_err(HostError::SlurmOptions)?;
+    let asked = parse_srun_options(words.unwrap_or_default())?;
     // Keys of a host that don't come from the words.
     let like = with_slots(Host::new(NAME, Reach::Local), None, jobs);
     match (words, env::var("SLURM_JOB_NODELIST")) {

@@ -109,7 +109,7 @@ pub(super) fn update_services(args: &BatchArgs) -> Result<Option<u8>, Failure> {
     let Some(running) = BatchHandle::update_services(&batch, &store, &frontend::terminal())? else { return Ok(None) };
     let running = running.stored;
     print(format!("{}\n", running.id))?;
-    if !batch.printing.is_quiet {
+    if !batch.printing.verbosity.is_quiet() {
         to_stderr(&format!(
             "titan: batch {} is already running these services; updating the changed services one replica at a time\n  \
              follow the progress:  {}",
@@ -142,7 +142,9 @@ pub(super) fn load(
 ) -> Result<Batch, Failure> {
     batch.rules.reuses = args.reuse;
     // With JSON, stdout has nothing but the summary.
-    batch.printing.is_mute = batch.printing.json;
+    if batch.printing.json {
+        batch.printing.tasks.mute();
+    }
     let surroundings = Surroundings { yes: args.yes, ..surroundings };
     Ok(batch_file::load(batch, &FileRequest { path, shown: &args.file, only: args.only.as_deref(), surroundings })?)
 }

@@ -1,4 +1,9 @@
 //! `titan logs`: shows the events of a batch, the output of one of its tasks, or the log of a service.
+//!
+//! # Layout
+//! - this file: the arguments, and the output of a task; [`attempts`]: that of its attempts that did not complete.
+//! - [`events`]: the events of a batch.
+//! - [`services`], [`managers`]: the logs of services and of manager replicas.
 
 mod attempts;
 mod events;

@@ -7,9 +7,9 @@ use std::time::Duration;
 use clap::Args;
 use titan_config::units::{parse_duration, parse_memory, parse_size, parse_timeout};
 use titan_manager::{Halt, LoadLimit};
-use titan_spec::rules::{
-    Wanted, parse_checkpoint_interval, parse_gpus, parse_halt, parse_load, parse_resource, parse_where,
-};
+use titan_spec::batch::builder::{Gpus, MAX_CPUS};
+use titan_spec::batch::packing::PackMode;
+use titan_spec::rules::{Wanted, parse_checkpoint_interval, parse_halt, parse_load, parse_resource, parse_where};
 
 use super::gnu::GnuOptions;
 use super::split::SplitOptions;
@@ -160,7 +160,13 @@ pub(crate) struct ValueOptions {
 impl ValueOptions {
     /// True if each task gets as many values as fit.
     pub(super) fn is_packed(&self) -> bool {
-        self.xargs || self.multiple || self.context_replace
+        self.pack_mode().is_some()
+    }
+
+    pub(super) fn pack_mode(&self) -> Option<PackMode> {
+        let modes =
+            [(self.xargs, PackMode::Fill), (self.multiple, PackMode::Spread), (self.context_replace, PackMode::Repeat)];
+        modes.into_iter().find_map(|(is_given, mode)| is_given.then_some(mode))
     }
 }
 
@@ -248,14 +254,14 @@ pub(crate) struct ProcessOptions {
     #[arg(long, value_name = "SIZE", value_parser = parse_size, allow_hyphen_values = true)]
     pub(crate) memfree: Option<u64>,
     /// Number of CPU cores to reserve per task; the task is pinned to them
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=4096), allow_negative_numbers = true)]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=i64::from(MAX_CPUS)), allow_negative_numbers = true)]
     pub(crate) cpus: Option<u32>,
     /// Memory to reserve per task; a task that exceeds it is killed
     #[arg(long, value_name = "SIZE", value_parser = parse_memory, allow_hyphen_values = true)]
     pub(crate) memory: Option<u64>,
     /// Number of free GPUs to reserve per task; a fraction such as 0.5 lets several tasks share one
-    #[arg(long, value_name = "N", value_parser = parse_gpus, allow_negative_numbers = true)]
-    pub(crate) gpus: Option<u32>,
+    #[arg(long, value_name = "N", allow_negative_numbers = true)]
+    pub(crate) gpus: Option<Gpus>,
     /// Amount of a named host resource to reserve per task, such as license=1
     #[arg(long = "resource", value_name = "NAME=N", value_parser = parse_resource)]
     pub(crate) resources: Vec<(String, u32)>,

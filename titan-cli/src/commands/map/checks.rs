@@ -4,13 +4,11 @@ use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 
 use titan_config::cluster::{Cluster, Reach};
-use titan_config::text::{counted, printable};
-use titan_config::units::human_size;
+use titan_config::text::printable;
 use titan_launch::child::is_program;
 use titan_lifecycle::logs::results;
-use titan_proto::command::WHOLE_GPU;
+use titan_spec::batch::Batch;
 use titan_spec::batch::job::Variable;
-use titan_spec::batch::{Batch, Job};
 
 use super::args::MapArgs;
 use super::gnu;
@@ -106,30 +104,4 @@ pub(super) fn workdir(folder: &OsStr, batch: &Batch) -> Result<(), Failure> {
         return Err(Failure::hinted(exit::USAGE, problem, "create the directory first"));
     }
     Ok(())
-}
-
-/// Refuses a request for GPUs if all hosts are Slurm nodes or pods that would be allocated with too few.
-pub(super) fn gpus(cluster: &Cluster, job: &Job) -> Result<(), Failure> {
-    let wanted = job.request.gpu_thousandths.div_ceil(WHOLE_GPU);
-    if cluster.hosts.is_empty()
-        || cluster.hosts.iter().any(|host| host.allocated_gpus().is_none_or(|gpus| gpus >= wanted))
-    {
-        return Ok(());
-    }
-    let (settings, request) = match cluster.hosts[0].pod() {
-        Some(_) => ("Kubernetes settings", format!("gpus={wanted}")),
-        None => ("Slurm options", format!("--gres=gpu:{wanted}")),
-    };
-    let problem = format!("each task needs {}, but the {settings} request fewer", counted(wanted.into(), "GPU"));
-    Err(Failure::hinted(exit::USAGE, problem, format!("add {request} to the {settings}")))
-}
-
-/// Refuses a request for memory if all hosts are pods that would be created with too little.
-pub(super) fn memory(cluster: &Cluster, job: &Job) -> Result<(), Failure> {
-    let wanted_bytes = job.request.memory_bytes;
-    let largest = cluster.hosts.iter().map(|host| host.pod_memory_bytes().unwrap_or(u64::MAX)).max();
-    let Some(largest) = largest.filter(|bytes| *bytes < wanted_bytes) else { return Ok(()) };
-    let problem =
-        format!("each task needs {} of memory, but a pod has {}", human_size(wanted_bytes), human_size(largest));
-    Err(Failure::hinted(exit::USAGE, problem, "raise 'memory' in the Kubernetes settings, or lower --memory"))
 }

@@ -1,6 +1,7 @@
 //! Turns the command, or the script, and its options into a job.
 
 use std::ffi::{OsStr, OsString};
+use std::fmt::Display;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -11,52 +12,117 @@ use titan_config::pattern::language::{Language, NoSuchValue};
 use titan_config::pattern::{Hole, Part, Pattern, ShellLine, Which};
 use titan_config::text::printable;
 use titan_manager::Request;
+use titan_spec::batch::builder::{JobError, JobOption, JobProblem};
 use titan_spec::batch::job::Variable;
-use titan_spec::batch::{Batch, Checkpoint, InputSpec, Job, ProjectSync, Run, Stdin, Values, Workdir};
-use titan_spec::glob::compile_excludes;
+use titan_spec::batch::{Batch, FrontEnd, InputSpec, Job, JobBuilder, Run, Stdin, Workdir};
+use titan_spec::glob::Exclude;
 use titan_spec::paths::Input;
 
-use super::args::{FileOptions, MapArgs, ProcessOptions, ValueOptions};
+use super::args::{MapArgs, ValueOptions};
 use super::checks;
 use crate::exit::{self, Failure};
 
-/// Makes the job of a command. The language says which replacement strings there are.
+/// Makes the job of a command, without its values. The language says which replacement strings there are.
 pub(crate) fn job(
     args: &MapArgs,
     batch: &Batch,
     command: &[OsString],
     language: &Language<'_>,
     env: Vec<Variable>,
-    values: Values,
+    chunk: Option<Stdin>,
 ) -> Result<Job, Failure> {
-    let (options, process) = (&args.values, &args.process);
-    let appends_values = options.max_args != Some(0) && !args.split.is_active();
-    let run = match &options.script {
-        Some(script) => Run::Shell(script_line(script.as_bytes(), language, appends_values)?),
-        None if command.is_empty() => Run::Command(value_as_script()),
-        None => Run::Command(command_words(command, language, appends_values)?),
-    };
-    let mut job = Job {
+    let MapArgs { values, files, process, printing, .. } = args;
+    let appends_values = values.max_args != Some(0) && !args.split.is_active();
+    let pattern = |text: &OsString| parse(text, language);
+    let trc_input = (!files.trc.is_empty()).then(|| OsStr::from_bytes(language.whole).to_owned());
+    let inputs = files.inputs.iter().chain(&trc_input).map(|text| pattern(text).map(InputSpec::Path));
+    let exclude =
+        files.exclude.iter().map(|text| Exclude::new(text.clone()).map_err(|error| usage("--exclude", &error)));
+    let shared_inputs = files.base.iter().map(|text| {
+        let is_glob = titan_proto::files::has_glob(text.as_bytes()) && !batch.folder.join(text).exists();
+        Input::shared(text.as_bytes(), is_glob).map_err(|error| usage("--base", &error))
+    });
+    let job = Job {
         name: "map".to_owned(),
-        run,
-        values,
-        stdin: match &process.stdin {
-            None => Stdin::Nothing,
-            Some(stdin) if stdin == "-" => Stdin::Kept,
-            Some(stdin) => Stdin::File(path("--stdin", stdin, language)?),
+        run: match &values.script {
+            Some(script) => Run::Shell(script_line(script.as_bytes(), language, appends_values)?),
+            None if command.is_empty() => Run::Command(value_as_script()),
+            None => Run::Command(command_words(command, language, appends_values)?),
         },
+        stdin: match &process.stdin {
+            None => chunk.unwrap_or_default(),
+            Some(stdin) if stdin == "-" => Stdin::Kept,
+            Some(stdin) => Stdin::File(pattern(stdin)?),
+        },
+        inputs: inputs.collect::<Result<_, _>>()?,
+        outputs: files.outputs.iter().chain(&files.trc).map(pattern).collect::<Result<_, _>>()?,
         env,
         setup: process.setup.as_ref().map(|setup| setup.as_bytes().to_vec()),
-        has_venv: process.venv,
         timeout: process.timeout,
         nice: process.nice.unwrap_or(0),
-        is_mute: args.printing.no_output && args.printing.results.is_none(),
-        request: request(process),
-        is_idempotent: process.idempotent,
-        ..with_files(&args.files, &batch.folder, language)?
+        is_mute: printing.no_output && printing.results.is_none(),
+        request: Request {
+            cpus: process.cpus.unwrap_or(0),
+            memory_bytes: process.memory.unwrap_or(0),
+            resources: process.resources.iter().cloned().collect(),
+            wanted: process.wanted.iter().flat_map(|wanted| wanted.0.clone()).collect(),
+            ..Request::default()
+        },
+        ..Job::default()
     };
-    job.workdir = workdir(process, batch, &job)?;
+    let workdir =
+        |text: &OsString| if text == Workdir::FRESH { Workdir::Fresh } else { Workdir::Named(text.as_bytes().into()) };
+    let builder = JobBuilder {
+        job,
+        workdir: process.workdir.as_ref().map(workdir),
+        sync: files.sync.then_some(true),
+        exclude: (!files.exclude.is_empty()).then(|| exclude.collect()).transpose()?,
+        shared_inputs: Some(shared_inputs.collect::<Result<_, _>>()?),
+        venv: process.venv.then_some(true),
+        gpus: process.gpus,
+        checkpoint: files.checkpoint.as_ref().map(pattern).transpose()?,
+        checkpoint_interval: files.checkpoint_interval,
+        idempotent: process.idempotent.then_some(true),
+    };
+    let job = builder.build(FrontEnd::Flags).map_err(|error| explain(&error, args))?;
+    if let (Workdir::Named(_), Some(directory)) = (&job.workdir, &process.workdir) {
+        checks::workdir(directory, batch)?;
+    }
     Ok(job)
+}
+
+/// Spells an error with the flag that caused it.
+fn explain(JobError { option, problem }: &JobError, MapArgs { files, process, .. }: &MapArgs) -> Failure {
+    let usual = format!("--{}", option.key().replace('_', "-"));
+    let (flag, text) = match *option {
+        JobOption::Input(index) => ("--input", files.inputs.get(index)),
+        JobOption::Output(index) if index < files.outputs.len() => ("--output", files.outputs.get(index)),
+        JobOption::Output(index) => ("--trc", files.trc.get(index - files.outputs.len())),
+        JobOption::Stdin => (&*usual, process.stdin.as_ref()),
+        JobOption::Workdir => (&*usual, process.workdir.as_ref()),
+        _ => (&*usual, None),
+    };
+    let text = text.map(|text| text.to_string_lossy()).unwrap_or_default();
+    let (message, hint) = match problem {
+        JobProblem::SlotInPath => (format!("{flag} {text}: {problem}"), "use {#} (the task number) instead"),
+        JobProblem::HasFiles => (
+            format!(
+                "{flag} {text} cannot be used with -i, -o, --base, --sync or --checkpoint, because those options run \
+                 tasks in scratch directories"
+            ),
+            "remove --workdir; or, if all hosts share a file system, remove those options",
+        ),
+        JobProblem::ChunkHasNoValues => (
+            format!("with --pipe or --pipepart, {problem}"),
+            "use {#} for the chunk number, or /dev/stdin as a file name; to pass {} literally, add -I @@",
+        ),
+        _ => return usage(flag, problem),
+    };
+    Failure::hinted(exit::USAGE, message, hint)
+}
+
+fn usage(flag: &str, problem: &dyn Display) -> Failure {
+    Failure::plain(exit::USAGE, format!("{flag}: {problem}"))
 }
 
 /// Returns a command that runs a task's values as a line of sh.
@@ -64,25 +130,6 @@ fn value_as_script() -> Vec<Pattern> {
     let mut script = Pattern::default();
     script.push_hole(Hole::Values { which: Which::Joined, part: Part::Whole, width: 0 });
     vec![Pattern::from(&b"/bin/sh"[..]), Pattern::from(&b"-c"[..]), script]
-}
-
-/// Refuses placeholders for values in a job whose tasks get chunks.
-pub(super) fn check_chunk_placeholders(job: &Job) -> Result<(), Failure> {
-    let command = match &job.run {
-        Run::Command(words) => words.iter().collect(),
-        Run::Shell(line) => vec![line.pattern()],
-        Run::Kernel(_) | Run::Kernels { .. } => Vec::new(),
-    };
-    let inputs =
-        job.inputs.iter().filter_map(|input| if let InputSpec::Path(path) = input { Some(path) } else { None });
-    let mut patterns =
-        command.into_iter().chain(inputs).chain(&job.outputs).chain(job.checkpoint.iter().map(|it| &it.path));
-    if job.stdin.is_chunk() && patterns.any(|pattern| pattern.value_count() > 0) {
-        let problem = "with --pipe or --pipepart, tasks read their chunk from stdin and have no value for {}";
-        let hint = "use {#} for the chunk number, or /dev/stdin as a file name; to pass {} literally, add -I @@";
-        return Err(Failure::hinted(exit::USAGE, problem, hint));
-    }
-    Ok(())
 }
 
 /// Parses a program and its arguments. Without a replacement string the values come last.
@@ -116,34 +163,6 @@ fn parse(word: &OsStr, language: &Language<'_>) -> Result<Pattern, Failure> {
     language.parse(word.as_bytes()).map_err(|error| no_such_value(&word.to_string_lossy(), &error))
 }
 
-/// Makes a job that has nothing but its files: its inputs, outputs and checkpoint.
-fn with_files(options: &FileOptions, folder: &Path, language: &Language<'_>) -> Result<Job, Failure> {
-    let whole = (!options.trc.is_empty()).then(|| OsStr::from_bytes(language.whole).to_owned());
-    let inputs = options.inputs.iter().chain(&whole).map(|text| path("--input", text, language).map(InputSpec::Path));
-    let outputs = options.outputs.iter().map(|text| ("--output", text));
-    let outputs = outputs.chain(options.trc.iter().map(|text| ("--trc", text)));
-    let outputs = outputs.map(|(option, text)| path(option, text, language));
-    let base = options.base.iter().map(|text| {
-        let is_glob = titan_proto::files::has_glob(text.as_bytes()) && !folder.join(text).exists();
-        Input::shared(text.as_bytes(), is_glob)
-            .map_err(|problem| Failure::plain(exit::USAGE, format!("--base: {problem}")))
-    });
-    let usage = |option: &str, problem: String| Failure::plain(exit::USAGE, format!("{option}: {problem}"));
-    compile_excludes(folder, &options.exclude).map_err(|problem| usage("--exclude", problem))?;
-    let checkpoint = options.checkpoint.as_ref().map(|text| {
-        Checkpoint::new(parse(text, language)?, options.checkpoint_interval)
-            .map_err(|problem| usage("--checkpoint", problem))
-    });
-    Ok(Job {
-        sync: options.sync.then(|| ProjectSync { exclude: options.exclude.clone() }),
-        checkpoint: checkpoint.transpose()?,
-        inputs: inputs.collect::<Result<_, _>>()?,
-        outputs: outputs.collect::<Result<_, _>>()?,
-        base: base.collect::<Result<_, _>>()?,
-        ..Job::default()
-    })
-}
-
 /// Parses the prefix of `--tagstring`.
 pub(super) fn tag(text: &OsStr, language: &Language<'_>) -> Result<Pattern, Failure> {
     let with_tabs = text.to_str().map_or_else(|| text.to_owned(), |text| text.replace("\\t", "\t").into());
@@ -152,50 +171,6 @@ pub(super) fn tag(text: &OsStr, language: &Language<'_>) -> Result<Pattern, Fail
         return Err(Failure::hinted(exit::USAGE, "--tagstring cannot contain the slot number", "use {#} instead"));
     }
     Ok(pattern)
-}
-
-/// Parses the path of a file that may differ from task to task.
-fn path(option: &str, text: &OsStr, language: &Language<'_>) -> Result<Pattern, Failure> {
-    let pattern = parse(text, language)?;
-    if pattern.names_slot() {
-        let problem = format!("{option} {}: the slot number is not known until the task starts", text.display());
-        return Err(Failure::hinted(exit::USAGE, problem, "use {#} (the task number) instead"));
-    }
-    // A path without replacement strings is the same for all tasks, so it can be checked here.
-    if !pattern.has_holes() && option != "--stdin" {
-        Input::new(&pattern.text(&[], 1), pattern.has_glob())
-            .map_err(|problem| Failure::plain(exit::USAGE, format!("{option}: {problem}")))?;
-    }
-    Ok(pattern)
-}
-
-fn workdir(options: &ProcessOptions, batch: &Batch, job: &Job) -> Result<Workdir, Failure> {
-    let Some(folder) = &options.workdir else { return Ok(Workdir::OfHost) };
-    if folder == Workdir::FRESH {
-        return Ok(Workdir::Fresh);
-    }
-    if job.has_files() {
-        let problem = format!(
-            "--workdir {} cannot be used with -i, -o, --base, --sync or --checkpoint, because those options run tasks in \
-             scratch directories",
-            folder.display()
-        );
-        let hint = "remove --workdir; or, if all hosts share a file system, remove those options";
-        return Err(Failure::hinted(exit::USAGE, problem, hint));
-    }
-    checks::workdir(folder, batch)?;
-    Ok(Workdir::Named(folder.as_bytes().into()))
-}
-
-fn request(options: &ProcessOptions) -> Request {
-    Request {
-        cpus: options.cpus.unwrap_or(0),
-        memory_bytes: options.memory.unwrap_or(0),
-        resources: options.resources.iter().cloned().collect(),
-        gpu_thousandths: options.gpus.unwrap_or(0),
-        wanted: options.wanted.iter().flat_map(|wanted| wanted.0.clone()).collect(),
-        ..Request::default()
-    }
 }
 
 /// Refuses an empty text for an option that needs one.
@@ -279,4 +254,50 @@ fn with_caret(text: &str, at: usize, problem: &str) -> Failure {
     let line = text[begin..].lines().next().unwrap_or_default();
     let column = titan_config::text::columns(&printable(&text[begin..at]));
     Failure::plain(exit::USAGE, format!("{problem}\n  {}\n  {}^", printable(line), " ".repeat(column)))
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+    use titan_spec::batch_file;
+
+    use super::*;
+    use crate::commands::{Cli, Command};
+
+    fn from_flags(flags: &str) -> Result<Job, Failure> {
+        let Some(Command::Map(args)) = Cli::parse_from(format!("titan map {flags}").split(' ')).command else {
+            panic!()
+        };
+        let language = Language { whole: b"{}", names: &[], values: None, headers: &[], renamed: &[], plus: None };
+        job(&args, &Batch::default(), &args.words, &language, checks::variables(&args.process.env)?, None)
+    }
+
+    #[test]
+    fn equivalent_flags_and_keys_give_the_same_job() {
+        let flags = "--sync --exclude *.tmp --base data --venv --gpus 0.5 --checkpoint state --checkpoint-interval 5s \
+            --cpus 2 --memory 1G --resource license=1 --where !slow --timeout 1h --idempotent --env A=1 --setup true \
+            --workdir ... -i in* -o out-{#} train {#}";
+        let keys = "[[job]]
+            name = 'map'\ncommand = ['train', '{#}']\nsync = true\nexclude = ['*.tmp']\nshared_inputs = ['data']
+            venv = true\ngpus = 0.5\ncheckpoint = 'state'\ncheckpoint_interval = '5s'\ncpus = 2\nmemory = '1G'
+            resources = { license = 1 }\nwhere = '!slow'\ntimeout = '1h'\nidempotent = true\nenv = { A = 1 }
+            setup = 'true'\nworkdir = '...'\ninputs = ['in*']\noutputs = ['out-{#}']";
+        let file = batch_file::parse(Path::new("b.toml"), "b.toml", keys, &Default::default()).unwrap();
+        assert_eq!(from_flags(flags).unwrap(), file.entries[0].job);
+    }
+
+    #[test]
+    fn an_error_of_the_builder_names_its_flag() {
+        for (flags, message) in [
+            ("-i a -i {%} x", "--input {%}: the slot number"),
+            ("-o a --trc {%}.b x", "--trc {%}.b: the slot number"),
+            ("--stdin {%} x", "--stdin {%}: the slot number"),
+            ("-o a -o /b x", "--output: '/b' is outside"),
+            ("--checkpoint ../a x", "--checkpoint: checkpoint '../a' must be"),
+            ("--sync --workdir a x", "--workdir a cannot be used with -i"),
+        ] {
+            let text = from_flags(flags).unwrap_err().text().unwrap();
+            assert!(text.starts_with(&format!("error: {message}")), "{text}");
+        }
+    }
 }

@@ -4,7 +4,7 @@
 //! - [`args`]: the options; this file: from them to a batch.
 //! - [`sources`], [`lists`]: where the values come from, and how they are read.
 //! - [`split`]: chunks of a stream instead of values.
-//! - [`job`]: what is run for each of them; [`packing`]: for many at once.
+//! - [`job`]: what is run for each of them.
 //! - [`staged`]: looks for files that were forgotten. [`collisions`]: for outputs that several tasks would write.
 //! - [`logged`]: skips tasks that a job log has already. [`unlogged`]: and those that have finished without reaching it.
 //! - [`gnu`]: options of GNU parallel that are refused, or change nothing.
@@ -18,7 +18,6 @@ mod gnu;
 pub(crate) mod job;
 pub(crate) mod lists;
 mod logged;
-mod packing;
 pub(crate) mod sources;
 mod split;
 mod staged;
@@ -28,22 +27,25 @@ use std::io::{self, IsTerminal};
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 
+use titan_config::Error;
+use titan_config::pattern::Pattern;
 use titan_config::pattern::language::{Language, Plus};
+use titan_config::pattern::packing::Packing;
 use titan_config::values::combine::Tasks;
 use titan_config::values::header::Header;
 use titan_engine::tasks::command::words;
 use titan_engine::tasks::spec::workdir;
 use titan_lifecycle::{NewBatch, OpenBatch, StartOptions};
 use titan_proto::command::{Word, Workdir};
+use titan_spec::batch::printing::{Destination, Order, Tag, TaskOutput};
 use titan_spec::batch::{Batch, Job, Kind, Lists, Printing, Rules, Source, SourceKind, Stdin, Values};
-use titan_spec::batch_file::KnownHost;
 use titan_store::dir::BatchDir;
 use titan_store::values;
 
 use super::frontend;
 use crate::exit::{self, Failure};
 use crate::tell::warnings;
-use args::MapArgs;
+use args::{MAX_COMMAND_BYTES, MapArgs};
 use unlogged::Unlogged;
 
 pub(crate) fn run(args: &MapArgs) -> Result<u8, Failure> {
@@ -73,21 +75,22 @@ pub(crate) fn run(args: &MapArgs) -> Result<u8, Failure> {
         renamed: &args.gnu.renamed,
         plus: options.plus.then(|| Plus { total: tasks.total.filter(|_| !options.is_packed()) }),
     };
-    batch.printing.tag_pattern = args.printing.tagstring.as_ref().map(|text| job::tag(text, &language)).transpose()?;
+    if let Some(text) = &args.printing.tagstring {
+        batch.printing.tasks = task_output(args, Some(job::tag(text, &language)?));
+    }
     let env = checks::variables(&args.process.env)?;
-    let mut job = job::job(args, &batch, &command, &language, env, Values::Given)?;
-    lists.packing = packing::apply(options, slots, &mut job)?;
+    let mut job = job::job(args, &batch, &command, &language, env, chunk)?;
+    if let Some(mode) = options.pack_mode() {
+        let max_bytes = options.max_chars.unwrap_or(MAX_COMMAND_BYTES) as usize;
+        let packing = job.pack(mode, max_bytes, slots).map_err(Error::from)?;
+        lists.packing = Some(Packing { max_rows: options.max_args.map(|count| count.max(1) as usize), ..packing });
+    }
     tasks = lists.packed(tasks);
     job.values = Values::Lists(Lists { names: names.clone(), ..lists });
-    job.stdin = chunk.unwrap_or(job.stdin);
-    job::check_chunk_placeholders(&job)?;
-    if let Some(problem) = tasks.problem.take() {
-        return Err(Failure::plain(exit::USAGE, problem));
+    if let Some(error) = tasks.problem.take() {
+        return Err(Error::from(error).into());
     }
-    batch.jobs = vec![job];
-    if args.process.each_host {
-        on_each_host(&mut batch)?;
-    }
+    set_jobs(args, &mut batch, job)?;
     check(args, &batch, &mut tasks)?;
     let done = logged::done(&args.printing)?;
     if args.printing.dry_run {
@@ -125,21 +128,33 @@ pub(crate) fn with_options(args: &MapArgs, batch: Batch) -> Batch {
             ..batch.rules
         },
         printing: Printing {
-            keeps_order: printing.keep_order,
-            // JSON needs no tags, since each object names its host.
-            tags: printing.tag || printing.tagstring.is_some() || (process.each_host && !batch.printing.json),
-            is_mute: printing.no_output,
-            json_tasks: batch.printing.json,
-            is_live: printing.line_buffer,
+            tasks: task_output(args, None),
             results: printing.results.clone(),
-            stdout_directory: printing.to_files.then(|| {
-                let directory = printing.tmpdir.clone().unwrap_or_else(std::env::temp_dir);
-                std::path::absolute(&directory).unwrap_or(directory)
-            }),
             joblog: printing.joblog.clone(),
             ..batch.printing
         },
         ..batch
+    }
+}
+
+fn task_output(args: &MapArgs, tag_pattern: Option<Pattern>) -> TaskOutput {
+    let options = &args.printing;
+    let order = if options.keep_order { Order::Input } else { Order::Completion };
+    let has_tag = options.tag || args.process.each_host;
+    let tag = tag_pattern.map_or(if has_tag { Tag::Values } else { Tag::None }, Tag::Pattern);
+    // Clap rejects the combinations of these options, except --json with --no-output.
+    if args.common.noise.json {
+        TaskOutput::Json { order, is_mute: options.no_output }
+    } else if options.line_buffer {
+        TaskOutput::Lines { tag }
+    } else if options.no_output {
+        TaskOutput::Grouped { order, tag, destination: Destination::Nowhere }
+    } else if options.to_files {
+        let directory = options.tmpdir.clone().unwrap_or_else(std::env::temp_dir);
+        let destination = Destination::Files(std::path::absolute(&directory).unwrap_or(directory));
+        TaskOutput::Grouped { order, tag, destination }
+    } else {
+        TaskOutput::grouped(order, tag)
     }
 }
 
@@ -172,17 +187,11 @@ pub(crate) fn all_sources(args: &MapArgs, after_command: Vec<Source>) -> Result<
     Ok(sources)
 }
 
-/// Gives each host that has what the command needs a job of its own, with one task.
-pub(crate) fn on_each_host(batch: &mut Batch) -> Result<(), Failure> {
-    let Some(job) = batch.jobs.pop() else { return Ok(()) };
-    let known = KnownHost::all(&batch.cluster);
-    let mut known = known.iter();
-    batch.cluster.hosts.retain(|_| known.next().is_some_and(|host| host.may_meet(&job.request)));
-    if batch.cluster.hosts.is_empty() {
-        return Err(Failure::plain(exit::USAGE, "no host meets the task's requirements"));
+pub(crate) fn set_jobs(args: &MapArgs, batch: &mut Batch, job: Job) -> Result<(), Error> {
+    if args.process.each_host {
+        return Ok(batch.run_on_each_host(&job)?);
     }
-    let on_host = |host: &titan_config::cluster::Host| Job { values: Values::OnHost(host.name.clone()), ..job.clone() };
-    batch.jobs = batch.cluster.hosts.iter().map(on_host).collect();
+    batch.jobs = vec![job];
     Ok(())
 }
 
@@ -197,7 +206,7 @@ fn check(args: &MapArgs, batch: &Batch, tasks: &mut Tasks) -> Result<(), Failure
     if compares_outputs {
         collisions::check(batch, job, known.iter().flatten())?;
     }
-    let first = known.first().cloned().and_then(Result::ok);
+    let first = known.first().and_then(|values| values.as_ref().ok()).cloned();
     let rest = std::mem::replace(&mut tasks.values, Box::new(std::iter::empty()));
     tasks.values = Box::new(known.into_iter().chain(rest));
     let command = match &job.run {
@@ -206,8 +215,7 @@ fn check(args: &MapArgs, batch: &Batch, tasks: &mut Tasks) -> Result<(), Failure
     };
     let command: Vec<Vec<u8>> = command.iter().map(Word::shown).collect();
     checks::function(&batch.cluster, &command, &job.env)?;
-    checks::gpus(&batch.cluster, job)?;
-    checks::memory(&batch.cluster, job)?;
+    batch.check_allocations(&job.request).map_err(Error::from)?;
     if checks_files {
         staged::check(batch, job, &command, first.as_ref())?;
     }

@@ -8,7 +8,7 @@ use std::path::Path;
 
 use clap::{ArgGroup, Args};
 use titan_config::text::printable;
-use titan_config::units::parse_size;
+use titan_config::units::{UnitError, parse_size};
 use titan_config::values::lines::End;
 use titan_config::values::records::Records;
 use titan_config::values::split::{HeaderRule, Splitting};
@@ -62,13 +62,23 @@ pub(super) struct Shared<'a> {
     pub(super) bytes_per_slot: u64,
 }
 
-fn parse_block(text: &str) -> Result<u64, String> {
+#[derive(Debug, thiserror::Error)]
+enum BlockError {
+    #[error("a number of chunks per slot is not supported: specify a size")]
+    Negative,
+    #[error("the size must be at least one byte")]
+    Zero,
+    #[error(transparent)]
+    Size(#[from] UnitError),
+}
+
+fn parse_block(text: &str) -> Result<u64, BlockError> {
     // As in GNU parallel, a lowercase prefix alone is a power of 1000.
     let unit = if text.ends_with(['k', 'm', 'g', 't']) { "B" } else { "" };
     match parse_size(&format!("{text}{unit}")) {
-        _ if text.starts_with('-') => Err("a number of chunks per slot is not supported: specify a size".to_owned()),
-        Ok(0) => Err("the size must be at least one byte".to_owned()),
-        parsed => parsed,
+        _ if text.starts_with('-') => Err(BlockError::Negative),
+        Ok(0) => Err(BlockError::Zero),
+        parsed => Ok(parsed?),
     }
 }
 

@@ -20,7 +20,7 @@ use titan_config::text::counted;
 use titan_config::units::human_size;
 use titan_lifecycle::{NewBatch, kernel as kernel_checks};
 use titan_spec::batch::job::KernelRun;
-use titan_spec::batch::{Batch, Job, Kind, Run};
+use titan_spec::batch::{Batch, Kind, Run};
 
 use super::frontend;
 use crate::exit::{self, Failure};
@@ -68,9 +68,9 @@ pub(super) fn run(args: &RunArgs) -> Result<u8, Failure> {
         checks::stdout(&run, batch.printing.json)?;
     }
     checks::folders(&run)?;
-    let plan = plan(&run, batch.printing.is_quiet)?;
+    let plan = plan(&run, batch.printing.verbosity.is_quiet())?;
     run.options.extend(plan.found().into_iter().map(|(name, value)| (name.to_owned(), value)));
-    if !batch.printing.is_quiet {
+    if !batch.printing.verbosity.is_quiet() {
         plan.notices().iter().for_each(|notice| to_stderr(&format!("titan: {notice}")));
     }
     checks::formats(&*plan, &run)?;
@@ -79,7 +79,7 @@ pub(super) fn run(args: &RunArgs) -> Result<u8, Failure> {
     }
     kernel_checks::targets_writable(&run, &batch.folder)?;
     kernel_checks::local_memory(&*plan, &batch.cluster)?;
-    batch.jobs = vec![job(run.clone())];
+    batch.jobs = vec![run.clone().into()];
     let mut open =
         NewBatch::create(batch, frontend::start_options(&args.common.state), frontend::terminal())?.open()?;
     kernel_checks::space::check(&*plan, open.directory.path(), &run, &open.batch.folder)?;
@@ -107,10 +107,6 @@ pub(super) fn check_stdout(batch: &Batch) -> Result<(), Failure> {
         Run::Kernel(run) => checks::stdout(run, batch.printing.json),
         _ => Ok(()),
     })
-}
-
-pub(crate) fn job(run: KernelRun) -> Job {
-    Job { name: run.kernel.clone(), run: Run::Kernel(run), ..Job::default() }
 }
 
 fn dry_run(plan: &dyn Plan, batch: &Batch) -> Result<u8, Failure> {

@@ -19,7 +19,7 @@ use titan_collections::SortedMap;
 use titan_manager::{Lifecycle, TaskEnd};
 use titan_proto::capture::Channel;
 use titan_proto::id::{AttemptId, TaskId};
-use titan_spec::batch::Printing;
+use titan_spec::batch::printing::{Tag, TaskOutput};
 use titan_store::cursors::{Cursors, ResultId};
 use titan_store::spool::Spool;
 use titan_store::system::BoxFuture;
@@ -64,7 +64,7 @@ pub(super) enum Step {
 
 pub(crate) struct Printer {
     pub(super) console: Box<dyn Console>,
-    printing: Printing,
+    output: TaskOutput,
     spool: Spool,
     cursors: Cursors,
     /// The sources that are being printed, in order.
@@ -80,7 +80,7 @@ impl Printer {
     /// `is_unreported` tells which results of earlier processes may still be printed.
     pub(crate) fn open(
         mut console: Box<dyn Console>,
-        printing: Printing,
+        output: TaskOutput,
         (batch, spool): (&Path, Spool),
         is_unreported: &dyn Fn(ResultId) -> bool,
     ) -> io::Result<Self> {
@@ -95,12 +95,12 @@ impl Printer {
             active.push_back(source);
         }
         let has_torn_line = !active.is_empty();
-        Ok(Self { console, printing, spool, cursors, active, followed: SortedMap::new(), torn_line, has_torn_line })
+        Ok(Self { console, output, spool, cursors, active, followed: SortedMap::new(), torn_line, has_torn_line })
     }
 
     /// Returns true if the lines of running attempts are printed.
     pub(super) fn is_live(&self) -> bool {
-        self.printing.is_live
+        self.output.is_live()
     }
 
     /// Returns the task whose output an earlier process has printed in part. Nothing else may be printed before its rest.
@@ -130,7 +130,7 @@ impl Printer {
         };
         self.followed.retain(|_, other| other.id.is_some_and(|id| id.0 != task));
         line.into_iter().for_each(|line| source.push(STDOUT, line));
-        if !self.printing.json_tasks {
+        if !self.output.is_json() {
             source.update(record.open(&self.spool)?)?;
         }
         source.is_complete = true;
@@ -142,7 +142,7 @@ impl Printer {
     pub(super) fn finish(&mut self, end: &TaskEnd) -> io::Result<()> {
         if end.state != Lifecycle::Cancelled {
             self.forget(end.task);
-        } else if self.printing.json_tasks && end.reason.is_some() {
+        } else if self.output.is_json() && end.reason.is_some() {
             self.cursors.mark_cancelled(end.task)?;
         }
         Ok(())
@@ -204,10 +204,11 @@ impl Printer {
     }
 
     fn tag(&self, task: TaskId, values: &[Vec<u8>]) -> Option<Tagged> {
-        (self.printing.tags && !self.printing.json_tasks).then(|| match &self.printing.tag_pattern {
-            Some(pattern) => Tagged::new(&[pattern.text(values, u64::from(task.index) + 1)]),
-            None => Tagged::new(values),
-        })
+        match self.output.tag() {
+            Tag::None => None,
+            Tag::Values => Some(Tagged::new(values)),
+            Tag::Pattern(pattern) => Some(Tagged::new(&[pattern.text(values, u64::from(task.index) + 1)])),
+        }
     }
 
     /// Does at most one read or one write. Other output may be started only while this returns [`Step::Idle`].
@@ -253,7 +254,7 @@ impl Printer {
     /// The next process must complete a line before it prints any other, but it cannot wait for a running attempt's output:
     /// that may arrive late, or never.
     fn save_torn_line(&mut self) -> io::Result<()> {
-        let Some(source) = self.active.front().filter(|source| self.printing.is_live || source.id.is_none()) else {
+        let Some(source) = self.active.front().filter(|source| self.output.is_live() || source.id.is_none()) else {
             return Ok(());
         };
         let Some(Piece { stream, bytes: Some(bytes), range }) = source.pieces.front() else { return Ok(()) };

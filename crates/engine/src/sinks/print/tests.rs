@@ -6,6 +6,7 @@ use proptest::prelude::*;
 use titan_platform::sync::lock;
 use titan_proto::capture::header;
 use titan_proto::id::{Epoch, JobId};
+use titan_spec::batch::printing::Order;
 use titan_store::dir::spool_of;
 
 use super::*;
@@ -38,27 +39,27 @@ impl Console for Reader {
 struct Fixture {
     batch: tempfile::TempDir,
     spool: Spool,
-    printing: Printing,
+    output: TaskOutput,
     streams: Streams,
 }
 
 impl Fixture {
     /// Stores the result of an attempt.
-    fn new(printing: Printing, result: &[u8]) -> Self {
+    fn new(output: TaskOutput, result: &[u8]) -> Self {
         let batch = tempfile::tempdir().unwrap();
         let spool = spool_of(batch.path());
         spool.prepare().unwrap();
         let mut writer = spool.writer(u64::MAX, 1);
         writer.append(ATTEMPT, result).unwrap();
         writer.end(ATTEMPT).unwrap();
-        Self { batch, spool, printing, streams: Streams::default() }
+        Self { batch, spool, output, streams: Streams::default() }
     }
 
     /// Runs one printer until it is done or its reader stops.
     fn print(&self, room: usize, start: impl FnOnce(&mut Printer) -> io::Result<()>) -> io::Result<()> {
         let reader = Box::new(Reader { streams: Arc::clone(&self.streams), room });
         let mut printer =
-            Printer::open(reader, self.printing.clone(), (self.batch.path(), self.spool.clone()), &|_| true)?;
+            Printer::open(reader, self.output.clone(), (self.batch.path(), self.spool.clone()), &|_| true)?;
         start(&mut printer)?;
         while printer.step()? == Step::Progressed {}
         printer.close();
@@ -100,7 +101,9 @@ proptest! {
             expected[stream].extend(bytes);
         }
         result.extend([record(Channel::Entry, b"a file"), record(Channel::Content, b"its bytes")].concat());
-        let fixture = Fixture::new(Printing { tags, is_live, ..Printing::default() }, &result);
+        let tag = if tags { Tag::Values } else { Tag::None };
+        let output = if is_live { TaskOutput::Lines { tag } } else { TaskOutput::grouped(Order::Completion, tag) };
+        let fixture = Fixture::new(output, &result);
         for room in stops {
             fixture.print(room, if is_live { start_running } else { start_ended })?;
         }
@@ -112,8 +115,7 @@ proptest! {
 
 #[test]
 fn a_torn_line_is_completed_even_if_its_attempt_is_gone() {
-    let fixture =
-        Fixture::new(Printing { is_live: true, ..Printing::default() }, &record(Channel::Stdout, b"one\ntwo\nthree\n"));
+    let fixture = Fixture::new(TaskOutput::Lines { tag: Tag::None }, &record(Channel::Stdout, b"one\ntwo\nthree\n"));
     fixture.print(5, start_running).unwrap();
     for room in [0, 1, 99, 99] {
         fixture.print(room, |_| Ok(())).unwrap();
@@ -123,6 +125,6 @@ fn a_torn_line_is_completed_even_if_its_attempt_is_gone() {
 
 #[test]
 fn a_malformed_result_is_an_error() {
-    let error = Fixture::new(Printing::default(), b"no record").print(99, start_ended).unwrap_err();
+    let error = Fixture::new(TaskOutput::default(), b"no record").print(99, start_ended).unwrap_err();
     assert_eq!(error.to_string(), "the captured stdout and stderr are malformed");
 }

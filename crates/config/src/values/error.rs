@@ -1,0 +1,64 @@
+//! Why values cannot be read.
+
+use std::io;
+
+use crate::Diagnostic;
+use crate::text::counted;
+
+/// Longest value, and longest line of a table, in bytes: an argument can't be longer.
+pub(super) const MAX_VALUE_BYTES: usize = 128 << 10;
+/// Most values of a source that is combined with others: all of them are held in memory.
+pub(super) const MAX_HELD_VALUES: usize = 10_000_000;
+/// Hint for a table that a spreadsheet has saved in much of Europe.
+pub(super) const SEMICOLONS: &str = " (for semicolon-separated fields, use --colsep ';')";
+
+/// `name` is the printable name of a source.
+#[derive(Debug, thiserror::Error)]
+pub enum ValuesError {
+    #[error("{name}: {source}")]
+    Read { name: String, source: io::Error },
+    #[error("cannot split {name}: {source}")]
+    Split { name: String, source: io::Error },
+    #[error("{name}: the input is compressed; decompress it first: {decompressor} FILE | titan map …")]
+    Compressed { name: String, decompressor: &'static str },
+    #[error("{name}: the input is a zip archive or a spreadsheet: export it as CSV or plain text")]
+    Zip { name: String },
+    #[error("{name}: the input has CR (classic Mac OS) line endings: add -d '\\r'")]
+    CrLineEndings { name: String },
+    #[error("{name}: the input is {encoding} without a byte-order mark: convert it with iconv -f {encoding} -t UTF-8")]
+    Utf16 { name: String, encoding: &'static str },
+    #[error("{name}, line {number}: {source}")]
+    Line { name: String, number: u64, source: RowError },
+    #[error("value {number}: {source}")]
+    Argument { number: u64, source: RowError },
+    #[error("the input sources have too many combinations")]
+    TooManyCombinations,
+    #[error("an input source has more than {MAX_HELD_VALUES} values, which is too many to combine with other sources")]
+    TooManyValues,
+    #[error("linked input sources must have the same number of values, but one has {0} and another has {1}")]
+    UnequalLengths(usize, usize),
+}
+
+impl Diagnostic for ValuesError {}
+
+/// What is wrong with one value or row.
+#[derive(Debug, thiserror::Error)]
+pub enum RowError {
+    #[error("the value exceeds the maximum argument length of {MAX_VALUE_BYTES} bytes")]
+    TooLong,
+    #[error(
+        "the value contains a NUL byte; use -0 if the input is NUL-terminated (such as the output of find -print0)"
+    )]
+    Nul,
+    #[error(
+        "unbalanced double quotes; with --csv, use \"\" for a literal quote inside a field{}",
+        if *has_semicolons { SEMICOLONS } else { "" }
+    )]
+    UnbalancedQuotes { has_semicolons: bool },
+    #[error(
+        "the row has {}, but the header ('{header}') has {width}: put double quotes around fields that contain the \
+         separator",
+        counted(*columns as u64, "column")
+    )]
+    TooWide { columns: usize, header: String, width: usize },
+}
