@@ -36,14 +36,14 @@ impl Epilogue<'_> {
                 "titan: warning: cannot confirm that these jobs or pods were cancelled: {}\n  \
                  they exit when the lease expires; to cancel them and the batch sooner, run: {}",
                 self.ended.unreleased.join(", "),
-                self.command("cancel")
+                self.display.command("cancel")
             ));
         }
         if let Some(delivered) = &self.summary.delivered {
             for conflict in delivered.files.conflicts(&batch.kind, &|task| progress.monitor.names.label(task)) {
                 progress.tell(&format!("titan: {conflict}"));
             }
-            for warning in delivered.files.warnings(&self.command("fetch")) {
+            for warning in delivered.files.warnings(&self.display.command("fetch")) {
                 progress.say(&format!("titan: {warning}"));
             }
         }
@@ -67,7 +67,11 @@ impl Epilogue<'_> {
             BatchOutcome::NoWorkers => {
                 self.explain_no_workers();
                 if !self.is_final {
-                    progress.tell(&format!("{}; or cancel with: {}", self.resume_hint(), self.command("cancel")));
+                    progress.tell(&format!(
+                        "{}; or cancel with: {}",
+                        self.resume_hint(),
+                        self.display.command("cancel")
+                    ));
                 }
             }
             // The reason of the failed task already says what could not be written.
@@ -96,7 +100,7 @@ impl Epilogue<'_> {
             progress.say(&format!("titan: {problem}; {remedy}"));
         }
         let hint = if stored.has_unprinted_results() {
-            format!("the batch was cancelled; print its remaining output with: {}", self.command("resume"))
+            format!("the batch was cancelled; print its remaining output with: {}", self.display.command("resume"))
         } else if is_cancelled {
             "the batch was cancelled and cannot be resumed".to_owned()
         } else {
@@ -104,7 +108,7 @@ impl Epilogue<'_> {
         };
         let has_only_services = batch.jobs.iter().all(|job| job.service.is_some());
         progress.say(&match has_only_services && !is_cancelled {
-            true => format!("all services have stopped; restart them with: {}", self.command("resume")),
+            true => format!("all services have stopped; restart them with: {}", self.display.command("resume")),
             false => format!("interrupted: {done} of {total} done; {hint}"),
         });
     }
@@ -117,9 +121,10 @@ impl Epilogue<'_> {
             let fix = match intake {
                 Some(_) if is_unsplittable => "correct the input, and pass it to a new 'titan map'".to_owned(),
                 Some(_) => "pass the remaining values to a new 'titan map'".to_owned(),
-                None => format!("fix the problem, then run: {}", self.command("resume")),
+                None => format!("fix the problem, then run: {}", self.display.command("resume")),
             };
-            let remedy = format!("{fix}; to discard the remaining tasks instead, run: {}", self.command("cancel"));
+            let remedy =
+                format!("{fix}; to discard the remaining tasks instead, run: {}", self.display.command("cancel"));
             Missing { problem: printable(reason), remedy }
         });
         self.display.progress.tell(&format!("error: some tasks were not run: {problem}\n  hint: {remedy}"));
@@ -174,7 +179,7 @@ impl Epilogue<'_> {
         else {
             return String::new();
         };
-        let retry = format!("\n  retry failed tasks with: {}", self.command("resume --retry-failed"));
+        let retry = format!("\n  retry failed tasks with: {}", self.display.command("resume --retry-failed"));
         let unsent = tally.failures.iter().find_map(|kind| {
             let job = batch.jobs.get(kind.tasks.first()?.job.0 as usize)?;
             unsent::hint(batch, job, &progress.examples.of(&kind.reason)?)
@@ -183,21 +188,17 @@ impl Epilogue<'_> {
         let Some(task) = progress.monitor.names.logs_argument(*task) else { return hint + &retry };
         let task = shell::for_paste(&[task.into_bytes()]);
         let task = printable(&String::from_utf8_lossy(&task));
-        format!("{hint}\n  show a task's output with: {} {task}{retry}", self.command("logs"))
+        format!("{hint}\n  show a task's output with: {} {task}{retry}", self.display.command("logs"))
     }
 
     /// Returns what a pipe may not have delivered yet.
     fn missing_input(&self) -> Option<Missing> {
-        self.display.directory.intake()?.missing(&self.command("resume"))
+        self.display.directory.intake()?.missing(&self.display.command("resume"))
     }
 
     fn resume_hint(&self) -> String {
         let detach = if background::is_here() { " --detach" } else { "" };
         let retry = if self.ended.unwritten.is_some() { " --retry-failed" } else { "" };
-        format!("resume with: {}", self.command(&format!("resume{detach}{retry}")))
-    }
-
-    fn command(&self, arguments: &str) -> String {
-        self.display.stored.command(arguments)
+        format!("resume with: {}", self.display.command(&format!("resume{detach}{retry}")))
     }
 }

@@ -12,6 +12,7 @@ mod unsent;
 use std::io;
 
 use titan_config::Error;
+use titan_config::pattern::shell;
 use titan_config::text::printable;
 use titan_engine::driver::{Ended, Observer};
 use titan_engine::outcome::BatchOutcome;
@@ -26,10 +27,12 @@ use titan_manager::journal::Past;
 use titan_manager::journal::past::PastCounts;
 use titan_proto::id::BatchId;
 use titan_spec::batch::{Batch, Kind};
+use titan_spec::paths::bytes_of;
 use titan_store::Stored;
 use titan_store::detached::Detached;
 use titan_store::dir::BatchDir;
 
+use crate::options::StateArgs;
 use crate::output::reporter::TaskReporter;
 use crate::progress::Progress;
 use crate::signals::Signals;
@@ -37,16 +40,16 @@ use crate::{background, bug, exit, tell};
 use epilogue::Epilogue;
 
 /// Runs, detaches or downloads a batch, and returns the exit code.
-pub(crate) fn run(mut open: OpenBatch) -> Result<u8, LifecycleError> {
+pub(crate) fn run(mut open: OpenBatch, state: &StateArgs) -> Result<u8, LifecycleError> {
     let path = open.directory.path().to_owned();
     background::save_exit_code(&path, None);
-    block_on(present(&mut open)).inspect_err(|error| background::save_exit_code(&path, Some(error.exit_code())))
+    block_on(present(&mut open, state)).inspect_err(|error| background::save_exit_code(&path, Some(error.exit_code())))
 }
 
-async fn present(open: &mut OpenBatch) -> Result<u8, LifecycleError> {
+async fn present(open: &mut OpenBatch, state: &StateArgs) -> Result<u8, LifecycleError> {
     let endings = Signals::listen()?.into_endings();
     let run = open.prepare()?;
-    let mut display = Display::new(&run);
+    let mut display = Display::new(&run, state);
     let Display { batch, mode, stored, .. } = display;
     let result = match background::handed_to() {
         Some(placement) => run.detach(placement, &display, endings).await.map(|detached| {
@@ -62,7 +65,7 @@ async fn present(open: &mut OpenBatch) -> Result<u8, LifecycleError> {
                 tell::to_stderr(&format!(
                     "titan: batch {} was detached; attach with: {}",
                     stored.id,
-                    stored.command("attach")
+                    display.command("attach")
                 ));
                 finished.outcome.exit_code()
             }
@@ -85,6 +88,7 @@ struct Display<'a> {
     batch: &'a Batch,
     directory: &'a BatchDir,
     stored: &'a Stored,
+    state: &'a StateArgs,
     mode: &'a RunMode,
     progress: Progress,
     retries_failed: bool,
@@ -94,7 +98,7 @@ struct Display<'a> {
 }
 
 impl<'a> Display<'a> {
-    fn new(run: &Run<'a>) -> Self {
+    fn new(run: &Run<'a>, state: &'a StateArgs) -> Self {
         let Run { handle, mode, ready, retries_failed, .. } = run;
         let batch = ready.batch();
         let directory = ready.directory();
@@ -111,6 +115,7 @@ impl<'a> Display<'a> {
             batch,
             directory,
             stored: &handle.stored,
+            state,
             mode,
             progress,
             retries_failed: *retries_failed,
@@ -118,6 +123,13 @@ impl<'a> Display<'a> {
             has_printed: prints && !is_download && ready.past().counts().completed > 0,
             smaller_tasks_hint: smaller_tasks_hint(ready),
         }
+    }
+
+    /// Returns a `titan` command about this batch, with `--batch-dir` as the user wrote it.
+    fn command(&self, arguments: &str) -> String {
+        let quoted = self.state.batch_dir.as_ref().map(|path| shell::for_paste(&[bytes_of(path).to_vec()]));
+        let option = quoted.map(|path| format!(" --batch-dir {}", String::from_utf8_lossy(&path)));
+        format!("titan {arguments}{} {}", option.unwrap_or_default(), self.stored.id)
     }
 }
 

@@ -88,7 +88,7 @@ pub(super) fn run(args: &AttachArgs) -> Result<u8, Failure> {
         })?,
     };
     if background::is_here() {
-        return download(&frontend::handle(batch));
+        return download(&frontend::handle(batch), &args.state);
     }
     if !background::is_detached(&batch) {
         let problem = format!("cannot attach to batch {}: it was not started with --detach", batch.id);
@@ -125,11 +125,11 @@ pub(super) fn run(args: &AttachArgs) -> Result<u8, Failure> {
 }
 
 /// Downloads and delivers the results of a detached batch, as long as the process that started this one is attached.
-fn download(batch: &BatchHandle) -> Result<u8, Failure> {
+fn download(batch: &BatchHandle, state: &StateArgs) -> Result<u8, Failure> {
     background::follow_viewer().map_err(|error| tell::failure(&error))?;
     let Some(open) = batch.attach()? else { return Ok(exit::SUCCESS) };
     let stderr = io::stderr().as_fd().try_clone_to_owned().map_err(|error| tell::failure(&error))?;
-    let result = crate::batch::run(open);
+    let result = crate::batch::run(open, state);
     if result.is_err() && batch.is_on_hosts() {
         // The error is not part of the batch's output: later viewers must not replay it, and the disk may have no room for it.
         let _ = rustix::stdio::dup2_stderr(stderr);

@@ -36,7 +36,7 @@ pub(super) fn run(CancelArgs { target, tasks }: &CancelArgs) -> Result<u8, Failu
         if target.json {
             open.batch.printing.tasks.mute();
         }
-        crate::batch::run(open).map(drop)
+        crate::batch::run(open, &target.state).map(drop)
     };
     let Cancellation { end, has_remote_results } = batch.cancel(&execute)?;
     if target.json {

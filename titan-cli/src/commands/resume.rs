@@ -95,7 +95,7 @@ pub(super) fn run(args: &ResumeArgs) -> Result<u8, Failure> {
     };
     match batch.resume(options, &|resumed| adjust(resumed, &batch.stored, args))? {
         Resumption::Finished(end) => Ok(report_end(&batch, &end)),
-        Resumption::Open(open) => Ok(crate::batch::run(*open)?),
+        Resumption::Open(open) => Ok(crate::batch::run(*open, &args.state)?),
     }
 }
 

@@ -96,7 +96,7 @@ pub(crate) fn run(args: &BatchArgs) -> Result<u8, Failure> {
         ));
     }
     let options = StartOptions { suggests_reuse: !args.fresh, ..frontend::start_options(&args.common.state) };
-    Ok(crate::batch::run(NewBatch::create(batch, options, frontend::terminal())?.open()?)?)
+    Ok(crate::batch::run(NewBatch::create(batch, options, frontend::terminal())?.open()?, &args.common.state)?)
 }
 
 /// Updates the services of the file, if a batch is running them. Returns the exit code if so.

@@ -112,7 +112,7 @@ pub(crate) fn run(args: &MapArgs) -> Result<u8, Failure> {
     }
     logged::leave_out(&done, unlogged.as_ref(), batch, directory, past)?;
     drop(unlogged);
-    Ok(crate::batch::run(new.open()?)?)
+    Ok(crate::batch::run(new.open()?, &args.common.state)?)
 }
 
 /// Adds what `titan map` alone has options for.

@@ -84,7 +84,7 @@ pub(super) fn run(args: &RunArgs) -> Result<u8, Failure> {
         NewBatch::create(batch, frontend::start_options(&args.common.state), frontend::terminal())?.open()?;
     kernel_checks::space::check(&*plan, open.directory.path(), &run, &open.batch.folder)?;
     let _precomputed = Precomputed::share(plan, open.directory.path(), &mut open.batch.cluster);
-    Ok(crate::batch::run(open)?)
+    Ok(crate::batch::run(open, &args.common.state)?)
 }
 
 /// Makes the kernel's plan, and says what takes so long if it does.
