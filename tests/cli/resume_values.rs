@@ -230,3 +230,14 @@ fn a_list_that_cannot_be_read_to_its_end_is_not_done_before_that_is_mended() {
     assert_eq!(state(&desk), "COMPLETED");
     desk.wait_until_tidy();
 }
+
+#[test]
+fn a_batch_that_is_cancelled_while_its_pipe_is_open_is_not_completed() {
+    let desk = Desk::new();
+    let (reader, mut writer) = pipe().unwrap();
+    let mut running = Running::start(line(&desk, "$titan map -v echo").stdin(reader));
+    writer.write_all(b"a\n").unwrap();
+    running.wait_for("task 1 on localhost: done");
+    desk.run("cancel map").expect(0).says("CANCELLED, 1 of 1 task COMPLETED");
+    running.wait().expect(1);
+}

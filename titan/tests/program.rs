@@ -19,7 +19,7 @@ fn main() {
         Command::new("true").map(&Cluster::local(), ["1"]).expect_err("hosts would run this test again and again");
     assert!(unready.to_string().contains("titan::init()"), "{unready}");
     titan::init();
-    let tests: [(&str, Test); 19] = [
+    let tests: [(&str, Test); 20] = [
         ("results", results),
         ("failures", failures),
         ("files", files),
@@ -39,6 +39,7 @@ fn main() {
         ),
         ("a_dropped_run_resumes_with_each_result_once", a_dropped_run_resumes_with_each_result_once),
         ("a_cancelled_batch_does_not_resume", a_cancelled_batch_does_not_resume),
+        ("a_detached_batch_delivers_its_results_on_attach", a_detached_batch_delivers_its_results_on_attach),
         ("reuse_skips_unchanged_tasks", reuse_skips_unchanged_tasks),
         ("a_batch_without_workers_records_exit_code_3", a_batch_without_workers_records_exit_code_3),
         ("batch_errors_have_a_kind_a_hint_and_a_source", batch_errors_have_a_kind_a_hint_and_a_source),
@@ -351,6 +352,38 @@ fn a_cancelled_batch_does_not_resume(directory: &Path) {
     let batch = canceller.join().unwrap().unwrap();
     let status = batch.retry_failed().unwrap().wait().unwrap();
     assert_eq!((status.state, status.completed, status.cancelled), (BatchState::Cancelled, 10, 1));
+}
+
+fn a_detached_batch_delivers_its_results_on_attach(directory: &Path) {
+    // Host daemons exist only for Linux.
+    if !cfg!(target_os = "linux") {
+        return;
+    }
+    let home = directory.display();
+    let launcher =
+        format!("['env', 'HOME={home}', 'XDG_STATE_HOME={home}/state', 'XDG_CACHE_HOME={home}/cache', 'sh']");
+    std::fs::write("hosts.toml", format!("[[host]]\nname = 'remote'\ncommand = {launcher}")).unwrap();
+    let cluster = Cluster::read("hosts.toml").unwrap();
+    let texts = |run: titan::Run| run.map(|task| task.unwrap().result.text().into_owned()).collect::<Vec<_>>();
+
+    let mut run = blocked_batch(directory).start(&cluster).unwrap();
+    assert_eq!(run.by_ref().take(10).count(), 10);
+    let moved = run.batch().clone();
+    drop(run);
+    moved.detach().unwrap();
+    let started = shell("echo {} | tee out-{}", directory).output("out-{}").detach(&cluster, ["a"]).unwrap();
+    let status = moved.status().unwrap();
+    assert_eq!((status.state, status.is_detached), (BatchState::Running, true));
+    assert!(moved.resume().unwrap_err().hint().unwrap().contains("attach"));
+
+    std::fs::write("go", "").unwrap();
+    assert_eq!(texts(moved.attach().unwrap()), ["11"]);
+    assert_eq!(texts(started.attach().unwrap()), ["a"]);
+    assert_eq!(std::fs::read_to_string("out-a").unwrap(), "a\n");
+    for batch in [moved, started] {
+        let status = batch.attach().unwrap().wait().unwrap();
+        assert_eq!((status.state, status.is_detached), (BatchState::Completed, false));
+    }
 }
 
 fn reuse_skips_unchanged_tasks(directory: &Path) {

@@ -1,8 +1,8 @@
 //! Hands a batch over to its hosts: before it starts, while it runs, or after an interruption.
 
-use titan_config::ErrorKind;
 use titan_config::cluster::Cluster;
 use titan_config::text::printable;
+use titan_config::{Error, ErrorKind};
 use titan_control::client::{Client, Handover, Placement, can_run_detached};
 use titan_control::daemon_hosts::daemon_hosts;
 use titan_engine::runtime::block_on;
@@ -19,13 +19,16 @@ use crate::handle::BatchHandle;
 use crate::run::{Run, RunMode};
 
 impl Run<'_> {
-    /// Starts the batch on its hosts, without running a manager locally.
+    /// Starts a new batch on its hosts, without running a manager locally.
     pub async fn detach(
         self,
         placement: &Placement,
         presenter: &dyn Presenter,
         mut endings: Endings,
     ) -> Result<Detached, LifecycleError> {
+        if !self.ready.batch().cluster.hosts.iter().any(can_run_detached) {
+            return Err(Error::asked("cannot detach the batch: all of its hosts depend on the local machine").into());
+        }
         self.install_venv(presenter, &mut endings).await?;
         let Self { handle, mode, ready, .. } = self;
         let cluster = &ready.batch().cluster;

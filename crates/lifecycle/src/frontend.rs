@@ -1,6 +1,7 @@
 //! What the command line and the Rust API supply to the lifecycle.
 
 use std::io;
+use std::panic::RefUnwindSafe;
 
 use titan_config::Error;
 use titan_engine::driver::{Ended, Observer};
@@ -12,7 +13,9 @@ use titan_store::ending::Endings;
 use titan_store::specification::{Earlier, Specification, refuse};
 
 /// The user of the lifecycle. Messages have no prefix and no final newline.
-pub trait Frontend: Send + Sync {
+///
+/// The supertraits keep the auto traits of the released `titan::Tasks`.
+pub trait Frontend: Send + Sync + RefUnwindSafe {
     /// Shows information about a batch that is about to run, unless the batch is quiet.
     fn notice(&self, _batch: &Batch, _message: &str) {}
 

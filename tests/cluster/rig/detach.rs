@@ -1,7 +1,10 @@
 //! Batches without a terminal, and films, on hosts of which one goes in the middle.
 
-use super::{scene_with, titan, wait_until_running};
+use titan_tests::program;
 use titan_tests::scene::{BLOCKING_SCRIPT, ClusterText, KILLED_CLEAN_SPAN, UNTIL_FINISH};
+use titan_tests::test_env::Outcome;
+
+use super::{scene_with, titan, wait_until_running};
 
 const TWO: [&str; 2] = ["alpha", "beta"];
 
@@ -20,6 +23,26 @@ fn a_detached_batch_gets_over_a_host_that_is_switched_off() {
     assert_eq!(shown.text(), "1\n2\n3\n4\n5\n6\n7\n8\n9\n", "{}", shown.stderr);
     scene.rig.host("beta").power_on();
     titan(&scene, &["clean"]).expect(0);
+    scene.assert_no_process(KILLED_CLEAN_SPAN);
+}
+
+#[test]
+fn a_program_detaches_a_batch_file_and_a_later_one_attaches() {
+    let Some(scene) = scene_with(2) else { return };
+    let jobs = format!(
+        "[[job]]\nname = 'part'\narray = {{ n = [1, 2] }}\nshell = '{BLOCKING_SCRIPT}; echo {{n}} > part-{{n}}'\noutputs = ['part-{{n}}']\n\
+         [[job]]\nname = 'join'\ninputs = [{{ job = 'part' }}]\nshell = 'cat part-* > all'\noutputs = ['all']\n"
+    );
+    scene.write("jobs.toml", &jobs);
+    let pipeline = |arguments: &[&str]| {
+        let mut command = scene.rig.command(program::example("pipeline"));
+        Outcome::from(command.args(arguments).current_dir(scene.rig.laptop().work_dir()).output().unwrap()).expect(0)
+    };
+    let id = pipeline(&["detach", "jobs.toml", "alpha", "beta"]).text().trim().to_owned();
+    wait_until_running(&scene, 0, 2);
+    scene.unblock(&TWO);
+    assert!(pipeline(&["finish", &id]).text().ends_with("join 1: Completed \nCompleted: 3 of 3 tasks completed\n"));
+    assert_eq!(std::fs::read_to_string(scene.rig.laptop().work_dir().join("all")).unwrap(), "1\n2\n");
     scene.assert_no_process(KILLED_CLEAN_SPAN);
 }
 
