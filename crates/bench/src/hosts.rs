@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 use titan_config::cluster::{Cluster, Host, Reach};
 use titan_launch::binaries::{Binary, Executable};
-use titan_launch::ssh_options::{Destination, SSH};
+use titan_launch::ssh::options::{Destination, SSH};
 use titan_launch::{binaries, script};
 
 use crate::figure::{Subject, Target};

@@ -6,6 +6,7 @@
 //! Daemons run only on hosts, so they are built only for Linux. Both sides share:
 //! - [`protocol`], [`wire`], [`connection`], [`legacy_names`]: the calls that a daemon answers, their framing, and how to reach a daemon.
 //! - [`membership`], [`certificates`]: the daemons of a batch, and their certificates.
+//! - [`daemon_hosts`]: which machine's daemon serves a host.
 //! - [`record`]: the contents of the replicated log.
 //! - [`transfer`]: file uploads.
 //! - [`diagnostics`]: `TITAN_LOG`, and each daemon's log file.

@@ -216,18 +216,6 @@ fn read_libraries() -> Vec<Library> {
     files.into_iter().map(read).collect::<Option<_>>().unwrap_or_default()
 }
 
-/// Returns the advice to run the command that builds and installs the agent for a target such as `aarch64-linux`.
-pub fn install_hint(target: &str) -> String {
-    const SCRIPT: &str = "packaging/install-agent";
-    let architecture = target.trim_end_matches("-linux");
-    // Cargo keeps the sources of an installed program, unless its cache is cleaned.
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap_or(Path::new("")).join(SCRIPT);
-    match script.to_str().filter(|_| script.is_file()) {
-        Some(script) => format!("build and install the agent: {} {architecture}", super::script::quote(script)),
-        None => format!("build and install the agent in Titan's source directory: {SCRIPT} {architecture}"),
-    }
-}
-
 pub(super) fn sha256(bytes: &[u8]) -> String {
     Sha256::digest(bytes).iter().map(|byte| format!("{byte:02x}")).collect()
 }

@@ -2,14 +2,12 @@
 //! one line in [`launcher_for`].
 //!
 //! # Layout
-//! - [`local`], [`ssh`], [`user_ssh`], [`command`]: the kinds of launchers.
-//! - [`master`]: Titan's own ssh connections. [`access`]: remembers refused and interactive logins.
-//! - [`prompt`]: lends the terminal to ssh. [`keys`]: finds locked keys.
+//! - [`local`], [`ssh`], [`command`]: the kinds of launchers. [`child`]: their local processes.
+//! - [`prompt`]: lends the terminal to ssh.
 //! - [`allocation`]: hosts that Slurm or Kubernetes allocates. [`gateway`]: processes on a login node.
 //! - [`bootstrap`] and `script`: turn a shell into an agent, for all kinds that give a shell.
 //! - [`binaries`]: finds the agent for each target. [`parcel`]: sends it.
-//! - [`reasons`]: one-line errors with hints. [`complaints`]: interprets ssh's messages;
-//!   [`login`]: collects them.
+//! - [`reasons`]: one-line errors with hints. [`complaints`]: interprets ssh's messages.
 //! - [`control`]: the directory for ssh control sockets, and the process that kills ssh if titan dies.
 //! - [`locale`]: the part of this user's environment that tasks have everywhere.
 //! - [`helper`]: requests to a host outside a session.
@@ -35,7 +33,6 @@
     reason = "module overviews link to private files, which keeps the links checked"
 )]
 
-mod access;
 pub mod allocation;
 pub mod binaries;
 pub mod bootstrap;
@@ -49,18 +46,13 @@ mod fuzz;
 pub mod gate;
 pub mod gateway;
 pub mod helper;
-mod keys;
 pub mod local;
 pub(crate) mod locale;
-mod login;
-mod master;
 pub(crate) mod parcel;
 pub mod prompt;
 pub mod reasons;
 pub mod script;
-pub(crate) mod ssh;
-pub mod ssh_options;
-pub(crate) mod user_ssh;
+pub mod ssh;
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
@@ -76,7 +68,6 @@ use titan_store::dir::BatchDir;
 pub use titan_store::temporaries::Temporaries;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-pub use access::share_logins;
 pub use allocation::{AllocationTerms, Allocator};
 pub use binaries::Binaries;
 pub use child::StderrTail;
@@ -84,8 +75,9 @@ pub use control::ControlDirectory;
 pub use gate::{Gates, LoginPermit};
 use gateway::Gateways;
 pub use locale::Locale;
-use login::Login;
 pub use reasons::{LaunchError, LaunchErrorKind};
+pub use ssh::access::share_logins;
+use ssh::login::Login;
 
 /// Resources that all launchers share.
 pub struct Launching {
@@ -257,7 +249,7 @@ pub fn launcher_for(host: &Host, options: &SshOptions) -> Arc<dyn Launcher> {
     match &host.reach {
         Reach::Local => Arc::new(local::Local::new(host)),
         Reach::Command(words) => Arc::new(command::Command::new(host, words)),
-        Reach::Ssh { .. } if options.control == Control::User => Arc::new(user_ssh::UserSsh::new(host)),
+        Reach::Ssh { .. } if options.control == Control::User => Arc::new(ssh::user::UserSsh::new(host)),
         Reach::Ssh { .. } => Arc::new(ssh::Ssh::new(host)),
         Reach::Slurm(_) => unreachable!("a Slurm node belongs to a pool"),
         Reach::Deputy(_) => Arc::new(Unreachable),

@@ -4,11 +4,11 @@ use std::io;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
+use titan_config::text::printable;
 
-use super::binaries::{install_hint, target_name};
+use super::binaries::target_name;
 use super::complaints::{self, MAX_WORDS_CHARS};
 use super::script::{NO_LOADER, quote};
-use titan_config::text::printable;
 
 /// A start that failed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -228,6 +228,18 @@ impl LaunchError {
     /// This titan can't talk to the agent.
     pub fn handshake(error: &titan_proto::handshake::HandshakeError) -> Self {
         Self::new(error.to_string(), None, LaunchErrorKind::Permanent)
+    }
+}
+
+/// Returns the advice to run the command that builds and installs the agent for a target such as `aarch64-linux`.
+pub fn install_hint(target: &str) -> String {
+    const SCRIPT: &str = "packaging/install-agent";
+    let architecture = target.trim_end_matches("-linux");
+    // Cargo keeps the sources of an installed program, unless its cache is cleaned.
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap_or(Path::new("")).join(SCRIPT);
+    match script.to_str().filter(|_| script.is_file()) {
+        Some(script) => format!("build and install the agent: {} {architecture}", quote(script)),
+        None => format!("build and install the agent in Titan's source directory: {SCRIPT} {architecture}"),
     }
 }
 

@@ -24,7 +24,8 @@ use titan_store::dir::{BatchDir, Conclusion, Opened};
 use titan_store::ended::{BatchState, EndMark};
 use titan_store::leftovers::Leftovers;
 use titan_store::request::Request;
-use titan_store::{kept, now_ms, view};
+use titan_store::spool::kept;
+use titan_store::{now_ms, view};
 use tokio::time::{sleep, timeout};
 
 use crate::error::LifecycleError;

@@ -7,8 +7,7 @@ use titan_config::text::counted;
 use titan_config::units::human_duration;
 use titan_proto::capture::Channel;
 use titan_proto::id::{JobId, TaskId};
-use titan_store::kept;
-use titan_store::spool::each_written;
+use titan_store::spool::{each_written, kept};
 
 use super::path::{Step, decisive};
 use super::story::{Attempt, Outcome, Story};

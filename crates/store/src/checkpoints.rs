@@ -9,7 +9,7 @@ use titan_collections::SortedMap;
 use titan_platform::sync::lock;
 use titan_proto::id::{AttemptId, TaskId};
 
-use super::dir::SPOOL;
+use super::spool::SPOOL;
 use super::steady::Steady;
 use super::{disk, make_file, make_folders};
 

@@ -25,14 +25,9 @@ use super::temporaries::{Temporaries, remove_left};
 use super::{Stored, mailbox, make_folders};
 use crate::ending;
 use crate::intake::Intake;
-use crate::spool::{Damaged, Spool};
+use crate::spool::{Damaged, SPOOL, Spool, spool_of};
 use crate::system::System;
 use crate::versions::VersionStore;
-
-/// Folder in a batch's directory for results that the sinks haven't taken.
-pub(super) const SPOOL: &str = "spool";
-/// Folder in a batch's directory for small results, and for what tasks have printed, in case somebody asks later.
-pub const KEPT: &str = "kept";
 
 /// Subdirectory with the snapshot of the shared inputs.
 pub const SNAPSHOT: &str = "snapshot";
@@ -369,10 +364,6 @@ impl Drop for BatchDir {
 
 fn lock_new(path: &Path) -> io::Result<Lock> {
     take_lock(path)?.map_err(|holder| named(path, &io::Error::other(holder.to_string())))
-}
-
-pub fn spool_of(batch: &Path) -> Spool {
-    Spool::new(batch.join(SPOOL), batch.join(KEPT))
 }
 
 /// Checks that a path is a directory of this user. Any other, or a link to one, can't be trusted.

@@ -4,10 +4,9 @@
 //! - this file: the directory of all batches, and the lookup of a batch.
 //! - [`dir`]: one batch's directory; [`lock`]: its lock; `temporaries`: its temporary files elsewhere.
 //! - [`specification`]: what was submitted; [`journal`]: what has happened since.
-//! - [`spool`]: results that await their sink; [`arrivals`]: incoming results; `packs`: files of small results;
-//!   `steady`: files with incremental writeback.
+//! - [`spool`]: results that await their sink, and retained task output; [`steady`]: files with incremental writeback.
 //! - [`cursors`]: how far output has been printed.
-//! - [`kept`]: retained task output; [`logs`]: service logs.
+//! - [`logs`]: service logs.
 //! - [`checkpoints`]: the latest checkpoint of each task; [`leftovers`]: files that hosts keep.
 //! - [`owner`]: who runs a batch; [`mailbox`]: requests to a local owner; [`detached`]: the hosts that own a batch.
 //! - [`live`]: progress of a running batch; [`ended`]: the marker of a finished one; [`view`]: the status of either.
@@ -46,7 +45,6 @@
     reason = "module overviews link to private files, which keeps the links checked"
 )]
 
-pub mod arrivals;
 pub mod checkpoints;
 pub mod cursors;
 pub mod detached;
@@ -59,14 +57,12 @@ mod fuzz;
 pub mod hash;
 pub mod intake;
 pub mod journal;
-pub mod kept;
 pub mod leftovers;
 pub mod live;
 pub mod lock;
 pub mod logs;
 pub mod mailbox;
 pub mod owner;
-pub(crate) mod packs;
 pub(crate) mod prune;
 pub mod request;
 pub mod specification;
@@ -194,7 +190,7 @@ impl Store {
     pub fn adopt(&self, id: &BatchId, specification: &Specification, journal: &[u8]) -> Result<Stored, Error> {
         let path = self.folder.join(id.as_str());
         let make = || {
-            make_folders(&path.join(dir::SPOOL))?;
+            make_folders(&path.join(spool::SPOOL))?;
             specification.write(&path)?;
             write_file(&path.join(journal::FILE), journal)
         };

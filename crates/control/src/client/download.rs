@@ -15,10 +15,10 @@ use titan_engine::sinks::Reporter;
 use titan_manager::Record as ManagerRecord;
 use titan_manager::journal::{Entry, Past};
 use titan_proto::id::AttemptId;
-use titan_store::arrivals::{SpoolError, Writer};
 use titan_store::detached::Detached;
 use titan_store::ending::Endings;
 use titan_store::spool::Spool;
+use titan_store::spool::arrivals::{SpoolError, Writer};
 use titan_store::{checkpoints, disk};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
@@ -240,7 +240,7 @@ mod tests {
     use titan_manager::{HostId, Kept};
     use titan_proto::id::{Epoch, JobId, TaskId};
     use titan_proto::message::ResultSummary;
-    use titan_store::dir::spool_of;
+    use titan_store::spool::spool_of;
 
     use super::*;
 

@@ -24,12 +24,13 @@ use titan_manager::journal::{Aside, Entry, Journal, Past, Traffic};
 use titan_project::snapshot::Snapshot;
 use titan_spec::batch::Values;
 use titan_store::detached::Detached;
-use titan_store::dir::{BatchDir, Opened, SNAPSHOT, spool_of};
+use titan_store::dir::{BatchDir, Opened, SNAPSHOT};
 use titan_store::ended::EndMark;
 use titan_store::intake::Intake;
 use titan_store::live::Live;
 use titan_store::request::Request;
 use titan_store::specification::{Convert, Specification};
+use titan_store::spool::spool_of;
 use titan_store::{
     Store, checkpoints, journal, lock, mailbox, make_file, make_folders, now_ms, values, versions, view,
 };

@@ -10,9 +10,9 @@ use titan_manager::journal::{Boot, Entry, Past};
 use titan_manager::{Record, TaskEnd};
 use titan_proto::id::AttemptId;
 use titan_store::detached::Detached;
-use titan_store::dir::spool_of;
 use titan_store::journal;
 use titan_store::journal::Journal;
+use titan_store::spool::spool_of;
 use titan_store::system::{Os, System};
 use tokio::sync::mpsc;
 

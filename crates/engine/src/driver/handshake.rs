@@ -4,8 +4,8 @@ use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
 
 use sha2::{Digest, Sha256};
-use titan_launch::binaries::install_hint;
 use titan_launch::prompt::Deadline;
+use titan_launch::reasons::install_hint;
 use titan_launch::{LaunchError, LaunchErrorKind, Link};
 use titan_manager::Capacity;
 use titan_proto::PROTOCOL_VERSION;

@@ -1,7 +1,7 @@
 //! Connects a manager to agents, clients and the clock. The same driver runs a batch in the foreground and on the leader of
 //! a detached batch; only the log, the transport and the sinks that it is given differ.
 //!
-//! - This file: the loop. One `select!` waits for all inputs; handling them is synchronous.
+//! - This file: the loop. One `select!` waits for all inputs; handling them is synchronous. [`clock`]: its time.
 //! - [`recorder`]: the manager and its log. [`follower`]: replays another manager's log instead of driving agents.
 //! - [`events`]: turns inputs into manager events. [`effects`]: carries out the effects that involve agents.
 //! - [`requests`], [`control`], [`additions`], [`updates`], [`handover`]: clients' requests.

@@ -8,9 +8,9 @@ use titan_manager::session_state::{Results, StoreError};
 pub(super) use titan_project::files::check::{OutputCheck, Refused};
 use titan_proto::id::{AttemptId, TaskId};
 use titan_proto::message::{Fault, Outcome, ResultSummary};
-use titan_store::arrivals::{SpoolError, Writer};
 use titan_store::checkpoints::{Checkpoints, Incoming};
 use titan_store::journal::Journal;
+use titan_store::spool::arrivals::{SpoolError, Writer};
 
 /// Stores the results of one session.
 pub(crate) struct ResultWriter {

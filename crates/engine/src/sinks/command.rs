@@ -19,7 +19,7 @@ use titan_spec::paths::path_of;
 use titan_store::dir::{BatchDir, UNDELIVERED};
 use titan_store::intake::Intake;
 use titan_store::journal::Journal;
-use titan_store::kept::KeptOutput;
+use titan_store::spool::kept::KeptOutput;
 use titan_store::spool::{Spool, StoredResult};
 use titan_store::versions::preserve;
 use titan_store::{disk, make_folders, write_file};

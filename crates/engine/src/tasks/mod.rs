@@ -5,7 +5,7 @@
 //! - [`command`]: the tasks of a command.
 //! - [`kernels`]: the tasks of an array of kernel runs.
 //! - [`parts`]: tasks that a program submits one by one.
-//! - [`spec`]: a job as the manager and the agents see it.
+//! - [`spec`]: a job as the manager and the agents see it. [`rerun`]: whether its attempts may overlap.
 //! - [`inputs`]: the input files to upload when a batch is detached.
 //! - `feed`: reads values as tasks are needed.
 //! - `table`: the values of unfinished tasks.

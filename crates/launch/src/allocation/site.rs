@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use crate::child::Ending;
 use crate::gateway::{Gateway, Process};
 use crate::script::quote;
-use crate::ssh_options::{Destination, SSH};
+use crate::ssh::options::{Destination, SSH};
 use crate::{LaunchError, LaunchErrorKind, Launcher, Launching, Shell, child};
 
 const SHELL: &str = "/bin/sh";

@@ -1,4 +1,4 @@
-//! The operating system as a batch uses it: threads, log files, the boot clock and network changes.
+//! The operating system as a batch uses it: threads, log files, the boot clock and [`network`] changes.
 //!
 //! Everything else that is not deterministic comes from tokio (timers) or from a launch `Transport`.
 //! The simulation replaces all three, and so runs the production code on one thread in virtual time.

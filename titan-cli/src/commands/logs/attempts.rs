@@ -7,7 +7,8 @@ use titan_manager::{HostId, Record};
 use titan_proto::capture::Splitter;
 use titan_proto::id::{AttemptId, TaskId};
 use titan_store::live::Live;
-use titan_store::{kept, view};
+use titan_store::spool::kept;
+use titan_store::view;
 
 use super::events::Names;
 use super::{Source, Tail};

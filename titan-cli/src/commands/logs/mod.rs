@@ -26,9 +26,9 @@ use titan_proto::capture::{Channel, Splitter};
 use titan_proto::id::{AttemptId, TaskId};
 use titan_store::live::Live;
 use titan_store::owner::Owner;
-use titan_store::spool::StoredResult;
+use titan_store::spool::{StoredResult, kept};
 use titan_store::view::label;
-use titan_store::{Store, Stored, kept, view};
+use titan_store::{Store, Stored, view};
 
 use self::services::Logs;
 use super::frontend;

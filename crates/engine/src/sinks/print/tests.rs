@@ -7,7 +7,7 @@ use titan_platform::sync::lock;
 use titan_proto::capture::header;
 use titan_proto::id::{Epoch, JobId};
 use titan_spec::batch::printing::Order;
-use titan_store::dir::spool_of;
+use titan_store::spool::spool_of;
 
 use super::*;
 use crate::tasks::Asked;

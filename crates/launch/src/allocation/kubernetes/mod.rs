@@ -1,4 +1,6 @@
 //! Kubernetes, through the user's own `kubectl`. Each allocation is a bare pod, which later commands find by its labels.
+//!
+//! - [`manifest`]: builds a pod and reads its status. [`pull`]: failed image pulls.
 
 mod manifest;
 mod pull;

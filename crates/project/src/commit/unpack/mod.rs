@@ -1,4 +1,5 @@
 //! Writes the files in a command's result under temporary names, and describes them as a [`ChangeSet`].
+//! [`directories`] creates their directories.
 
 mod directories;
 

@@ -5,6 +5,17 @@
 //! 3. a master that the user authenticates at the terminal.
 //!
 //! The channel of a master comes from the openssh crate (native-mux): it needs no process, and is binary safe both ways.
+//!
+//! - [`master`]: Titan's own connections. [`user`]: plain `ssh`, which joins the user's.
+//! - [`options`]: ssh's arguments, and the user's configuration.
+//! - [`login`]: finds out why a login failed. [`keys`]: finds locked keys. [`access`]: remembers refused and interactive logins.
+
+pub(crate) mod access;
+mod keys;
+pub(crate) mod login;
+mod master;
+pub mod options;
+pub(crate) mod user;
 
 use std::os::fd::AsFd;
 use std::sync::Arc;
@@ -12,17 +23,15 @@ use std::time::Instant;
 
 use titan_config::cluster::Host;
 
-use super::access::{Access, Refusal};
-use super::bootstrap::{self, Requirements};
-use super::master::Master;
-use super::prompt::Turn;
-use super::ssh_options::{Destination, UserConfig};
-use super::{
-    BoxFuture, LaunchError, Launcher, Launching, Link, LinkGuard, Shell, StderrTail, child, complaints, user_ssh,
-};
+use crate::bootstrap::{self, Requirements};
+use crate::prompt::Turn;
+use crate::{BoxFuture, LaunchError, Launcher, Launching, Link, LinkGuard, Shell, StderrTail, child, complaints};
+use access::{Access, Refusal};
+use master::Master;
+use options::{Destination, UserConfig};
 
 /// Command that gives a shell under every login shell.
-pub(crate) const SHELL_COMMAND: &str = "exec /bin/sh";
+const SHELL_COMMAND: &str = "exec /bin/sh";
 
 /// A host that is reached by ssh, over a master that titan starts.
 pub(crate) struct Ssh {
@@ -44,7 +53,7 @@ impl Ssh {
         }
         let needed_master = access.needed_master();
         if needed_master.is_some() && needed_master == destination.open_master(&config, options).await {
-            return user_ssh::join(destination, config, launching).await;
+            return user::join(destination, config, launching).await;
         }
         let refusal = match access.refusal().await {
             Some(refusal) => refusal,
@@ -63,7 +72,7 @@ impl Ssh {
         };
         if let Some(pid) = destination.open_master(&config, options).await {
             access.record_needed_master(pid);
-            return user_ssh::join(destination, config, launching).await;
+            return user::join(destination, config, launching).await;
         }
         let master = self.authenticate(&access, refusal, &config, launching).await?;
         self.open_channel(master, &config, Instant::now()).await

@@ -11,8 +11,8 @@ use titan_proto::id::AttemptId;
 use titan_proto::message::ResultSummary;
 
 use super::packs::MAX_SMALL_BYTES;
-use super::spool::{READ_BYTES, Spool, StoredResult};
-use super::steady::Steady;
+use super::{READ_BYTES, Spool, StoredResult};
+use crate::steady::Steady;
 
 /// Reason why bytes can't be taken.
 #[derive(Debug)]

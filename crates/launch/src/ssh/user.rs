@@ -3,13 +3,14 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::access::Access;
-use super::bootstrap::{self, Requirements};
-use super::login::Login;
-use super::ssh::SHELL_COMMAND;
-use super::ssh_options::{Destination, SSH, UserConfig};
-use super::{BoxFuture, LaunchError, Launcher, Launching, Link, Shell, child};
 use titan_config::cluster::Host;
+
+use super::SHELL_COMMAND;
+use super::access::Access;
+use super::login::Login;
+use super::options::{Destination, SSH, UserConfig};
+use crate::bootstrap::{self, Requirements};
+use crate::{BoxFuture, LaunchError, Launcher, Launching, Link, Shell, child};
 
 /// A host that is reached by plain ssh.
 pub(crate) struct UserSsh {

@@ -9,13 +9,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use titan_collections::SortedMap;
+use titan_config::paths::named;
 use titan_proto::id::{AttemptId, Epoch, TaskId};
 
-use super::make_folders;
-use titan_config::paths::named;
+use crate::make_folders;
 
 /// Longest result that goes into such a file, in bytes. A longer one has a file of its own.
-pub(crate) const MAX_SMALL_BYTES: usize = 16 << 10;
+pub(super) const MAX_SMALL_BYTES: usize = 16 << 10;
 /// Size in bytes from which on a file gets no more results.
 const FULL_BYTES: u64 = 4 << 20;
 /// Length of the header before each result. It has, as little-endian u32: the epoch and the number of the attempt, the
@@ -270,7 +270,7 @@ impl Packs {
 }
 
 /// Finds what an attempt has written, for whoever looks at a batch from outside.
-pub(crate) fn find(folder: &Path, wanted: AttemptId) -> Option<Vec<u8>> {
+pub(super) fn find(folder: &Path, wanted: AttemptId) -> Option<Vec<u8>> {
     files(folder).into_iter().rev().find_map(|(_, path)| {
         let mut found = None;
         each(&fs::read(path).ok()?, |attempt, _, result| {

@@ -9,11 +9,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use titan_proto::capture::header;
 use titan_proto::id::{AttemptId, TaskId};
 
-use super::dir::{KEPT, spool_of};
 use super::packs::{self, MAX_SMALL_BYTES};
-use super::spool::{Spool, StoredResult};
-use super::{make_file, make_folders};
-use crate::spool::each_written;
+use super::{KEPT, Spool, StoredResult, each_written, spool_of};
+use crate::{make_file, make_folders};
 
 /// Most bytes that are kept of one task.
 const MAX_TASK_BYTES: u64 = 1 << 20;

@@ -5,13 +5,15 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
-use super::access::{Access, Refusal};
-use super::complaints::RefusalCause;
-use super::script::quote;
-use super::ssh_options::{Destination, SSH, UserConfig};
-use super::{LaunchError, child, complaints, keys};
 use titan_config::cluster::SshOptions;
 use titan_config::text::printable;
+
+use super::access::{Access, Refusal};
+use super::keys;
+use super::options::{Destination, SSH, UserConfig};
+use crate::complaints::RefusalCause;
+use crate::script::quote;
+use crate::{LaunchError, child, complaints};
 
 /// Exit code of ssh when the login has failed. All other codes come from the other end.
 const FAILED: i32 = 255;

@@ -6,9 +6,11 @@ use std::ops::Deref;
 use std::path::PathBuf;
 use std::process::Stdio;
 
-use super::locale::{is_locale, own_variables};
-use super::{LaunchError, child, complaints, master};
 use titan_config::cluster::{Host, Reach, SshOptions, destination};
+
+use super::master;
+use crate::locale::{is_locale, own_variables};
+use crate::{LaunchError, child, complaints};
 
 /// Name of the program.
 pub const SSH: &str = "ssh";
@@ -167,7 +169,7 @@ impl UserConfig {
 
     /// Returns the variables of this process that ssh is to send (`SendEnv`). An sshd takes few of them unless it is
     /// told to, but whoever has a shell there may set them. Variables of the locale are left to
-    /// [`Locale`](super::Locale).
+    /// [`Locale`](crate::Locale).
     pub fn sent(&self) -> BTreeMap<String, String> {
         self.sent_of(own_variables())
     }

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
 use std::time::Duration;
 
-use super::child;
-use super::ssh_options::UserConfig;
+use super::options::UserConfig;
+use crate::child;
 
 /// Time limit for each tool. A forwarded ssh-agent may never answer.
 const TIMEOUT: Duration = Duration::from_secs(3);

@@ -1,8 +1,13 @@
-//! Stores results in the batch directory. A result is written as it arrives ([`super::arrivals`]), is assigned to its
+//! Stores results in the batch directory. A result is written as it arrives ([`arrivals`]), is assigned to its
 //! task once it is accepted, and is read by the sink in any order.
 //!
-//! Small results share pack files (`packs`). A larger one has its own file, named first after its attempt and then
-//! after its task. Only the first bytes of incoming results are held in memory.
+//! Small results share pack files ([`packs`]). A larger one has its own file, named first after its attempt and then
+//! after its task. Only the first bytes of incoming results are held in memory. [`kept`] retains the output of
+//! delivered results.
+
+pub mod arrivals;
+pub mod kept;
+mod packs;
 
 use std::cell::RefCell;
 use std::fs::{self, File};
@@ -19,15 +24,20 @@ use titan_proto::capture::{Channel, Splitter};
 use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::message::ResultSummary;
 
-use super::arrivals::Writer;
-use super::packs::{MAX_SMALL_BYTES, Packs};
-use super::{kept, make_folders};
+use crate::make_folders;
+use arrivals::Writer;
+use packs::{MAX_SMALL_BYTES, Packs};
+
+/// Folder in a batch's directory for results that the sinks haven't taken.
+pub(crate) const SPOOL: &str = "spool";
+/// Folder in a batch's directory for small results, and for what tasks have printed, in case somebody asks later.
+const KEPT: &str = "kept";
 
 /// Files that a reader keeps open: a row of tiles, and fewer than a shell's usual limit of 1,024.
 const MAX_OPEN_FILES: usize = 256;
 
 /// Bytes read at once.
-pub(super) const READ_BYTES: usize = 256 << 10;
+const READ_BYTES: usize = 256 << 10;
 /// Bytes of a task's stdout and stderr that are read at once.
 const OUTPUT_READ_BYTES: usize = 64 << 10;
 /// End of the names of files whose results don't count yet.
@@ -75,6 +85,10 @@ impl Read for StoredResult {
     }
 }
 
+pub fn spool_of(batch: &Path) -> Spool {
+    Spool::new(batch.join(SPOOL), batch.join(KEPT))
+}
+
 impl Spool {
     /// Makes a spool in `folder`, which has to be there before anything is written. Small results go to `packs`, which
     /// is made for them.
@@ -92,7 +106,7 @@ impl Spool {
     }
 
     /// Retains the printed part of a result that is about to be deleted. A failure is ignored, since the result does not count.
-    pub(super) fn retain_discarded(&self, attempt: AttemptId, result: StoredResult) {
+    fn retain_discarded(&self, attempt: AttemptId, result: StoredResult) {
         if self.packs().retains_output {
             let _ = kept::retain_discarded(&self.retained.0, attempt, result, &self.retained.1);
         }
@@ -263,11 +277,11 @@ impl Spool {
         Reader { spool: self.clone(), job, open: RefCell::new(Vec::new()) }
     }
 
-    pub(super) fn packs(&self) -> MutexGuard<'_, Packs> {
+    fn packs(&self) -> MutexGuard<'_, Packs> {
         lock(&self.packs)
     }
 
-    pub(super) fn part(&self, attempt: AttemptId) -> PathBuf {
+    fn part(&self, attempt: AttemptId) -> PathBuf {
         self.folder.join(format!("{attempt}{PART}"))
     }
 

@@ -15,11 +15,11 @@ use titan_config::cluster::SshOptions;
 use titan_platform::sync::lock;
 use tokio::process::{Child, Command};
 
-use super::control::Noted;
 use super::login::Login;
-use super::prompt::Prompt;
-use super::ssh_options::{Destination, SSH, UserConfig};
-use super::{ControlDirectory, LaunchError, LaunchErrorKind, Launching, child};
+use super::options::{Destination, SSH, UserConfig};
+use crate::control::Noted;
+use crate::prompt::Prompt;
+use crate::{ControlDirectory, LaunchError, LaunchErrorKind, Launching, child};
 
 /// How long a master outlives its last channel if Titan cannot stop it, as after SIGKILL.
 const IDLE_TIMEOUT: &str = "ControlPersist=10s";
