@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use serde::de::DeserializeOwned;
 use titan_collections::SortedMap;
-use titan_config::Error;
 use titan_config::cluster::{Cluster, Host, SshOptions};
+use titan_config::{Diagnostic, Error};
 use titan_engine::driver::handshake::rendezvous_name;
 use titan_launch::prompt::Deadline;
 use titan_launch::{LaunchError, LaunchErrorKind, Launching, Link, Transport};
@@ -34,6 +34,35 @@ const REFUSED_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// Returns the name of a host's daemon. Nobody who lacks the secret can guess it.
 pub(crate) fn daemon_name(secret: u64, host: &str) -> String {
     format!("{DAEMON_PREFIX}{}", rendezvous_name(secret, host))
+}
+
+pub(crate) fn is_refused(error: &LaunchError) -> bool {
+    matches!(error.kind, LaunchErrorKind::Permanent | LaunchErrorKind::Rejected)
+}
+
+/// Why a call to a daemon has failed.
+#[derive(Debug, thiserror::Error)]
+pub enum CallError {
+    #[error(transparent)]
+    Launch(#[from] LaunchError),
+    #[error("the host daemon is not responding")]
+    Timeout,
+    #[error(
+        "cannot run the host daemon: the host was sent only the agent, not the whole titan program (remove the host's \
+         'agent' key; for another architecture, run packaging/install-agent)"
+    )]
+    AgentOnly,
+    /// The host's own text: the error in a [`Reply`], or the last line on stderr.
+    #[error("{0}")]
+    Remote(String),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
+impl Diagnostic for CallError {
+    fn hint(&self) -> Option<String> {
+        if let Self::Launch(error) = self { error.hint.clone() } else { None }
+    }
 }
 
 /// Connects to the daemons on a set of hosts.
@@ -69,53 +98,47 @@ impl Connector {
         let launched = Deadline::after(limit).run(launcher.launch(&self.launching, name)).await;
         let launched = launched.unwrap_or_else(|_| Err(LaunchError::too_slow(limit)));
         if let Err(error) = &launched {
-            let is_refused = matches!(error.kind, LaunchErrorKind::Permanent | LaunchErrorKind::Rejected);
-            let until = Instant::now() + if is_refused { REFUSED_RETRY_DELAY } else { RETRY_DELAY };
+            let until = Instant::now() + if is_refused(error) { REFUSED_RETRY_DELAY } else { RETRY_DELAY };
             lock(&self.failures).insert(host.name.clone(), (error.clone(), until));
         }
         launched.map(|link| Connection { link })
     }
 
     /// Makes one call on a new connection.
-    pub(crate) async fn call<T: DeserializeOwned>(&self, host: &Host, name: &str, call: &Call) -> Reply<T> {
-        self.connect(host, name).await.map_err(|error| error.reason)?.call(call).await
+    pub(crate) async fn call<T: DeserializeOwned>(&self, host: &Host, name: &str, call: &Call) -> Result<T, CallError> {
+        self.connect(host, name).await?.call(call).await
     }
 }
 
 impl Connection {
-    pub(crate) async fn call<T: DeserializeOwned>(&mut self, call: &(impl serde::Serialize + Sync)) -> Reply<T> {
+    pub(crate) async fn call<T: DeserializeOwned>(
+        &mut self,
+        call: &(impl serde::Serialize + Sync),
+    ) -> Result<T, CallError> {
         let replied = async {
             wire::send(&mut *self.link.writer, call).await?;
-            wire::receive(&mut *self.link.reader, REPLY_TIMEOUT).await
+            wire::receive::<Reply<T>>(&mut *self.link.reader, REPLY_TIMEOUT).await
         };
         match replied.await {
-            Ok(reply) => reply,
-            Err(error) => Err(self.explain(&error).await),
+            Ok(reply) => reply.map_err(CallError::Remote),
+            Err(error) if error.kind() == io::ErrorKind::TimedOut => Err(CallError::Timeout),
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => Err(CallError::AgentOnly),
+            Err(error) => {
+                let stderr = self.link.stderr.wait_for_text().await;
+                Err(stderr.lines().next_back().map_or(error.into(), |line| CallError::Remote(line.to_owned())))
+            }
         }
     }
 
     /// Stores files on all replicas.
-    pub(crate) async fn upload(&mut self, sources: &[Source]) -> Reply<()> {
-        upload(&mut tokio::io::join(&mut *self.link.reader, &mut *self.link.writer), sources)
-            .await
-            .map_err(|error| error.to_string())
+    pub(crate) async fn upload(&mut self, sources: &[Source]) -> io::Result<()> {
+        upload(&mut tokio::io::join(&mut *self.link.reader, &mut *self.link.writer), sources).await
     }
 
     /// Makes a call that is answered with files, and stores them in a directory.
     pub(crate) async fn download(&mut self, call: &Call, directory: &Path) -> io::Result<()> {
         wire::send(&mut *self.link.writer, call).await?;
         transfer::receive(&mut *self.link.reader, directory).await?
-    }
-
-    async fn explain(&mut self, error: &io::Error) -> String {
-        match error.kind() {
-            io::ErrorKind::TimedOut => "the host daemon is not responding".to_owned(),
-            io::ErrorKind::InvalidData => {
-                "cannot run the host daemon: the host was sent only the agent, not the whole titan program (remove the host's \
-                 'agent' key; for another architecture, run packaging/install-agent)".to_owned()
-            }
-            _ => self.link.stderr.wait_for_text().await.lines().next_back().map_or_else(|| error.to_string(), str::to_owned),
-        }
     }
 }
 

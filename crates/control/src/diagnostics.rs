@@ -17,8 +17,12 @@ const PREVIOUS: &str = "daemon.log.1";
 /// Size at which the current file replaces the previous one.
 const MAX_FILE_BYTES: u64 = 512 << 10;
 
-/// Prints diagnostics on stderr if `TITAN_LOG` is set. The error describes an invalid value.
-pub fn log_to_stderr() -> Result<(), String> {
+#[derive(Debug, thiserror::Error)]
+#[error("{VARIABLE} must be a level (error, warn, info, debug or trace), or a list such as titan_raft=debug,info")]
+pub struct InvalidFilter;
+
+/// Prints diagnostics on stderr if `TITAN_LOG` is set.
+pub fn log_to_stderr() -> Result<(), InvalidFilter> {
     if let Some(filter) = filter_from_environment()? {
         install(filter, io::stderr);
     }
@@ -36,16 +40,11 @@ pub(crate) fn read(directory: &Path) -> Vec<u8> {
     [PREVIOUS, CURRENT].map(|name| fs::read(directory.join(name)).unwrap_or_default()).concat()
 }
 
-fn filter_from_environment() -> Result<Option<Targets>, String> {
+fn filter_from_environment() -> Result<Option<Targets>, InvalidFilter> {
     let Some(value) = std::env::var(VARIABLE).ok().filter(|value| !value.is_empty()) else { return Ok(None) };
     // A misspelled level would otherwise be taken for the name of a module, and print nothing.
     let is_valid = |targets: &Targets| targets.iter().all(|(target, _)| target.starts_with("titan"));
-    let problem = || {
-        format!(
-            "{VARIABLE} must be a level (error, warn, info, debug or trace), or a list such as titan_raft=debug,info"
-        )
-    };
-    value.parse().ok().filter(is_valid).map(Some).ok_or_else(problem)
+    value.parse().ok().filter(is_valid).map(Some).ok_or(InvalidFilter)
 }
 
 fn install(filter: Targets, writer: impl for<'w> MakeWriter<'w> + Send + Sync + 'static) {

@@ -47,19 +47,19 @@ impl Membership {
         self.nodes.get(usize::from(id).checked_sub(1)?)
     }
 
-    pub fn ids(&self) -> impl Iterator<Item = NodeId> + use<> {
+    pub(crate) fn ids(&self) -> impl Iterator<Item = NodeId> + use<> {
         1..=self.nodes.len() as NodeId
     }
 
-    pub fn id_of_host(&self, host: &str) -> Option<NodeId> {
+    pub(crate) fn id_of_host(&self, host: &str) -> Option<NodeId> {
         self.ids().zip(&self.nodes).find_map(|(id, node)| (node.host == host).then_some(id))
     }
 
-    pub fn host(&self, id: NodeId) -> String {
+    pub(crate) fn host(&self, id: NodeId) -> String {
         self.node(id).map(|node| node.host.clone()).unwrap_or_default()
     }
 
-    pub fn is_replica(&self, id: NodeId) -> bool {
+    pub(crate) fn is_replica(&self, id: NodeId) -> bool {
         self.replicas.contains(&id)
     }
 }

@@ -88,7 +88,7 @@ impl Format {
     }
 
     /// Returns the reason why an image of this size cannot be written with this much memory.
-    fn refusal(&self, (width, height): (u32, u32), memory_bytes: u64) -> Option<String> {
+    fn refusal(&self, width: u32, height: u32, memory_bytes: u64) -> Option<String> {
         let Self { name, max_side, max_pixels, .. } = self;
         let pixels = u64::from(width) * u64::from(height);
         if width.max(height) > *max_side {
@@ -162,10 +162,12 @@ pub fn check(plan: &dyn Plan, output: &str, path: &Path) -> Result<(), Error> {
         (Some(_), Some(_)) if path.exists() && !path.is_file() && !path.is_dir() => {
             refuse("only PNG can be written to a pipe or device", &use_png)
         }
-        (Some(format), Some(size)) => match format.refusal(size, titan_platform::machine::memory_bytes()) {
-            Some(reason) => refuse(&reason, &format!("{use_png}, or a smaller --size")),
-            None => Ok(()),
-        },
+        (Some(format), Some((width, height))) => {
+            match format.refusal(width, height, titan_platform::machine::memory_bytes()) {
+                Some(reason) => refuse(&reason, &format!("{use_png}, or a smaller --size")),
+                None => Ok(()),
+            }
+        }
     }
 }
 
@@ -175,8 +177,9 @@ mod tests {
 
     #[test]
     fn sizes_beyond_a_format_or_the_memory_are_refused() {
-        let refusal =
-            |name, size, memory| Format::of(Path::new(name)).unwrap().refusal(size, memory).unwrap_or_default();
+        let refusal = |name, (width, height), memory| {
+            Format::of(Path::new(name)).unwrap().refusal(width, height, memory).unwrap_or_default()
+        };
         assert_eq!(refusal("a.WEBP", (16_383, 16_383), u64::MAX), "");
         assert!(refusal("a.webp", (16_384, 1), u64::MAX).contains("at most 16383 pixels per side"));
         assert!(refusal("a.jpeg", (1, 65_501), u64::MAX).contains("at most 65500 pixels per side"));

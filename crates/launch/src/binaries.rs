@@ -83,7 +83,11 @@ pub struct Binaries {
 
 impl Binaries {
     /// Returns the executables for a host: the one that its `agent` key names, or one for each target that has any.
-    pub async fn for_host(&self, named: Option<&Path>, executable: Executable) -> Result<Vec<Binary>, LaunchError> {
+    pub(crate) async fn for_host(
+        &self,
+        named: Option<&Path>,
+        executable: Executable,
+    ) -> Result<Vec<Binary>, LaunchError> {
         let Some(path) = named else {
             let found = match executable {
                 Executable::Agent => &self.agents,

@@ -38,7 +38,7 @@ impl Requirements {
 }
 
 /// Turns a shell into an agent, as soon as the shell is there. The agent's file is read while the login is under way.
-pub async fn start_agent(
+pub(crate) async fn start_agent(
     shell: impl Future<Output = Result<Shell, LaunchError>>,
     requirements: &Requirements,
     launching: &Launching,

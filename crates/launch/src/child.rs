@@ -150,7 +150,7 @@ pub(super) fn widen(pipes: [BorrowedFd<'_>; 2]) {
 }
 
 /// Starts a command with all three streams piped. Its process is noted in `control`, if that is given, for the guard.
-pub fn spawn(command: Command, program: &str, control: Option<&ControlDirectory>) -> Result<Shell, LaunchError> {
+pub(crate) fn spawn(command: Command, program: &str, control: Option<&ControlDirectory>) -> Result<Shell, LaunchError> {
     spawn_with(command, program, control, Ending::Kill)
 }
 

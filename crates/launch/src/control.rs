@@ -44,7 +44,7 @@ pub struct ControlDirectory {
 impl ControlDirectory {
     /// Makes a folder if a host is reached by ssh or belongs to a pool. Its path is short, only this user can enter it, and it is noted as
     /// temporary if there is a batch.
-    pub fn for_cluster(
+    pub(crate) fn for_cluster(
         cluster: &Cluster,
         name: &str,
         temporaries: Option<&Temporaries>,
@@ -93,12 +93,12 @@ impl ControlDirectory {
         }
     }
 
-    pub fn file(&self, name: &str) -> PathBuf {
+    pub(crate) fn file(&self, name: &str) -> PathBuf {
         self.path.join(name)
     }
 
     /// Notes a process of titan under that name, for the guard.
-    pub fn note(&self, name: &str, pid: u32) -> Noted {
+    pub(crate) fn note(&self, name: &str, pid: u32) -> Noted {
         let file = self.file(&format!("{name}.pid"));
         // If this fails, the guard doesn't know the process, and nothing else is lost.
         let _ = fs::write(&file, pid.to_string());
@@ -152,7 +152,7 @@ pub struct Noted {
 
 impl Noted {
     /// Ends the process at once. The caller must know that the pid still belongs to it.
-    pub fn kill(&self) {
+    pub(crate) fn kill(&self) {
         if let Some(pid) = i32::try_from(self.pid).ok().and_then(Pid::from_raw) {
             let _ = kill_process(pid, Signal::KILL);
         }

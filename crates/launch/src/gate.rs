@@ -27,7 +27,7 @@ pub type LoginPermit = OwnedSemaphorePermit;
 
 impl Gates {
     /// Waits for a place at the gate of that name, which lets `most` in at once.
-    pub async fn enter(&self, name: &str, most: u32) -> LoginPermit {
+    pub(crate) async fn enter(&self, name: &str, most: u32) -> LoginPermit {
         let new = || Arc::new(Semaphore::new(most.max(1) as usize));
         let gate = Arc::clone(lock(&self.gates).entry(name.to_owned()).or_insert_with(new));
         gate.acquire_owned().await.expect("no gate is ever closed")

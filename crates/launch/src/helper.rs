@@ -21,6 +21,8 @@ pub struct Helper(Link);
 /// Why a request has failed.
 #[derive(Debug, thiserror::Error)]
 pub enum HelperError {
+    #[error(transparent)]
+    Launch(#[from] LaunchError),
     /// The host has answered with an error.
     #[error("{0}")]
     Failed(String),
@@ -47,9 +49,9 @@ pub fn without_allocation(host: &Host) -> Host {
 }
 
 impl Helper {
-    pub async fn connect(host: &Host, launching: &Launching) -> Result<Self, LaunchError> {
+    pub async fn connect(host: &Host, launching: &Launching) -> Result<Self, HelperError> {
         let launcher = launcher_for(&Host { workdir: None, ..host.clone() }, &launching.ssh);
-        launcher.launch(launching, helper::NAME).await.map(Self)
+        Ok(Self(launcher.launch(launching, helper::NAME).await?))
     }
 
     pub async fn send(&mut self, request: &Request) -> Result<(), HelperError> {

@@ -20,7 +20,7 @@ pub struct Local {
 }
 
 impl Local {
-    pub fn new(host: &Host) -> Self {
+    pub(crate) fn new(host: &Host) -> Self {
         Self { requirements: Requirements::of(host), open_files: descriptors::limit() }
     }
 

@@ -18,7 +18,7 @@ pub struct Locale(BTreeMap<String, String>);
 impl Locale {
     /// Returns the locale for a batch that runs commands on these hosts. None: all of them are this machine, whose
     /// locale they have anyway.
-    pub fn of_commands(cluster: &Cluster) -> Option<Self> {
+    pub(crate) fn of_commands(cluster: &Cluster) -> Option<Self> {
         let has_others = cluster.hosts.iter().any(|host| host.reach != Reach::Local);
         has_others.then(|| Self::of(own_variables()))
     }

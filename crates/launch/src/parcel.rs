@@ -51,11 +51,11 @@ pub struct Parcel {
 }
 
 impl Parcel {
-    pub fn new(bytes: Vec<u8>) -> Self {
+    pub(crate) fn new(bytes: Vec<u8>) -> Self {
         Self { bytes: Arc::new(bytes), compressed: Arc::default(), cksum: Arc::default() }
     }
 
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.bytes.len()
     }
 

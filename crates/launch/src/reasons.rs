@@ -11,7 +11,8 @@ use super::complaints::{self, MAX_WORDS_CHARS};
 use super::script::{NO_LOADER, quote};
 
 /// A start that failed.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[error("{reason}")]
 pub struct LaunchError {
     /// The reason in one line, fit to be printed.
     pub reason: String,
@@ -76,20 +77,20 @@ impl LaunchError {
     }
 
     /// A program on this machine can't be started.
-    pub fn no_program(program: &str, error: &io::Error) -> Self {
+    pub(crate) fn no_program(program: &str, error: &io::Error) -> Self {
         let hint = (error.kind() == io::ErrorKind::NotFound)
             .then(|| format!("install {program}, or check that the name is spelled correctly"));
         Self::new(format!("cannot run {program}: {error}"), hint, LaunchErrorKind::Permanent)
     }
 
     /// The host's workdir on this machine isn't there, or isn't for this user.
-    pub fn no_workdir(folder: &Path, error: &io::Error) -> Self {
+    pub(crate) fn no_workdir(folder: &Path, error: &io::Error) -> Self {
         let hint = "create the directory, or change the host's workdir".to_owned();
         Self::new(format!("cannot enter workdir {}: {error}", folder.display()), Some(hint), LaunchErrorKind::Permanent)
     }
 
     /// An agent's file on this machine can't be sent.
-    pub fn agent_file(path: &Path, reason: &str) -> Self {
+    pub(crate) fn agent_file(path: &Path, reason: &str) -> Self {
         let hint = "check the host's 'agent' key, or build the agent with packaging/install-agent".to_owned();
         Self::new(
             format!("cannot upload the agent {}: {reason}", path.display()),
@@ -115,7 +116,7 @@ impl LaunchError {
     }
 
     /// A host's `command` exited before its shell had started the agent.
-    pub fn command_ended(command: &[String], stderr: &str, chatter: &str) -> Self {
+    pub(crate) fn command_ended(command: &[String], stderr: &str, chatter: &str) -> Self {
         let output = format!("{chatter}\n{stderr}");
         if let Some(error) = complaints::of_nologin(&output) {
             return error;
@@ -157,7 +158,7 @@ impl LaunchError {
     }
 
     /// There is no agent for the host's system.
-    pub fn no_agent_for(uname: &str) -> Self {
+    pub(crate) fn no_agent_for(uname: &str) -> Self {
         let Some(target) = target_name(uname) else {
             let reason = format!("unsupported platform '{uname}': agents require Linux on x86_64 or aarch64");
             return Self::new(reason, None, LaunchErrorKind::Permanent);
@@ -170,7 +171,7 @@ impl LaunchError {
     }
 
     /// No directory on the host takes an agent.
-    pub fn nowhere(why: &str) -> Self {
+    pub(crate) fn nowhere(why: &str) -> Self {
         let reason = format!("cannot install the agent in any directory: {}", why.trim().trim_end_matches(';'));
         let hint = "in the host's shell startup file, set XDG_CACHE_HOME to a directory that you own; the directory \
              must have free space and must not be mounted noexec";
@@ -178,7 +179,7 @@ impl LaunchError {
     }
 
     /// The agent didn't arrive whole.
-    pub fn not_placed(why: &str) -> Self {
+    pub(crate) fn not_placed(why: &str) -> Self {
         // A reason about the workdir needs no hint.
         let hint =
             (!why.contains("workdir")).then(|| "check the host's disk space and the network connection".to_owned());
@@ -186,14 +187,14 @@ impl LaunchError {
     }
 
     /// The host prints more than any rc file has to say.
-    pub fn endless(bytes: usize) -> Self {
+    pub(crate) fn endless(bytes: usize) -> Self {
         let reason = format!("the login shell printed more than {} KiB before the agent started", bytes >> 10);
         let hint = "check the host's shell startup files for commands that print output";
         Self::new(reason, Some(hint.to_owned()), LaunchErrorKind::Permanent)
     }
 
     /// The host said something else where a line of the script was expected.
-    pub fn strange(host: &str, line: &str) -> Self {
+    pub(crate) fn strange(host: &str, line: &str) -> Self {
         let line: String = line.chars().take(100).collect();
         Self::new(
             format!("unexpected output from {host} while starting the agent: '{line}'"),

@@ -39,7 +39,7 @@ const CANDIDATES: &str = r#""${XDG_CACHE_HOME:-$HOME/.cache}/titan" "/var/tmp/ti
 ///
 /// If the pieces don't arrive within `upload_span`, their sender is gone, and the host gives up. Where `timeout` ends
 /// only what it has started, a piece that is being taken may need another such span.
-pub fn start(
+pub(crate) fn start(
     marker: &str,
     rendezvous: &str,
     binaries: &[Binary],
@@ -174,7 +174,7 @@ pub const LINE_SEPARATOR: char = '|';
 
 /// Returns a script that looks around without changing anything. It prints one line `fact NAME VALUE` for each fact,
 /// then `end`.
-pub fn probe(marker: &str, binaries: &[Binary]) -> String {
+pub(crate) fn probe(marker: &str, binaries: &[Binary]) -> String {
     format!(
         r#"{{ titan_probe() {{
 {prologue}
@@ -208,7 +208,7 @@ pub fn forget(hash: &str) -> String {
 
 /// Returns a script that lists all folders that titan keeps on a host: `fact cacheN KIB PATH` for each, then `end`.
 /// With `removes` it also deletes what titan has put there, and nothing else.
-pub fn clean(marker: &str, removes: bool) -> String {
+pub(crate) fn clean(marker: &str, removes: bool) -> String {
     let (remove, look) = if removes { (REMOVE_CACHE, LOOK_FOR_AGENTS) } else { (":", "") };
     format!(
         r#"{{ titan_clean() {{

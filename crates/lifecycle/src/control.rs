@@ -128,7 +128,7 @@ async fn input_files(client: &Client, batch: &Batch, job: &Job, values: &[Values
         return Ok(Inputs::default());
     }
     let first = client.count_tasks().await? as u32;
-    let inputs = inputs::of_added(batch, job, values, first).map_err(Error::asked)?;
+    let inputs = inputs::of_added(batch, job, values, first).map_err(Error::from)?;
     let Some(path) = inputs.missing.first() else { return Ok(inputs) };
     let error = Error::asked(format!("input '{}' does not exist", printable(&path.to_string_lossy())));
     Err(error.with_remedy("paths are relative to the directory in which the map was started"))

@@ -44,7 +44,7 @@ pub(crate) fn take_first(batch: &Batch, directory: &BatchDir, frontend: &dyn Fro
 fn take(batch: &Batch, directory: &BatchDir, frontend: &dyn Frontend) -> Result<(), LifecycleError> {
     let mut report =
         |job: &Job, shared: &SharedFiles| describe(job, shared).iter().for_each(|line| frontend.notice(batch, line));
-    snapshot::take(batch, directory.path(), &mut report).map(drop).map_err(|problem| Error::asked(problem).into())
+    snapshot::take(batch, directory.path(), &mut report).map(drop).map_err(|error| Error::from(error).into())
 }
 
 fn describe(job: &Job, SharedFiles { files, left_out, git_problem }: &SharedFiles) -> Vec<String> {
@@ -56,8 +56,10 @@ fn describe(job: &Job, SharedFiles { files, left_out, git_problem }: &SharedFile
         lines.push(format!("syncing {} ({}){left_out}", counted(count as u64, "file"), human_size(bytes)));
     }
     if let Some(problem) = git_problem {
-        lines
-            .push(format!("leaving out tracked files that match .gitignore, if there are any: {}", printable(problem)));
+        lines.push(format!(
+            "leaving out tracked files that match .gitignore, if there are any: {}",
+            printable(&problem.to_string())
+        ));
     }
     let checkpoint = job.checkpoint.as_ref().filter(|it| !it.path.has_holes()).and_then(|it| it.place(&[], 1).ok());
     let is_sent = |place: &Vec<u8>| {
@@ -98,7 +100,7 @@ pub(crate) fn choose(
     let Some(snapshot) = Snapshot::read(directory.path()) else { return Ok(()) };
     let changes = match (snapshot.changes(batch, directory.path(), past), version) {
         (Ok(changes), _) => changes,
-        (Err(problem), InputVersion::New) => return Err(Error::asked(problem).into()),
+        (Err(problem), InputVersion::New) => return Err(Error::from(problem).into()),
         (Err(problem), InputVersion::Old) => {
             frontend.notice(batch, &format!("{problem}; using the inputs as they were when the batch started"));
             return Ok(());

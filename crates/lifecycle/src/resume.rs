@@ -13,7 +13,7 @@ use titan_store::dir::BatchDir;
 use titan_store::ended::{BatchState, EndMark};
 use titan_store::intake::Intake;
 use titan_store::owner::Owner;
-use titan_store::values::{self, unread};
+use titan_store::values::unread;
 use titan_store::{Store, Stored};
 
 use crate::error::LifecycleError;
@@ -127,10 +127,7 @@ fn reopen_pipe(batch: &Batch, directory: &BatchDir, past: &Past, more: Option<Fi
         _ => None,
     });
     let Some((lists, job)) = lists else { return Ok(()) };
-    let path = directory.path();
-    let is_closed = past.is_closed(job) && !Intake::is_part(path);
-    let Some(name) = lists.pipe().filter(|_| !is_closed && Intake::is_kept(path)) else { return Ok(()) };
-    let intake = Intake::go_on(name, values::framing(lists), path, more).map_err(|error| unread(name, &error))?;
-    directory.take_in(intake).map_err(|error| unread(name, &error))?;
-    Ok(())
+    let is_closed = past.is_closed(job) && !Intake::is_part(directory.path());
+    let Some(name) = lists.pipe().filter(|_| !is_closed) else { return Ok(()) };
+    directory.reopen_pipe(lists, more).map_err(|error| unread(name, &error))
 }

@@ -71,6 +71,8 @@ struct Sources {
     /// Archives in the batch directory.
     checkpoint: Option<PathBuf>,
     undelivered: Option<PathBuf>,
+    /// The attempt that the undelivered outputs belong to.
+    received: Option<AttemptId>,
 }
 
 /// The hosts that have answered, and what they have.
@@ -79,7 +81,7 @@ struct Found {
     hosts: Vec<(String, Helper)>,
     tasks: SortedMap<TaskId, Sources>,
     /// The reason for each host that has not answered.
-    unreachable: SortedMap<String, String>,
+    unreachable: SortedMap<String, HelperError>,
 }
 
 impl Fetch<'_> {
@@ -107,8 +109,8 @@ impl Fetch<'_> {
             }
             fetched.extend(sources.attempts.keys().map(|attempt| format!("{attempt}\n")));
             fetched.extend(sources.undelivered.as_ref().map(|_| format!("{OUTPUTS}\n")));
-            let received = leftovers.received.get(&task).copied();
-            match self.download((task, received), sources, &mut found.hosts, &directory).await {
+            sources.received = leftovers.received.get(&task).copied();
+            match self.download(task, sources, &mut found.hosts, &directory).await {
                 Ok(task) => {
                     let _ = make_folders(folder_of(&record)).and_then(|()| write_file(&record, fetched.as_bytes()));
                     outcome.fetched.extend(task);
@@ -161,9 +163,9 @@ impl Fetch<'_> {
     /// Asks hosts which attempts they have files of.
     async fn list(&self, hosts: Vec<Host>, leftovers: &Leftovers, launching: &Launching, found: &mut Found) {
         let list = async |host: &Host| {
-            let mut helper = Helper::connect(host, launching).await.map_err(|error| error.reason)?;
-            let attempts = list_kept(&mut helper, kept_key(self.secret)).await.map_err(|error| error.to_string())?;
-            Ok((helper, attempts))
+            let mut helper = Helper::connect(host, launching).await?;
+            let attempts = list_kept(&mut helper, kept_key(self.secret)).await?;
+            Ok::<_, HelperError>((helper, attempts))
         };
         for (host, listed) in hosts.iter().zip(join_all(hosts.iter().map(list)).await) {
             match listed {
@@ -200,10 +202,10 @@ impl Fetch<'_> {
     }
 
     /// Puts the newest files into `directory` unless that exists, and each other attempt into a subdirectory of it.
-    /// Undelivered outputs stay together with the kept files of their attempt, which is `received`.
+    /// Undelivered outputs stay together with the kept files of their attempt.
     async fn download(
         &self,
-        (task, received): (TaskId, Option<AttemptId>),
+        task: TaskId,
         mut sources: Sources,
         hosts: &mut [(String, Helper)],
         directory: &Path,
@@ -220,7 +222,7 @@ impl Fetch<'_> {
         let checkpoint = sources.checkpoint.as_ref().filter(|_| sources.attempts.is_empty());
         if let Some(archive) = sources.undelivered.as_ref().or(checkpoint) {
             let to = if directory.exists() { directory.join(OUTPUTS) } else { directory.to_owned() };
-            let kept = received.and_then(|attempt| Some((attempt, sources.attempts.remove(&attempt)?)));
+            let kept = sources.received.and_then(|attempt| Some((attempt, sources.attempts.remove(&attempt)?)));
             let unpack = async |unpacker: &mut Unpacker| {
                 if let Some(kept) = kept {
                     receive(kept, unpacker).await?;

@@ -65,7 +65,7 @@ pub fn check(Printing { report, metrics, .. }: &Printing, folder: &Path) -> Resu
                 )
             }
             Ok(()) => continue,
-            Err(problem) => problem,
+            Err(error) => error.to_string(),
         };
         return Err(Error::here(problem));
     }

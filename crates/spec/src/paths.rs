@@ -217,9 +217,14 @@ pub struct FileChanged {
     path: PathBuf,
 }
 
-pub fn cannot(path: &Path, error: &io::Error) -> String {
-    format!("cannot read input '{}': {error}", printable(&path.to_string_lossy()))
+#[derive(Debug, thiserror::Error)]
+#[error("cannot read input '{}': {source}", shown(bytes_of(path)))]
+pub struct UnreadableInput {
+    pub path: PathBuf,
+    pub source: io::Error,
 }
+
+impl Diagnostic for UnreadableInput {}
 
 #[cfg(test)]
 mod tests {

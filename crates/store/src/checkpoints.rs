@@ -32,6 +32,7 @@ pub struct Checkpoints {
 /// A checkpoint that is arriving. It is deleted on drop.
 #[derive(Debug)]
 pub struct Incoming {
+    attempt: AttemptId,
     path: PathBuf,
     file: io::Result<Steady>,
     bytes: u64,
@@ -50,32 +51,23 @@ impl Checkpoints {
     pub fn receive(&self, attempt: AttemptId) -> Incoming {
         let spool = self.batch.join(SPOOL);
         let path = spool.join(format!("{attempt}.checkpoint"));
-        Incoming {
-            file: make_file(&path).map(|file| Steady::new(file, spool, 0)),
-            path,
-            bytes: 0,
-            crc: crc32fast::Hasher::new(),
-        }
+        let file = make_file(&path).map(|file| Steady::new(file, spool, 0));
+        Incoming { attempt, path, file, bytes: 0, crc: crc32fast::Hasher::new() }
     }
 
     /// Makes a checkpoint the task's. Returns false if it is incomplete or outdated.
-    pub fn commit(
-        &self,
-        mut incoming: Incoming,
-        (task, attempt): (TaskId, AttemptId),
-        checksum: (u64, u32),
-    ) -> io::Result<bool> {
-        if (incoming.bytes, incoming.crc.clone().finalize()) != checksum {
+    pub fn commit(&self, mut incoming: Incoming, task: TaskId, bytes: u64, crc: u32) -> io::Result<bool> {
+        if incoming.bytes != bytes || incoming.crc.clone().finalize() != crc {
             return Ok(false);
         }
         std::mem::replace(&mut incoming.file, Err(io::ErrorKind::NotFound.into()))?.flush()?;
         disk::sync(&incoming.path)?;
         make_folders(&self.batch.join(DIRECTORY))?;
         let mut writers = lock(&self.writers);
-        if writers.get(&task).is_some_and(|writer| *writer > attempt) {
+        if writers.get(&task).is_some_and(|writer| *writer > incoming.attempt) {
             return Ok(false);
         }
-        writers.insert(task, attempt);
+        writers.insert(task, incoming.attempt);
         fs::rename(&incoming.path, path(&self.batch, task)).map(|()| true)
     }
 
@@ -119,9 +111,7 @@ mod tests {
             let attempt = AttemptId { epoch: Epoch(1), number };
             let mut incoming = checkpoints.receive(attempt);
             incoming.append(arrived.as_bytes());
-            checkpoints
-                .commit(incoming, (task, attempt), (sent.len() as u64, crc32fast::hash(sent.as_bytes())))
-                .unwrap();
+            checkpoints.commit(incoming, task, sent.len() as u64, crc32fast::hash(sent.as_bytes())).unwrap();
             fs::read_to_string(checkpoints.find(task).unwrap()).unwrap()
         };
         assert_eq!(save(2, "first", "first"), "first");

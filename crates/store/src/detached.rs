@@ -121,7 +121,7 @@ impl Detached {
     }
 
     /// Returns the status that the hosts last reported.
-    pub fn cached_status(batch: &Path) -> Option<Live> {
+    pub(crate) fn cached_status(batch: &Path) -> Option<Live> {
         serde_json::from_slice(&fs::read(batch.join(STATUS_FILE)).ok()?).ok()
     }
 

@@ -1,6 +1,6 @@
 //! The directory of one batch, with its journal and spool. It outlives the process, unless nothing was started.
 
-use std::fs::{self, DirBuilder};
+use std::fs::{self, DirBuilder, File};
 use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
@@ -14,7 +14,7 @@ use titan_config::paths::named;
 use titan_manager::journal::{Boot, Entry, Past};
 use titan_manager::{End, Verdict};
 use titan_proto::id::{BatchId, TaskId};
-use titan_spec::batch::Job;
+use titan_spec::batch::{Job, Lists};
 
 use super::ended::{BatchState, EndMark};
 use super::journal::{Journal, Recovery, UNSURE};
@@ -23,11 +23,11 @@ use super::lock::{Lock, take_lock};
 use super::specification::{self, Convert, Heading, Specification};
 use super::temporaries::{Temporaries, remove_left};
 use super::{Stored, mailbox, make_folders};
-use crate::ending;
 use crate::intake::Intake;
 use crate::spool::{Damaged, SPOOL, Spool, spool_of};
 use crate::system::System;
 use crate::versions::VersionStore;
+use crate::{ending, values};
 
 /// Subdirectory with the snapshot of the shared inputs.
 pub const SNAPSHOT: &str = "snapshot";
@@ -285,6 +285,12 @@ impl BatchDir {
         intake.keep_in(&self.path)?;
         self.intake.get_or_init(|| intake);
         Ok(())
+    }
+
+    /// Reopens what an earlier process has saved of the pipe among `lists`, if anything. `more` continues it.
+    pub fn reopen_pipe(&self, lists: &Lists, more: Option<File>) -> io::Result<()> {
+        let Some(name) = lists.pipe().filter(|_| Intake::is_kept(&self.path)) else { return Ok(()) };
+        self.take_in(Intake::go_on(name, values::framing(lists), &self.path, more)?)
     }
 
     /// Returns the pipe that the batch's values come from.

@@ -1,5 +1,7 @@
 //! Reads the values of a job from its lists, one of which may be the batch's saved pipe.
 
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{RngCore, SeedableRng};
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Cursor, Read};
 use std::path::Path;
@@ -12,7 +14,7 @@ use titan_config::values::split::Chunk;
 use titan_config::values::{ValuesError, Warn};
 use titan_config::{Error, saved};
 use titan_spec::batch::{Lists, Source, SourceKind};
-use titan_spec::paths::cannot;
+use titan_spec::paths::UnreadableInput;
 
 use crate::intake::{Framing, Intake};
 
@@ -56,7 +58,8 @@ pub fn chunks(lists: &Lists, folder: &Path, intake: Option<&Intake>, after: Opti
             (splitting, name.clone(), Box::new(intake.reader()))
         }
         (Some(splitting), Some(SourceKind::File(path)), _) => {
-            let file = File::open(folder.join(path)).map_err(|error| Error::asked(cannot(path, &error)))?;
+            let file =
+                File::open(folder.join(path)).map_err(|source| UnreadableInput { path: path.clone(), source })?;
             (splitting, printable(&path.to_string_lossy()), Box::new(file))
         }
         _ => return Err(Error::asked("the saved input of the batch is missing")),
@@ -116,20 +119,26 @@ impl Read for Gone {
     }
 }
 
+/// The order for a seed must never change, because a resumed batch shuffles its values again.
 fn shuffled(values: Rows, seed: u64) -> Result<Vec<Values>, Error> {
     let mut all = values.collect::<Result<Vec<_>, _>>()?;
-    let mut state = seed;
+    let mut random = SplitMix64::seed_from_u64(seed);
     for last in (1..all.len()).rev() {
-        let other = next_random(&mut state) % (last as u64 + 1);
+        let other = random.next_u64() % (last as u64 + 1);
         all.swap(last, other as usize);
     }
     Ok(all)
 }
 
-/// Returns the next number of SplitMix64 (Steele, Lea, Flood 2014), which gives the same order for the same seed in every build.
-fn next_random(state: &mut u64) -> u64 {
-    *state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
-    let mixed = (*state ^ (*state >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    mixed ^ (mixed >> 31)
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_seed_gives_the_order_of_earlier_releases() {
+        for (seed, order) in [(0, b"6329814705"), (42, b"0958647213"), (u64::MAX, b"3427508196")] {
+            let digits = (b'0'..=b'9').map(|digit| Ok(vec![vec![digit]]));
+            assert_eq!(shuffled(Box::new(digits), seed).unwrap().concat().concat(), order);
+        }
+    }
 }

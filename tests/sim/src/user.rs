@@ -187,7 +187,7 @@ impl User {
         let directory = store.create(&specification, specification.batch.cluster.state)?;
         open_pipe(&specification.batch, &directory)?;
         if Snapshot::is_needed(&specification.batch) {
-            snapshot::take(&specification.batch, directory.path(), &mut |_, _| ()).map_err(Error::asked)?;
+            snapshot::take(&specification.batch, directory.path(), &mut |_, _| ())?;
         }
         let ready = Ready::new(&specification.batch, &directory, Past::default(), self.options())?;
         let Some(placement) = placement else { return self.run(ready, &directory).await };
@@ -327,7 +327,7 @@ fn open_pipe(batch: &Batch, directory: &BatchDir) -> io::Result<()> {
     let Values::Lists(lists) = &batch.jobs[0].values else { return Ok(()) };
     let Some(name) = lists.pipe() else { return Ok(()) };
     if Intake::is_kept(directory.path()) {
-        return directory.take_in(Intake::go_on(name, values::framing(lists), directory.path(), None)?);
+        return directory.reopen_pipe(lists, None);
     }
     let intake = Intake::begin(name, values::framing(lists), File::open(batch.root.join(SOURCE_FILE))?);
     io::copy(&mut intake.reader(), &mut io::sink())?;

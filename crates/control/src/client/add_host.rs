@@ -13,7 +13,7 @@ use super::raft_group::RaftGroup;
 use super::wait::Wait;
 use super::{Client, Delivery, can_run_detached, unavailable};
 use crate::certificates::Authority;
-use crate::connection::Connector;
+use crate::connection::{CallError, Connector};
 use crate::membership::{Addition, Membership, Node, NodeId};
 use crate::protocol::Call;
 
@@ -44,7 +44,7 @@ impl Client {
             let error = Error::asked(format!("{name} is already a host of the batch"));
             return Err(error.with_remedy("if it is drained or down, use 'titan host undrain'"));
         }
-        let failed = |problem: String| Error::of_hosts(format!("{name}: {problem}"));
+        let failed = |error: CallError| Error::of_hosts(format!("{name}: {}", Error::from(error)));
         let connector = Connector::new(&self.transport, vec![host.clone()], &detached.ssh)?;
         let member = Member::start(&connector, host.clone(), detached.secret, ports).await.map_err(failed)?;
 

@@ -19,10 +19,10 @@ use tokio::time::sleep;
 
 use super::placement::{Connectivity, Placement};
 use crate::certificates::Authority;
-use crate::connection::{Connection, Connector, daemon_name};
+use crate::connection::{CallError, Connection, Connector, daemon_name};
 use crate::daemon_hosts::{daemon_hosts, login_nodes};
 use crate::membership::{Membership, Node, NodeId};
-use crate::protocol::{Call, Listening, Reply};
+use crate::protocol::{Call, Listening};
 use crate::transfer::Source;
 use crate::wire;
 
@@ -103,7 +103,7 @@ impl Daemons {
                     member.describe_skew().into_iter().for_each(|warning| report(&warning));
                     members.push(member);
                 }
-                Err(problem) => report(&format!("{}: {problem}", printable(&name))),
+                Err(error) => report(&format!("{}: {}", printable(&name), Error::from(error))),
             }
         }
         if members.is_empty() {
@@ -235,7 +235,7 @@ impl Daemons {
     async fn call_each<T: DeserializeOwned + Send + 'static>(
         &mut self,
         call: impl Fn(NodeId) -> Call,
-    ) -> Vec<Reply<T>> {
+    ) -> Vec<Result<T, CallError>> {
         let mut calls = JoinSet::new();
         for (id, member) in self.connectivity.ids().zip(std::mem::take(&mut self.members)) {
             let call = call(id);
@@ -246,7 +246,7 @@ impl Daemons {
         }
         let mut finished = calls.join_all().await;
         finished.sort_by_key(|(id, ..)| *id);
-        let (replies, members): (Vec<Reply<T>>, _) =
+        let (replies, members): (Vec<Result<T, CallError>>, _) =
             finished.into_iter().map(|(_, reply, member)| (reply, member)).unzip();
         self.members = members;
         replies
@@ -254,12 +254,13 @@ impl Daemons {
 }
 
 impl Member {
-    pub(super) async fn start(connector: &Connector, host: Host, secret: u64, ports: Option<Ports>) -> Reply<Self> {
-        let mut connection =
-            connector.connect(&host, &daemon_name(secret, &host.name)).await.map_err(|error| match error.hint {
-                Some(hint) => format!("{} ({hint})", error.reason),
-                None => error.reason,
-            })?;
+    pub(super) async fn start(
+        connector: &Connector,
+        host: Host,
+        secret: u64,
+        ports: Option<Ports>,
+    ) -> Result<Self, CallError> {
+        let mut connection = connector.connect(&host, &daemon_name(secret, &host.name)).await?;
         let advertised = host.advertise().and_then(|it| it.port).map(|port| Ports { first: port, last: port });
         let listening: Listening = connection.call(&Call::Listen { ports: ports.or(advertised) }).await?;
         let skew_ms = i128::from(listening.now_ms) - i128::from(now_ms());
@@ -306,7 +307,7 @@ fn describe_skew(host: &str, skew_ms: i128) -> Option<String> {
     })
 }
 
-fn failed(host: &Host, problem: &str) -> Error {
+fn failed(host: &Host, problem: &dyn std::error::Error) -> Error {
     Error::here(format!("{}: {problem}", printable(&host.name)))
 }
 

@@ -18,7 +18,7 @@ use titan_proto::id::AttemptId;
 use titan_store::detached::Detached;
 use titan_store::ending::Endings;
 use titan_store::spool::Spool;
-use titan_store::spool::arrivals::{SpoolError, Writer};
+use titan_store::spool::arrivals::Writer;
 use titan_store::{checkpoints, disk};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
@@ -77,17 +77,14 @@ impl Client {
     }
 
     /// Replaces the checkpoints in the batch directory, which are as old as the handover, with those of the hosts.
-    async fn replace_checkpoints(&self, replicas: &dyn Replicas) -> Result<(), String> {
+    async fn replace_checkpoints(&self, replicas: &dyn Replicas) -> Result<(), Unavailable> {
         let current = self.batch.path.join(checkpoints::DIRECTORY);
         let new = current.with_added_extension("new");
         let _ = fs::remove_dir_all(&new);
         replicas.checkpoints(&new).await?;
         let _ = fs::remove_dir_all(&current);
-        let replace = || {
-            disk::sync_files(fs::read_dir(&new)?.flatten().map(|file| file.path()).collect::<Vec<_>>().iter())?;
-            fs::rename(&new, &current)
-        };
-        replace().map_err(|error| error.to_string())
+        disk::sync_files(fs::read_dir(&new)?.flatten().map(|file| file.path()).collect::<Vec<_>>().iter())?;
+        Ok(fs::rename(&new, &current)?)
     }
 
     /// Fails only if the spool cannot be written.
@@ -105,7 +102,8 @@ impl Client {
             let _ = match ended {
                 Ok(()) => Ok(()),
                 Err(Unavailable::Gone) => to.send(Downloaded::Lost).await,
-                Err(Unavailable::Unreachable(problem)) => {
+                Err(error) => {
+                    let problem = error.to_string();
                     to.send(Downloaded::Notification(Notification::ManagersUnreachable { problem })).await
                 }
             };
@@ -183,7 +181,7 @@ impl Assembler {
             _ => None,
         };
         match expected.filter(|_| is_new && self.writer.received(attempt) > 0) {
-            Some(summary) if !self.writer.finish(attempt, summary).map_err(SpoolError::into_io)? => {
+            Some(summary) if !self.writer.finish(attempt, summary)? => {
                 return Err(io::Error::other(format!(
                     "the result of attempt {attempt} in the replicated log is corrupt"
                 )));

@@ -26,14 +26,11 @@ use titan_spec::batch::Values;
 use titan_store::detached::Detached;
 use titan_store::dir::{BatchDir, Opened, SNAPSHOT};
 use titan_store::ended::EndMark;
-use titan_store::intake::Intake;
 use titan_store::live::Live;
 use titan_store::request::Request;
 use titan_store::specification::{Convert, Specification};
 use titan_store::spool::spool_of;
-use titan_store::{
-    Store, checkpoints, journal, lock, mailbox, make_file, make_folders, now_ms, values, versions, view,
-};
+use titan_store::{Store, checkpoints, journal, lock, mailbox, make_file, make_folders, now_ms, versions, view};
 use tokio::time::{sleep, timeout};
 
 use super::Client;
@@ -80,7 +77,11 @@ impl Client {
             if past.boot == directory.boot() {
                 self.check_no_local_tasks(&specification, &past)?;
             }
-            reopen_pipe(&specification, &directory)?;
+            for job in &specification.batch.jobs {
+                if let Values::Lists(lists) = &job.values {
+                    directory.reopen_pipe(lists, None)?;
+                }
+            }
             let ready = Ready::new(&specification.batch, &directory, past, Options::default())?;
             let handover = self.prepare_stopped(lock, specification.clone(), ready, placement, report).await?;
             return Ok(Handover { _directory: Some(directory), ..handover });
@@ -361,16 +362,4 @@ fn assemble_state(batch: &Path, specification: &Specification, outgoing: &Path) 
         spool.open(task)?.map_or(Ok(()), |result| copy(attempt, result))?;
     }
     Ok(past)
-}
-
-/// Opens what the previous process has saved of the pipe that the values come from.
-fn reopen_pipe(specification: &Specification, directory: &BatchDir) -> io::Result<()> {
-    for job in &specification.batch.jobs {
-        if let Values::Lists(lists) = &job.values
-            && let Some(name) = lists.pipe().filter(|_| Intake::is_kept(directory.path()))
-        {
-            directory.take_in(Intake::go_on(name, values::framing(lists), directory.path(), None)?)?;
-        }
-    }
-    Ok(())
 }

@@ -98,7 +98,7 @@ impl Client {
         let Owner::Hosts(detached) = self.owner() else { return View::of(&self.batch) };
         let replicas = self.replicas(&detached)?;
         let status = Deadline::after(STATUS_TIMEOUT.max(detached.ssh.start_timeout)).run(replicas.status()).await;
-        match status.unwrap_or_else(|_| Err(Unavailable::Unreachable("no host responded".to_owned()))) {
+        match status.unwrap_or(Err(Unavailable::NoResponse)) {
             Ok(live) => {
                 Detached::cache_status(&self.batch.path, &live);
                 Ok(View::detached(&detached, live))
@@ -126,7 +126,7 @@ impl Client {
             match replicas.status().await {
                 Ok(live) if condition(&live) => return Ok(live),
                 Err(problem @ Unavailable::Gone) => return Err(unavailable(detached, &problem)),
-                Ok(_) | Err(Unavailable::Unreachable(_)) => sleep(REMOTE_POLL_INTERVAL).await,
+                _ => sleep(REMOTE_POLL_INTERVAL).await,
             }
         }
     }
@@ -153,7 +153,7 @@ impl Client {
                             return Ok(EndMark::read(&self.batch.path));
                         }
                         Err(problem @ Unavailable::Gone) => return Err(unavailable(&detached, &problem)),
-                        Ok(_) | Err(Unavailable::Unreachable(_)) => sleep(REMOTE_POLL_INTERVAL).await,
+                        _ => sleep(REMOTE_POLL_INTERVAL).await,
                     }
                 }
             }
@@ -210,7 +210,7 @@ impl Client {
     }
 
     /// Returns true if a process has the batch directory open, to run the batch or to download it.
-    pub fn is_directory_in_use(&self) -> bool {
+    pub(crate) fn is_directory_in_use(&self) -> bool {
         lock::holder(&self.batch.path).is_some()
     }
 }
@@ -245,8 +245,6 @@ fn unavailable(detached: &Detached, problem: &Unavailable) -> Error {
     let hosts = printable(&detached.replica_names().join(", "));
     match problem {
         Unavailable::Gone => Error::here(problem),
-        Unavailable::Unreachable(_) => {
-            Error::here(problem).with_remedy(format!("try again when a majority of these hosts is up: {hosts}"))
-        }
+        _ => Error::here(problem).with_remedy(format!("try again when a majority of these hosts is up: {hosts}")),
     }
 }

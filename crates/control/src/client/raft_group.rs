@@ -21,9 +21,9 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::replicas::{Item, ManagerLog, Origin, Replicas, Unavailable};
+use super::replicas::{Item, ManagerLog, Origin, Replicas, Unavailable, explain};
 use super::wait::Wait;
-use crate::connection::{BY_BATCH_PREFIX, Connection, Connector, daemon_name, upload};
+use crate::connection::{BY_BATCH_PREFIX, CallError, Connection, Connector, daemon_name, upload};
 use crate::membership::Membership;
 use crate::protocol::{Call, Followed, NO_BATCH, Outcome, ReplicaStatus, Reply};
 use crate::record::Record;
@@ -72,14 +72,20 @@ impl RaftGroup {
     }
 
     /// Makes a call on several hosts at once, and returns each host's name and reply, in order.
-    async fn call_each<'h, T>(&self, hosts: impl Iterator<Item = &'h Host>, call: &Call) -> Vec<(String, Reply<T>)>
+    async fn call_each<'h, T>(
+        &self,
+        hosts: impl Iterator<Item = &'h Host>,
+        call: &Call,
+    ) -> Vec<(String, Result<T, Unavailable>)>
     where
         T: serde::de::DeserializeOwned + Send + 'static,
     {
         let mut calls = JoinSet::new();
         for (index, host) in hosts.enumerate() {
             let (connector, name, host, call) = (self.connector.clone(), self.name(host), host.clone(), call.clone());
-            calls.spawn(async move { (index, (host.name.clone(), connector.call(&host, &name, &call).await)) });
+            calls.spawn(async move {
+                (index, (host.name.clone(), connector.call(&host, &name, &call).await.map_err(Into::into)))
+            });
         }
         calls.join_all().await.into_iter().collect::<SortedMap<_, _>>().into_values().collect()
     }
@@ -123,7 +129,7 @@ impl RaftGroup {
                     });
                     poll.add(connection, status);
                 }
-                Err(problem) => drop(poll.problems.insert(host, problem)),
+                Err(problem) => drop(poll.problems.insert(host, problem.to_string())),
             }
         }
         if needs_start {
@@ -142,12 +148,8 @@ impl RaftGroup {
             {
                 Err(Unavailable::Gone)
             }
-            None if problems.is_empty() => Err(Unavailable::Unreachable("no host responded".to_owned())),
-            None => {
-                let problems: Vec<String> =
-                    problems.iter().map(|(host, problem)| format!("{host}: {problem}")).collect();
-                Err(Unavailable::Unreachable(problems.join("; ")))
-            }
+            None if problems.is_empty() => Err(Unavailable::NoResponse),
+            None => Err(Unavailable::AllFailed(problems.into_iter().collect())),
         }
     }
 
@@ -159,8 +161,8 @@ impl RaftGroup {
                 return Ok(live);
             }
             if Instant::now() >= deadline {
-                let summary: Vec<u8> = connection.call(&Call::Summarize).await.map_err(Unavailable::Unreachable)?;
-                let live: Live = serde_json::from_slice(&summary).map_err(unreachable)?;
+                let summary: Vec<u8> = connection.call(&Call::Summarize).await?;
+                let live: Live = serde_json::from_slice(&summary).map_err(io::Error::other)?;
                 let group = group_of(&status, &problems);
                 let blocked = live.end.is_none().then(|| explain(&group, status.replicas.len()));
                 return Ok(Live {
@@ -178,7 +180,7 @@ impl RaftGroup {
     /// Returns the daemons of the batch, once a leader has recovered it.
     pub(super) async fn membership(&self) -> Result<Membership, Unavailable> {
         self.current_status().await?;
-        self.poll().await?.0.call(&Call::Members).await.map_err(Unavailable::Unreachable)
+        Ok(self.poll().await?.0.call(&Call::Members).await?)
     }
 
     async fn send_request(
@@ -187,7 +189,7 @@ impl RaftGroup {
         mut files: &[Source],
         wait: &Wait<'_>,
     ) -> Result<Response, Unavailable> {
-        let call = Call::Request(serde_json::to_vec(request).map_err(unreachable)?);
+        let call = Call::Request(serde_json::to_vec(request).map_err(io::Error::other)?);
         let mut had_quorum_at = Instant::now();
         loop {
             let (Connection { mut link }, status, problems) = self.poll().await?;
@@ -196,7 +198,7 @@ impl RaftGroup {
             if status.leader.is_some() && status.live.is_some() {
                 let mut stream = wait.monitor(tokio::io::join(&mut *link.reader, &mut *link.writer));
                 if !files.is_empty() {
-                    upload(&mut stream, std::mem::take(&mut files)).await.map_err(unreachable)?;
+                    upload(&mut stream, std::mem::take(&mut files)).await?;
                 }
                 wait.record_send();
                 let reply = async {
@@ -216,7 +218,7 @@ impl RaftGroup {
                 had_quorum_at = Instant::now();
             }
             if had_quorum_at.elapsed() > ELECTION_PATIENCE {
-                return Err(Unavailable::Unreachable(explain(&group, status.replicas.len())));
+                return Err(Unavailable::NoQuorum { group, replicas: status.replicas.len() });
             }
             sleep(RETRY_DELAY).await;
         }
@@ -234,18 +236,20 @@ impl RaftGroup {
 
     async fn stream(&self, from: u64, items: &mpsc::Sender<Item>) -> Result<(), Unavailable> {
         let (Connection { mut link }, first, problems) = self.poll().await?;
-        wire::send(&mut *link.writer, &Call::Follow { from }).await.map_err(unreachable)?;
+        wire::send(&mut *link.writer, &Call::Follow { from }).await?;
         let (mut had_leader_at, mut has_received) = (Instant::now(), false);
         loop {
             let followed = match wire::receive(&mut *link.reader, FOLLOW_TIMEOUT).await {
                 Ok(followed) => followed,
                 // One replica has failed. The next poll shows whether the others can be reached.
                 Err(error) if has_received && error.kind() != io::ErrorKind::InvalidData => return Ok(()),
-                Err(error) => return Err(unreachable(error)),
+                Err(error) => return Err(error.into()),
             };
             has_received = true;
             let item = match followed {
-                Followed::Record { header, body } => Item::Record(Record::decode(&header).map_err(unreachable)?, body),
+                Followed::Record { header, body } => {
+                    Item::Record(Record::decode(&header).map_err(io::Error::other)?, body)
+                }
                 Followed::UpToDate => Item::UpToDate,
                 Followed::Notification(bytes) => match codec::decode_long(&bytes) {
                     Ok(notification) => Item::Notification(notification),
@@ -314,22 +318,21 @@ impl Replicas for RaftGroup {
         })
     }
 
-    fn origin(&self) -> BoxFuture<'_, Result<Origin, String>> {
+    fn origin(&self) -> BoxFuture<'_, Result<Origin, Unavailable>> {
         Box::pin(async {
             let host = &self.detached.replicas[0];
-            let mut connection = self.connector.connect(host, &self.name(host)).await.map_err(|error| error.reason)?;
+            let mut connection = self.connector.connect(host, &self.name(host)).await?;
             let id: String = connection.call(&Call::Origin).await?;
-            let specification =
-                wire::receive_long(&mut *connection.link.reader).await.map_err(|error| error.to_string())?;
-            let journal = wire::receive_long(&mut *connection.link.reader).await.map_err(|error| error.to_string())?;
+            let specification = wire::receive_long(&mut *connection.link.reader).await?;
+            let journal = wire::receive_long(&mut *connection.link.reader).await?;
             Origin::parse(&id, &specification, journal)
         })
     }
 
-    fn checkpoints<'a>(&'a self, directory: &'a Path) -> BoxFuture<'a, Result<(), String>> {
+    fn checkpoints<'a>(&'a self, directory: &'a Path) -> BoxFuture<'a, Result<(), Unavailable>> {
         Box::pin(async move {
-            let (mut connection, _, _) = self.poll().await.map_err(|problem| problem.to_string())?;
-            connection.download(&Call::Checkpoints, directory).await.map_err(|error| error.to_string())
+            let (mut connection, _, _) = self.poll().await?;
+            Ok(connection.download(&Call::Checkpoints, directory).await?)
         })
     }
 
@@ -363,8 +366,12 @@ impl Poll {
 }
 
 /// Asks one replica. Also returns whether it had yet to learn that the handover was committed.
-async fn describe(connector: &Connector, host: &Host, name: &str) -> Reply<(Connection, ReplicaStatus, bool)> {
-    let mut connection = connector.connect(host, name).await.map_err(|error| error.reason)?;
+async fn describe(
+    connector: &Connector,
+    host: &Host,
+    name: &str,
+) -> Result<(Connection, ReplicaStatus, bool), CallError> {
+    let mut connection = connector.connect(host, name).await?;
     let was_staged = connection.call(&Call::Start).await?;
     let status = connection.call(&Call::Describe).await?;
     Ok((connection, status, was_staged))
@@ -390,25 +397,6 @@ fn group_of(status: &ReplicaStatus, problems: &SortedMap<String, String>) -> Liv
     let missing: Vec<(String, String)> =
         status.replicas.iter().filter_map(|host| Some((host.clone(), reason(host)?))).collect();
     LiveGroup { leader: status.leader.clone(), has_quorum: missing.len() * 2 < status.replicas.len(), missing }
-}
-
-/// Explains why a group does not run its batch.
-fn explain(group: &LiveGroup, replicas: usize) -> String {
-    let missing: Vec<String> = group.missing.iter().map(|(host, reason)| format!("{host} ({reason})")).collect();
-    match (&group.leader, group.has_quorum) {
-        (_, false) => format!(
-            "no quorum: the batch is paused until {} of its {replicas} manager replicas {} up; missing: {}",
-            replicas / 2 + 1,
-            if replicas == 1 { "is" } else { "are" },
-            missing.join(", ")
-        ),
-        (Some(leader), true) => format!("the new leader, {leader}, is recovering the batch"),
-        (None, true) => "the manager replicas are electing a leader".to_owned(),
-    }
-}
-
-fn unreachable(error: impl std::fmt::Display) -> Unavailable {
-    Unavailable::Unreachable(error.to_string())
 }
 
 #[cfg(test)]

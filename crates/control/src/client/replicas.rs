@@ -1,18 +1,20 @@
 //! What a client needs of the manager replicas of a detached batch, whichever protocol they speak.
 
-use std::fmt;
+use std::io;
 use std::path::Path;
+use titan_launch::LaunchError;
 
 use bytes::Bytes;
 use titan_engine::driver::notification::Notification;
 use titan_proto::id::BatchId;
-use titan_store::live::Live;
+use titan_store::live::{Live, LiveGroup};
 use titan_store::request::{Request, Response};
 use titan_store::specification::Specification;
 use titan_store::system::BoxFuture;
 use tokio::sync::mpsc;
 
 use super::wait::Wait;
+use crate::connection::CallError;
 use crate::record::Record;
 use crate::transfer::Source;
 
@@ -33,11 +35,11 @@ pub(super) trait Replicas: Send + Sync {
     fn follow(&self, from: u64, items: mpsc::Sender<Item>) -> BoxFuture<'_, Result<(), Unavailable>>;
 
     /// Returns the batch as it was handed over.
-    fn origin(&self) -> BoxFuture<'_, Result<Origin, String>>;
+    fn origin(&self) -> BoxFuture<'_, Result<Origin, Unavailable>>;
 
     /// Downloads the checkpoints of the tasks that have not completed into a new directory.
-    fn checkpoints<'a>(&'a self, _directory: &'a Path) -> BoxFuture<'a, Result<(), String>> {
-        Box::pin(async { Err("the batch was started by a version of Titan without checkpoints".to_owned()) })
+    fn checkpoints<'a>(&'a self, _directory: &'a Path) -> BoxFuture<'a, Result<(), Unavailable>> {
+        Box::pin(async { Err(Unavailable::NoCheckpoints) })
     }
 
     /// Returns the diagnostic log of each replica's host.
@@ -48,7 +50,7 @@ pub(super) trait Replicas: Send + Sync {
 }
 
 /// The name of a replica's host, and its diagnostic log or why that cannot be fetched.
-pub type ManagerLog = (String, Result<Vec<u8>, String>);
+pub type ManagerLog = (String, Result<Vec<u8>, Unavailable>);
 
 /// Part of the stream of [`Replicas::follow`].
 pub(super) enum Item {
@@ -59,20 +61,53 @@ pub(super) enum Item {
     Status(Box<Live>),
 }
 
-#[derive(Debug, Clone)]
-pub(super) enum Unavailable {
+/// Why the replicas cannot answer a question.
+#[derive(Debug, thiserror::Error)]
+pub enum Unavailable {
     /// No replica has the batch any more.
+    #[error("the batch no longer exists on its hosts")]
     Gone,
-    Unreachable(String),
+    #[error(transparent)]
+    Launch(#[from] LaunchError),
+    #[error(transparent)]
+    Call(#[from] CallError),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error("no host responded")]
+    NoResponse,
+    /// Each host, with its problem.
+    #[error("{}", .0.iter().map(|(host, problem)| format!("{host}: {problem}")).collect::<Vec<_>>().join("; "))]
+    AllFailed(Vec<(String, String)>),
+    #[error("{}", explain(group, *replicas))]
+    NoQuorum { group: LiveGroup, replicas: usize },
+    #[error("no leader found among the manager replicas: {}", with_reasons(.0))]
+    NoLeader(Vec<(String, String)>),
+    #[error("the host returned an invalid batch ID")]
+    InvalidId,
+    #[error("the batch was started by an incompatible version of Titan")]
+    Incompatible,
+    #[error("the batch was started by a version of Titan without checkpoints")]
+    NoCheckpoints,
+    #[error("the batch was detached by Titan 0.2.0, whose manager replicas keep no diagnostic log")]
+    NoDiagnostics,
 }
 
-impl fmt::Display for Unavailable {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Gone => f.write_str("the batch no longer exists on its hosts"),
-            Self::Unreachable(problem) => f.write_str(problem),
-        }
+/// Explains why a group does not run its batch.
+pub(super) fn explain(group: &LiveGroup, replicas: usize) -> String {
+    match (&group.leader, group.has_quorum) {
+        (_, false) => format!(
+            "no quorum: the batch is paused until {} of its {replicas} manager replicas {} up; missing: {}",
+            replicas / 2 + 1,
+            if replicas == 1 { "is" } else { "are" },
+            with_reasons(&group.missing)
+        ),
+        (Some(leader), true) => format!("the new leader, {leader}, is recovering the batch"),
+        (None, true) => "the manager replicas are electing a leader".to_owned(),
     }
+}
+
+fn with_reasons(hosts: &[(String, String)]) -> String {
+    hosts.iter().map(|(host, reason)| format!("{host} ({reason})")).collect::<Vec<_>>().join(", ")
 }
 
 /// A batch as it was handed over.
@@ -83,12 +118,11 @@ pub struct Origin {
 }
 
 impl Origin {
-    pub(super) fn parse(id: &str, specification: &[u8], journal: Vec<u8>) -> Result<Self, String> {
-        let id = BatchId::parse(id).ok_or("the host returned an invalid batch ID")?;
-        let specification = Specification::of_bytes(specification);
+    pub(super) fn parse(id: &str, specification: &[u8], journal: Vec<u8>) -> Result<Self, Unavailable> {
+        let id = BatchId::parse(id).ok_or(Unavailable::InvalidId)?;
         Ok(Self {
             id,
-            specification: specification.ok_or("the batch was started by an incompatible version of Titan")?,
+            specification: Specification::of_bytes(specification).ok_or(Unavailable::Incompatible)?,
             journal,
         })
     }

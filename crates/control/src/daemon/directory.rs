@@ -88,6 +88,19 @@ impl Directory {
     }
 }
 
+/// `available` has the IDs of all batches on this host.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum LookupError {
+    #[error("ambiguous batch ID{}", list(available))]
+    Ambiguous { available: Vec<String> },
+    #[error("{NO_BATCH} {prefix}{}", list(available))]
+    NotFound { prefix: String, available: Vec<String> },
+}
+
+fn list(available: &[String]) -> String {
+    if available.is_empty() { String::new() } else { format!("; available batches: {}", available.join(", ")) }
+}
+
 /// The directory that holds the directories of all of this user's daemons.
 pub(super) struct Root(PathBuf);
 
@@ -130,27 +143,20 @@ impl Root {
         }
     }
 
-    /// Returns the name of the daemon whose batch ID starts with `prefix`. The error is a message for the user.
-    pub(super) fn find_batch(&self, prefix: &str, is_running: impl Fn(&str) -> bool) -> Result<String, String> {
+    /// Returns the name of the daemon whose batch ID starts with `prefix`.
+    pub(super) fn find_batch(&self, prefix: &str, is_running: impl Fn(&str) -> bool) -> Result<String, LookupError> {
         let started = self.names().filter(|name| self.directory(name).is_started());
         let all: Vec<(String, String)> =
             started.filter_map(|name| Some((self.directory(&name).membership().ok()??.batch, name))).collect();
-        let ids = |prefix: &str| -> Vec<&str> {
-            all.iter()
-                .map(|(id, _)| id.as_str())
-                .filter(|id| id.starts_with(prefix))
-                .collect::<SortedSet<_>>()
-                .into_iter()
-                .collect()
-        };
-        let available =
-            if all.is_empty() { String::new() } else { format!("; available batches: {}", ids("").join(", ")) };
-        if ids(prefix).len() > 1 {
-            return Err(format!("ambiguous batch ID{available}"));
+        let available = Vec::from_iter(all.iter().map(|(id, _)| id.clone()).collect::<SortedSet<_>>());
+        if available.iter().filter(|id| id.starts_with(prefix)).count() > 1 {
+            return Err(LookupError::Ambiguous { available });
         }
         // Hosts that share a home directory each have a directory in it, but only one of these daemons runs on this host.
         let matching = all.iter().filter(|(id, _)| id.starts_with(prefix)).max_by_key(|(_, name)| is_running(name));
-        matching.map(|(_, name)| name.clone()).ok_or_else(|| format!("{NO_BATCH} {prefix}{available}"))
+        matching
+            .map(|(_, name)| name.clone())
+            .ok_or_else(|| LookupError::NotFound { prefix: prefix.to_owned(), available })
     }
 
     /// Removes `.local/state/titan/daemons` as far as it is empty: it may have been created for a daemon.
@@ -196,7 +202,7 @@ mod tests {
     #[test]
     fn a_batch_is_found_by_a_unique_prefix() {
         let (_temporary, root) = root_with(&[("first", "k3f9"), ("second", "k7aa")]);
-        let find = |prefix| root.find_batch(prefix, |_| false);
+        let find = |prefix| root.find_batch(prefix, |_| false).map_err(|error| error.to_string());
         assert_eq!(find("k7").unwrap(), "second");
         assert_eq!(find("k").unwrap_err(), "ambiguous batch ID; available batches: k3f9, k7aa");
         assert_eq!(find("x").unwrap_err(), "this host has no batch x; available batches: k3f9, k7aa");
@@ -206,7 +212,7 @@ mod tests {
     fn a_batch_whose_handover_was_not_committed_is_not_found() {
         let ((_temporary, root), [membership]) = (root_with(&[]), memberships("k3f9"));
         root.directory("staged").stage(&membership).unwrap();
-        assert_eq!(root.find_batch("k3f9", |_| true).unwrap_err(), "this host has no batch k3f9");
+        assert_eq!(root.find_batch("k3f9", |_| true).unwrap_err().to_string(), "this host has no batch k3f9");
     }
 
     #[test]

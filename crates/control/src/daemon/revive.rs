@@ -7,13 +7,12 @@ use std::time::Duration;
 
 use titan_collections::SortedMap;
 use titan_config::cluster::{Host, Reach, SshOptions};
-use titan_launch::LaunchErrorKind;
 use titan_store::system::boxed;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use super::{Daemon, recovery};
-use crate::connection::Connector;
+use crate::connection::{CallError, Connector, is_refused};
 use crate::daemon_hosts::daemon_hosts;
 use crate::membership::NodeId;
 use crate::protocol::Call;
@@ -59,24 +58,18 @@ async fn revive(daemon: &Arc<Daemon>, backoffs: &mut SortedMap<NodeId, Backoff>)
         let Some(node) = membership.node(id) else { continue };
         let Some(host) = hosts.iter().find(|host| host.name == node.host) else { continue };
         let (connector, host, name) = (connector.clone(), host.clone(), node.daemon.clone());
-        logins.spawn(boxed(async move {
-            match connector.connect(&host, &name).await {
-                Ok(mut connection) => (
-                    id,
-                    connection.call::<bool>(&Call::Start).await.map_err(|error| (error, LaunchErrorKind::Unreachable)),
-                ),
-                Err(error) => (id, Err((error.reason, error.kind))),
-            }
-        }));
+        logins.spawn(boxed(async move { (id, connector.call::<bool>(&host, &name, &Call::Start).await) }));
     }
     for (id, outcome) in logins.join_all().await {
         match &outcome {
             Ok(_) => tracing::info!(host = membership.host(id), "restarted a daemon"),
-            Err((reason, _)) => tracing::info!(host = membership.host(id), reason, "cannot restart a daemon"),
+            Err(error) => {
+                tracing::info!(host = membership.host(id), reason = error.to_string(), "cannot restart a daemon");
+            }
         }
         let Some(backoff) = backoffs.get_mut(&id) else { continue };
         backoff.delay = match outcome {
-            Err((_, LaunchErrorKind::Permanent | LaunchErrorKind::Rejected)) => REFUSED_BACKOFF,
+            Err(CallError::Launch(error)) if is_refused(&error) => REFUSED_BACKOFF,
             _ => (backoff.delay * 2).min(MAX_BACKOFF),
         };
         backoff.until = Instant::now() + backoff.delay;

@@ -28,7 +28,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout_at
 use super::ack_gate::AckGate;
 use super::clock::Clock;
 use super::messages::{HostEvent, WorkerCommand};
-use super::offers::Offers;
+use super::offers::{Offers, Piece};
 use super::result_writer::ResultWriter;
 use super::staging::FullStart;
 use super::throttle::Throttle;
@@ -75,7 +75,7 @@ enum Step {
     Stop,
     Due,
     IdleCheck,
-    Piece { stream: u64, piece: Result<Vec<u8>, String> },
+    Piece { stream: u64, piece: Piece },
 }
 
 /// State of a session's connection, kept across reconnects.
@@ -113,9 +113,8 @@ impl Connection {
         reader: &mut (dyn AsyncRead + Send + Unpin),
         writer: &mut (dyn AsyncWrite + Send + Unpin),
     ) -> End {
-        match self.exchange(reader, writer).await {
-            Ok(end) | Err(end) => end,
-        }
+        let (Ok(end) | Err(end)) = self.exchange(reader, writer).await;
+        end
     }
 
     async fn exchange(
@@ -339,14 +338,14 @@ impl Connection {
         }
     }
 
-    fn send_piece(&mut self, stream: u64, piece: Result<Vec<u8>, String>) {
+    fn send_piece(&mut self, stream: u64, piece: Piece) {
         match piece {
             Ok(piece) => {
                 let end = codec::encode(&ToAgent::Piece { stream, failure: None }).expect("a few bytes");
                 self.state.session.send_bulk(stream, piece.into(), end);
             }
             Err(failure) => {
-                let failure = Some(failure.chars().take(MAX_REASON_CHARS).collect());
+                let failure = Some(failure.to_string().chars().take(MAX_REASON_CHARS).collect());
                 self.send(ToAgent::Piece { stream, failure });
             }
         }

@@ -56,7 +56,7 @@ impl Driver<'_> {
         match start {
             Ok(_) if self.is_up_to_date(task, &identities) => self.answer_done(worker, attempt),
             Ok(start) => self.pass_on(worker, WorkerCommand::Start(start)),
-            Err(reason) => self.answer_ended(worker, attempt, Outcome::failed(reason)),
+            Err(error) => self.answer_ended(worker, attempt, Outcome::failed(error.to_string())),
         }
     }
 
@@ -155,7 +155,7 @@ impl Driver<'_> {
             _ if files.is_ok() && self.is_up_to_date(task, identity.as_slice()) => self.answer_done(worker, attempt),
             part => match files {
                 Ok(_) => self.pass_on(worker, WorkerCommand::Send(ToAgent::Start { attempt, task, tried, part })),
-                Err(reason) => self.answer_ended(worker, attempt, Outcome::failed(reason)),
+                Err(error) => self.answer_ended(worker, attempt, Outcome::failed(error.to_string())),
             },
         }
     }

@@ -54,7 +54,7 @@ pub struct Ended {
 
 impl Ended {
     /// Returns the local write error that ended the batch or prevented the commit of its outputs.
-    pub fn local_error(&self) -> Option<&io::Error> {
+    pub(crate) fn local_error(&self) -> Option<&io::Error> {
         self.write_error.as_ref().or(self.files.as_ref().err())
     }
 

@@ -212,9 +212,9 @@ impl Driver<'_> {
                 }
                 Fed::Unwanted { task } => self.handle(Event::CancelTask { task }),
                 Fed::Closed { job } => self.handle(Event::Close { job }),
-                Fed::Failed { job, reason } => {
-                    self.notify(&Notification::NoMoreTasks { reason: reason.clone() });
-                    self.recorder.ended.feed_error = Some(reason);
+                Fed::Failed { job, error } => {
+                    self.notify(&Notification::NoMoreTasks { reason: error.to_string() });
+                    self.recorder.ended.feed_error = Some(error.to_string());
                     self.handle(Event::Close { job });
                 }
             }

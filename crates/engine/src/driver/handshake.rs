@@ -97,7 +97,7 @@ pub async fn read_hello(link: &mut Link, accepted: AcceptedBuilds) -> Result<(He
 }
 
 /// Lists warnings about an agent's environment.
-pub fn remarks(surroundings: &Surroundings, lease: Duration, is_local: bool) -> Vec<String> {
+pub(crate) fn remarks(surroundings: &Surroundings, lease: Duration, is_local: bool) -> Vec<String> {
     let locale = surroundings.locale.as_ref().and_then(|locale| locale.split_once(' ')).map(|(has, lacks)| {
         format!(
             "locale {lacks} is not installed, so tasks use {has} (to use the same locale on all hosts, pass --env \
@@ -132,7 +132,7 @@ pub(super) async fn send_goodbye(link: &mut Link) {
 }
 
 /// Returns the last line of the peer's stderr, formatted as a suffix for an error message.
-pub async fn stderr_suffix(link: &mut Link) -> String {
+pub(crate) async fn stderr_suffix(link: &mut Link) -> String {
     match link.stderr.wait_for_text().await.trim() {
         "" => String::new(),
         words => format!("; stderr: {}", words.lines().next_back().unwrap_or_default()),

@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use titan_project::files::InputError;
 
 use titan_collections::{SortedMap, SortedSet};
 use titan_project::files::contents::{HashedFile, Listing};
@@ -19,7 +20,19 @@ const ENTRY_BYTES: usize = 128;
 const MAX_WANTS: usize = 1_024;
 
 /// A chunk of a file, or the reason why it cannot be read.
-type Piece = Result<Vec<u8>, String>;
+pub(super) type Piece = Result<Vec<u8>, OfferError>;
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum OfferError {
+    #[error("the agent requested too much file data at once")]
+    ExcessiveRequests,
+    #[error("the file is no longer needed")]
+    Withdrawn,
+    #[error(transparent)]
+    Input(#[from] InputError),
+    #[error(transparent)]
+    ReadAborted(#[from] oneshot::error::RecvError),
+}
 
 /// Files offered to a worker, and the chunks that it has requested.
 #[derive(Debug, Default)]
@@ -73,9 +86,9 @@ impl Offers {
     }
 
     /// Queues a request for a chunk. Fails if the request exceeds what a correct agent asks for.
-    pub(crate) fn ask(&mut self, stream: u64, blob: BlobId, offset: u64, bytes: u64) -> Result<(), String> {
+    pub(crate) fn ask(&mut self, stream: u64, blob: BlobId, offset: u64, bytes: u64) -> Result<(), OfferError> {
         if self.wants.len() >= MAX_WANTS || bytes > MAX_PIECE_BYTES {
-            return Err("the agent requested too much file data at once".to_owned());
+            return Err(OfferError::ExcessiveRequests);
         }
         self.wants.push_back(Want { stream, blob, offset, bytes });
         Ok(())
@@ -88,12 +101,12 @@ impl Offers {
             && let Some(Want { stream, blob, offset, bytes }) = self.wants.pop_front()
         {
             let source = self.sources.get(&blob).map(|(source, _)| source.clone());
-            let read = move || source.ok_or("the file is no longer needed")?.read(blob, offset, bytes);
+            let read = move || Ok(source.ok_or(OfferError::Withdrawn)?.read(blob, offset, bytes)?);
             self.reading = Some((stream, blocking(system, read)));
         }
         let Some((stream, reading)) = &mut self.reading else { return std::future::pending().await };
         let stream = *stream;
-        let piece = reading.await.unwrap_or_else(|error| Err(error.to_string()));
+        let piece = reading.await.unwrap_or_else(|error| Err(error.into()));
         self.reading = None;
         (stream, piece)
     }

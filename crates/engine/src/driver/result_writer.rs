@@ -78,10 +78,10 @@ impl ResultWriter {
     /// Converts a spool error for the sender, and remembers it if the cause is local.
     fn convert_error(&mut self, attempt: AttemptId, error: SpoolError) -> StoreError {
         match error {
-            SpoolError::Sender { reason } => StoreError::Sender(reason.into()),
-            SpoolError::Here { path, cause } => {
-                self.journal.storage_failed(&self.storage_error.insert((attempt, named(&path, &cause))).1);
-                StoreError::Local(cause)
+            SpoolError::TooManyResults | SpoolError::TooLarge(_) => StoreError::Sender(error.into()),
+            SpoolError::Local { path, source } => {
+                self.journal.storage_failed(&self.storage_error.insert((attempt, named(&path, &source))).1);
+                StoreError::Local(source)
             }
         }
     }
@@ -113,10 +113,10 @@ impl Results for ResultWriter {
         match (outcome, check) {
             _ if !is_whole => Outcome::failed("the downloaded result is corrupt"),
             // The failure keeps the result, so that the task's output is still shown.
-            (Outcome::Completed(_), Some(Err(Refused::OfTask(reason)))) => {
-                Outcome::Failed { reason, fault: Fault::Task, result: Some(summary) }
+            (Outcome::Completed(_), Some(Err(error @ Refused::LimitExceeded))) => {
+                Outcome::Failed { reason: error.to_string(), fault: Fault::Task, result: Some(summary) }
             }
-            (Outcome::Completed(_), Some(Err(Refused::OfHost(problem)))) => Outcome::failed_by_host(problem),
+            (Outcome::Completed(_), Some(Err(error))) => Outcome::failed_by_host(error.to_string()),
             (outcome, _) => outcome,
         }
     }
@@ -137,9 +137,9 @@ impl Results for ResultWriter {
         task: TaskId,
         checksum: Option<(u64, u32)>,
     ) -> io::Result<bool> {
-        let Some((incoming, checksum)) = self.incoming_checkpoints.remove(&attempt).zip(checksum) else {
+        let Some((incoming, (bytes, crc))) = self.incoming_checkpoints.remove(&attempt).zip(checksum) else {
             return Ok(false);
         };
-        self.checkpoints.commit(incoming, (task, attempt), checksum)
+        self.checkpoints.commit(incoming, task, bytes, crc)
     }
 }

@@ -1,6 +1,7 @@
 //! Prepares a task between the manager's decision to start it and the message to its worker. Input files are listed and
 //! hashed off the driver's thread.
 
+use crate::tasks::TaskError;
 use std::future;
 use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
@@ -17,7 +18,7 @@ use titan_project::files::chunk::{Divisions, Purpose, TaskChunk};
 use titan_project::files::contents::{Contents, Listing};
 use titan_project::files::implied::ImpliedDirectories;
 use titan_project::files::view::View;
-use titan_project::files::{Committed, TaskFiles, listing};
+use titan_project::files::{Committed, InputError, TaskFiles, listing};
 use titan_project::snapshot::Snapshot;
 use titan_proto::command::{CHECKPOINT_ARCHIVE, CommandTask, VERSION_STORE};
 use titan_proto::files::{BlobId, CACHE_REQUEST, Entry, EntryKind, FileSet};
@@ -55,7 +56,7 @@ struct Shared {
     /// The batch directory.
     directory: PathBuf,
     /// The shared inputs, or why they cannot be read.
-    snapshot: Result<Snapshot, String>,
+    snapshot: Result<Snapshot, Arc<InputError>>,
     /// True if the snapshot refers to files in the project, which outputs may replace.
     has_originals: bool,
     checkpoints: Checkpoints,
@@ -79,7 +80,7 @@ pub(crate) struct Start {
     pub task: TaskId,
     pub tried: u32,
     pub command: Box<CommandTask>,
-    pub files: Result<TaskFiles, String>,
+    pub files: Result<TaskFiles, TaskError>,
     pub has_shared_inputs: bool,
     /// Hash that identifies the task, excluding the contents of its inputs.
     pub identity: Option<BlobId>,
@@ -92,7 +93,7 @@ pub(crate) struct StagedStart {
     pub task: TaskId,
     /// Hash that identifies the task, including the contents of its inputs, followed by its aliases in earlier batches.
     pub identities: Vec<BlobId>,
-    pub start: Result<Box<FullStart>, String>,
+    pub start: Result<Box<FullStart>, TaskError>,
 }
 
 /// A start message, with the files and the check that go with it.
@@ -110,7 +111,7 @@ impl Staging {
     pub(crate) fn new(
         root: PathBuf,
         directory: &BatchDir,
-        (snapshot, checkpoints): (Result<Snapshot, String>, Checkpoints),
+        snapshot: Result<Snapshot, Arc<InputError>>,
         committed: Committed,
         identifies: bool,
     ) -> Self {
@@ -123,7 +124,7 @@ impl Staging {
             system: Arc::clone(directory.system()),
             has_originals: snapshot.as_ref().is_ok_and(|snapshot| snapshot.originals().next().is_some()),
             snapshot,
-            checkpoints,
+            checkpoints: Checkpoints::new(directory.path()),
             committed,
             journal: directory.journal().clone(),
             readers: Semaphore::new(titan_platform::machine::cores().max(1) as usize),
@@ -134,22 +135,12 @@ impl Staging {
 
     /// Starts staging. Returns the result immediately if no files have to be read and no earlier start must come first.
     pub(crate) fn begin(&mut self, start: Start) -> Option<StagedStart> {
-        let Start {
-            worker,
-            is_local,
-            is_serial,
-            attempt,
-            task,
-            tried,
-            mut command,
-            files,
-            has_shared_inputs,
-            identity,
-        } = start;
-        let identity = identity
+        let Start { worker, is_local, is_serial, attempt, task, tried, has_shared_inputs, mut command, .. } = start;
+        let identity = start
+            .identity
             .map(|it| self.shared.snapshot.as_ref().map_or(it, |snapshot| snapshot.with_environment(task.job, it)));
         let staged = move |identities, start| StagedStart { worker, attempt, task, identities, start };
-        let files = match files.and_then(|files| self.check_collisions(files)) {
+        let files = match start.files.and_then(|files| self.check_collisions(files)) {
             Ok(files) => files,
             Err(problem) => return Some(staged(Vec::from_iter(identity), Err(problem))),
         };
@@ -177,7 +168,9 @@ impl Staging {
             let cache_request = view.passes_on_caches.then(|| Entry::directory(CACHE_REQUEST.to_vec()));
             let prepare = async {
                 let of_job = has_shared_inputs.then(|| shared.shared_inputs(task.job, is_local)).transpose()?;
-                let mut own = shared.own_inputs((task, attempt, tried), is_local, view, files.chunk).await?;
+                let is_first_attempt = tried == 1 && attempt.epoch == Epoch(1);
+                let purpose = Purpose { is_local, identifies: shared.contents.identifies(), is_first_attempt };
+                let mut own = shared.own_inputs(task, tried, view, files.chunk, purpose).await?;
                 let of_job_listing = of_job.as_ref().map(|(_, listing)| &**listing);
                 let identities = identity.map(|it| identities(it, of_job_listing, &own)).unwrap_or_default();
                 own.add_implied_directories(of_job_listing);
@@ -218,10 +211,10 @@ impl Staging {
     }
 
     /// Refuses a task whose output is a file that two other tasks have already collided on.
-    fn check_collisions(&self, files: TaskFiles) -> Result<TaskFiles, String> {
+    fn check_collisions(&self, files: TaskFiles) -> Result<TaskFiles, TaskError> {
         let mut named = files.outputs.iter().filter(|output| !output.pattern.is_glob).map(Output::named);
         match named.find(|path| self.shared.committed.lock().is_contested(path)) {
-            Some(path) => Err(format!("not run, because other tasks have already written output {}", path.display())),
+            Some(path) => Err(TaskError::ContestedOutput(path)),
             None => Ok(files),
         }
     }
@@ -260,19 +253,18 @@ fn identities(of_task: BlobId, shared: Option<&Listing>, own: &Listing) -> Vec<B
 impl Shared {
     async fn own_inputs(
         self: &Arc<Self>,
-        (task, attempt, tried): (TaskId, AttemptId, u32),
-        is_local: bool,
+        task: TaskId,
+        tried: u32,
         view: View,
         chunk: Option<TaskChunk>,
-    ) -> Result<Listing, String> {
+        purpose: Purpose,
+    ) -> Result<Listing, TaskError> {
         let mut own = if view.is_empty() {
             Listing::default()
         } else {
-            Arc::clone(self).read(task, view, is_local, tried).await?
+            Arc::clone(self).read(task, view, purpose.is_local, tried).await?
         };
         if let Some(chunk) = chunk {
-            let is_first_attempt = tried == 1 && attempt.epoch == Epoch(1);
-            let purpose = Purpose { is_local, identifies: self.contents.identifies(), is_first_attempt };
             let chunk = Arc::clone(self).read_chunk(chunk, purpose).await?;
             own.identify_with(&chunk);
             own.append(chunk);
@@ -287,7 +279,7 @@ impl Shared {
         own: &mut Listing,
         is_local: bool,
         checkpoint: Option<PathBuf>,
-    ) -> Result<(), String> {
+    ) -> Result<(), TaskError> {
         if is_local && (self.has_originals || own.entries.iter().any(|entry| entry.blob().is_some())) {
             let kind = EntryKind::Link { target: bytes_of(self.contents.store.directory()).to_vec() };
             own.entries.push(Entry { kind, ..Entry::directory(VERSION_STORE.to_vec()) });
@@ -300,18 +292,18 @@ impl Shared {
         Ok(())
     }
 
-    fn shared_inputs(&self, job: JobId, is_local: bool) -> Result<(FileSet, Arc<Listing>), String> {
-        let snapshot = self.snapshot.as_ref().map_err(String::clone)?;
+    fn shared_inputs(&self, job: JobId, is_local: bool) -> Result<(FileSet, Arc<Listing>), TaskError> {
+        let snapshot = self.snapshot.as_ref().map_err(|error| TaskError::Snapshot(Arc::clone(error)))?;
         let job = snapshot.first_sharer(job).unwrap_or(job);
         let list = || Arc::new(snapshot.listing(job, &self.root, &self.directory, is_local));
         Ok((FileSet::Job(job), Arc::clone(lock(&self.shared_inputs).entry((job, is_local)).or_insert_with(list))))
     }
 
-    async fn read_chunk(self: Arc<Self>, chunk: TaskChunk, purpose: Purpose) -> Result<Listing, String> {
+    async fn read_chunk(self: Arc<Self>, chunk: TaskChunk, purpose: Purpose) -> Result<Listing, TaskError> {
         let shared = Arc::clone(&self);
         let _permit = shared.readers.acquire().await;
         let read = blocking(&*shared.system, move || chunk.describe(&self.root, &self.divisions, purpose));
-        read.await.unwrap_or_else(|error| Err(format!("cannot read the task's chunk: {error}")))
+        Ok(read.await.map_err(|source| TaskError::ReadAborted { subject: "chunk", source })??)
     }
 
     fn note(&self, task: TaskId, remark: Remark, path: &[u8]) {
@@ -321,7 +313,7 @@ impl Shared {
         }
     }
 
-    async fn read(self: Arc<Self>, task: TaskId, view: View, is_local: bool, tried: u32) -> Result<Listing, String> {
+    async fn read(self: Arc<Self>, task: TaskId, view: View, is_local: bool, tried: u32) -> Result<Listing, TaskError> {
         let shared = Arc::clone(&self);
         let _permit = shared.readers.acquire().await;
         let read = move || {
@@ -342,8 +334,8 @@ impl Shared {
                 }
             }
         };
-        blocking(&*shared.system, read)
+        Ok(blocking(&*shared.system, read)
             .await
-            .unwrap_or_else(|error| Err(format!("cannot read the task's inputs: {error}")))
+            .map_err(|source| TaskError::ReadAborted { subject: "inputs", source })??)
     }
 }

@@ -177,14 +177,23 @@ impl Timeline {
 
     /// Returns the traffic that has grown enough to be recorded.
     fn grown(&mut self) -> Vec<Aside> {
-        let is_worth =
-            |counted: &Counted| counted.unrecorded.bytes() >= MIN_TRAFFIC_BYTES.max(counted.recorded_bytes / GROWTH);
-        self.traffic.iter_mut().filter(|(_, counted)| is_worth(counted)).map(record_traffic).collect()
+        self.record_traffic(|counted| {
+            counted.unrecorded.bytes() >= MIN_TRAFFIC_BYTES.max(counted.recorded_bytes / GROWTH)
+        })
     }
 
     /// Returns all unrecorded traffic, at the end of the batch.
     pub(super) fn close(&mut self) -> Vec<Aside> {
-        self.traffic.iter_mut().filter(|(_, counted)| counted.unrecorded.bytes() > 0).map(record_traffic).collect()
+        self.record_traffic(|counted| counted.unrecorded.bytes() > 0)
+    }
+
+    fn record_traffic(&mut self, is_due: fn(&Counted) -> bool) -> Vec<Aside> {
+        let due = self.traffic.iter_mut().filter(|(_, counted)| is_due(counted));
+        let record = |(&host, counted): (&HostId, &mut Counted)| {
+            counted.recorded_bytes += counted.unrecorded.bytes();
+            Aside::Moved { host, traffic: take(&mut counted.unrecorded) }
+        };
+        due.map(record).collect()
     }
 
     /// Returns the traffic since the last call, for display.
@@ -225,12 +234,6 @@ impl Timeline {
         let ran = ran.unwrap_or_else(|| now.saturating_duration_since(since));
         vec![Aside::InVain { task, attempt, host, ran_ms: ran.as_millis() as u64, why }]
     }
-}
-
-fn record_traffic((&host, counted): (&HostId, &mut Counted)) -> Aside {
-    let traffic = take(&mut counted.unrecorded);
-    counted.recorded_bytes += traffic.bytes();
-    Aside::Moved { host, traffic }
 }
 
 #[cfg(test)]

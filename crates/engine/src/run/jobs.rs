@@ -7,12 +7,12 @@ use titan_config::Error;
 use titan_config::cluster::{Host, Reach};
 use titan_config::units::human_duration;
 use titan_manager::JobSpec;
+use titan_project::files::InputError;
 use titan_proto::codec;
 use titan_proto::files::BlobId;
 use titan_proto::id::JobId;
 use titan_proto::message::Work;
 use titan_spec::batch::{Batch, Stdin};
-use titan_spec::paths::cannot;
 
 use crate::driver::connection;
 use crate::tasks::spec::ReadyJob;
@@ -37,9 +37,10 @@ pub(super) fn check_jobs(batch: &Batch, jobs: &[ReadyJob]) -> Result<(), Error> 
 /// Rejects a job whose chunks are byte ranges of a file that has changed.
 pub(super) fn check_split_file(batch: &Batch, job: JobId) -> Result<(), Error> {
     let Stdin::FileChunk { path, version } = &batch.jobs[job.0 as usize].stdin else { return Ok(()) };
-    let metadata = std::fs::metadata(batch.root.join(path)).map_err(|error| cannot(path, &error));
-    metadata.and_then(|metadata| version.check(path, &metadata).map_err(|error| error.to_string())).map_err(|problem| {
-        Error::asked(problem).with_remedy("restore the file and its modification time, or start a new batch")
+    let metadata = std::fs::metadata(batch.root.join(path)).map_err(|error| InputError::unreadable(path, error));
+    let checked = metadata.and_then(|metadata| Ok(version.check(path, &metadata)?));
+    checked.map_err(|error| {
+        Error::from(error).with_remedy("restore the file and its modification time, or start a new batch")
     })
 }
 

@@ -26,7 +26,7 @@ use titan_launch::{Direct, Transport};
 use titan_manager::journal::{Boot, Entry, JobName, Past};
 use titan_manager::{Config, End, Event, HostId, Manager, Record};
 use titan_project::commit::Committer;
-use titan_project::files::{Committed, OutputReport};
+use titan_project::files::{Committed, InputError, OutputReport};
 use titan_project::python;
 use titan_project::reuse::Reuse;
 use titan_project::snapshot::Snapshot;
@@ -34,7 +34,6 @@ use titan_proto::id::{Epoch, JobId, TaskId};
 use titan_proto::message::Work;
 use titan_spec::batch::{Batch, Lists, Run, Values};
 use titan_spec::paths::path_of;
-use titan_store::checkpoints::Checkpoints;
 use titan_store::dir::BatchDir;
 use titan_store::ending::Endings;
 use titan_store::intake::Intake;
@@ -108,7 +107,7 @@ pub struct Ready<'a> {
     /// Number of tasks, if it is known before they are read.
     total: Option<u64>,
     /// The shared inputs, or why they cannot be read. That fails only the tasks that need them.
-    snapshot: Result<Snapshot, String>,
+    snapshot: Result<Snapshot, Arc<InputError>>,
     options: Options,
 }
 
@@ -117,7 +116,7 @@ impl<'a> Ready<'a> {
     pub fn new(batch: &'a Batch, directory: &'a BatchDir, mut past: Past, options: Options) -> Result<Self, Error> {
         reopen::unfinished_work(batch, directory, &mut past, options.retries_failed);
         let mut ready = Self::restore(batch, directory, past, options)?;
-        ready.snapshot = Snapshot::open(batch, directory.path());
+        ready.snapshot = Snapshot::open(batch, directory.path()).map_err(Arc::new);
         for (job, ready_job) in batch.jobs.iter().zip(&mut ready.jobs) {
             if let (true, Work::Command(command)) = (job.has_venv, &mut ready_job.spec.work) {
                 command.venv = ready.snapshot.as_ref().map_err(Error::asked)?.venv;
@@ -287,9 +286,9 @@ impl<'a> Ready<'a> {
         let journal = self.directory.journal();
         for (job, source) in self.sources {
             let mut tasks = self.past.taken(job);
-            for values in source.after(self.past.marks(job)).map_err(Error::asked)? {
-                let values = values.map_err(Error::asked)?;
-                feed::check(tasks, &values).map_err(Error::asked)?;
+            for values in source.after(self.past.marks(job))? {
+                let values = values?;
+                feed::check(tasks, &values)?;
                 journal.append([Entry::Taken { task: TaskId { job, index: tasks }, values }], None);
                 tasks += 1;
             }
@@ -369,11 +368,11 @@ impl<'a> Ready<'a> {
             self.jobs.iter().map(|job| (job.spec.clone(), job.tasks.for_driver())).unzip();
         let services = Services::restore(self.batch, self.directory, &self.past, &sources);
         let identifies = specs.iter().zip(&sources).any(|(spec, tasks)| spec.tasks > 0 && tasks.identity(0).is_some());
-        let checkpoints = Checkpoints::new(self.directory.path());
         self.snapshot.iter_mut().for_each(|snapshot| snapshot.identify_environment(self.batch, self.directory.path()));
         self.options.reuse.start(self.batch, self.directory.path(), self.snapshot.as_mut().ok());
-        let inputs = (std::mem::replace(&mut self.snapshot, Ok(Snapshot::default())), checkpoints.clone());
-        let staging = Staging::new(self.batch.root.clone(), self.directory, inputs, committed, identifies);
+        let snapshot = std::mem::replace(&mut self.snapshot, Ok(Snapshot::default()));
+        let staging = Staging::new(self.batch.root.clone(), self.directory, snapshot, committed, identifies);
+        let checkpoints = staging.checkpoints().clone();
         let (config, is_cancelled) = (self.manager_config(), self.past.is_cancel_requested);
         let added = self.past.added_hosts.iter().map(|host| host.request).collect();
         let warnings = std::mem::take(&mut self.past.warnings);

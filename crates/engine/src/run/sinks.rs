@@ -59,7 +59,7 @@ impl Ready<'_> {
                     && past.holders().find(|holder| holder.0 == task).map(|holder| holder.1) == attempt)
         };
         let is_unreported = |(task, attempt)| !past.is_told(task) && (output.is_live() || is_result(task, attempt));
-        Printer::open(console, output.clone(), (self.directory.path(), self.directory.spool()), &is_unreported)
+        Printer::open(console, output.clone(), self.directory.path(), self.directory.spool(), &is_unreported)
     }
 
     /// Returns sinks that write only the files which later jobs need.

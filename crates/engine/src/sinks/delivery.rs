@@ -47,7 +47,8 @@ pub(super) struct Delivery {
 impl Delivery {
     pub(super) fn new(
         sinks: Vec<Box<dyn JobSink>>,
-        (reporter, printer): (Box<dyn Reporter>, Option<Printer>),
+        reporter: Box<dyn Reporter>,
+        printer: Option<Printer>,
         spool: Spool,
         shared: Arc<Shared>,
         events: mpsc::UnboundedSender<SinkEvent>,

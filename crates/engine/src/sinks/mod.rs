@@ -207,7 +207,7 @@ impl SinkThread {
             (printer.as_ref().is_some_and(Printer::is_live), reporter.can_deliver_later());
         let backlog = limits.map(|limits| Mutex::new(Backlog::new(limits)));
         let shared = Arc::new(Shared { backlog, is_stopped: false.into(), is_output_whole: false.into() });
-        let delivery = Delivery::new(sinks, (reporter, printer), directory.spool(), Arc::clone(&shared), sender);
+        let delivery = Delivery::new(sinks, reporter, printer, directory.spool(), Arc::clone(&shared), sender);
         directory.system().spawn_thread("sink", Box::pin(delivery.run(announced)))?;
         Ok(Self {
             announcements,

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use rustix::fs::OFlags;
+use rustix::fs::{Access, OFlags};
 use rustix::io::Errno;
 use titan_collections::SortedMap;
 use titan_config::paths::{at, folder_of, named, temporary_beside};
@@ -54,7 +54,7 @@ struct Written {
 
 impl Outputs {
     /// Takes the targets by the name of their option.
-    pub fn new(
+    pub(crate) fn new(
         targets: SortedMap<String, Target>,
         folder: PathBuf,
         batch: String,
@@ -84,7 +84,7 @@ impl Outputs {
     }
 
     /// Deletes what was written, without giving it a place.
-    pub fn abandon(&self) {
+    pub(crate) fn abandon(&self) {
         for file in std::mem::take(&mut *lock(&self.written)) {
             if let Some(encoder) = file.encoder {
                 encoder.abandon();
@@ -236,23 +236,34 @@ impl Write for Special {
     }
 }
 
-/// Checks that an output could be written there, before anything is done for it. Its path is relative to `folder`. The
-/// error has the reason, and says what to do.
-pub fn check(target: &Target, folder: &Path) -> Result<(), String> {
+/// Why an output cannot be written to its target.
+#[derive(Debug, thiserror::Error)]
+pub enum TargetError {
+    #[error("the {kind} name is empty")]
+    EmptyName { kind: &'static str },
+    #[error("'{0}' is not a valid file name")]
+    InvalidName(PathBuf),
+    #[error("{0} is a directory: specify a file name")]
+    IsDirectory(PathBuf),
+    #[error("{0} is not a directory")]
+    NotDirectory(PathBuf),
+    #[error("directory {0} does not exist; create it with: mkdir -p {0}")]
+    MissingDirectory(PathBuf),
+    #[error("directory {path} is not writable: {source}")]
+    NotWritable { path: PathBuf, source: Errno },
+}
+
+/// Checks that an output could be written there, before anything is done for it. Its path is relative to `folder`.
+pub fn check(target: &Target, folder: &Path) -> Result<(), TargetError> {
     let Some(path) = target.path() else { return Ok(()) };
-    let (place, shown) = (folder.join(path), path.display());
+    let place = folder.join(path);
     match target {
-        Target::Folder(_) if path.as_os_str().is_empty() => Err("the directory name is empty".to_owned()),
-        _ if path.as_os_str().is_empty() => Err("the file name is empty".to_owned()),
-        Target::Folder(_) if place.is_dir() => check_writable(&place, path),
-        Target::Folder(_) if place.exists() => Err(format!("{shown} is not a directory")),
+        Target::Folder(_) if path.as_os_str().is_empty() => Err(TargetError::EmptyName { kind: "directory" }),
+        _ if path.as_os_str().is_empty() => Err(TargetError::EmptyName { kind: "file" }),
+        Target::Folder(_) if place.exists() => check_writable(&place, path),
         Target::File(_) if is_special(&place) => Ok(()),
-        Target::File(_) | Target::Film(_) if place.is_dir() => {
-            Err(format!("{shown} is a directory: specify a file name"))
-        }
-        Target::File(_) | Target::Film(_) if path.file_name().is_none() => {
-            Err(format!("'{shown}' is not a valid file name"))
-        }
+        Target::File(_) | Target::Film(_) if place.is_dir() => Err(TargetError::IsDirectory(path.into())),
+        Target::File(_) | Target::Film(_) if path.file_name().is_none() => Err(TargetError::InvalidName(path.into())),
         _ => check_writable(folder_of(&place), folder_of(path)),
     }
 }
@@ -264,15 +275,13 @@ pub fn place_of(path: &Path) -> PathBuf {
 }
 
 /// Checks that files can be made in a folder, which messages call `shown`.
-fn check_writable(folder: &Path, shown: &Path) -> Result<(), String> {
-    if folder.exists() && !folder.is_dir() {
-        return Err(format!("{} is not a directory", shown.display()));
+fn check_writable(folder: &Path, shown: &Path) -> Result<(), TargetError> {
+    match fs::metadata(folder) {
+        Ok(metadata) if metadata.is_dir() => rustix::fs::access(folder, Access::WRITE_OK | Access::EXEC_OK)
+            .map_err(|source| TargetError::NotWritable { path: shown.into(), source }),
+        Ok(_) => Err(TargetError::NotDirectory(shown.into())),
+        Err(_) => Err(TargetError::MissingDirectory(shown.into())),
     }
-    if !folder.is_dir() {
-        return Err(format!("directory {0} does not exist; create it with: mkdir -p {0}", shown.display()));
-    }
-    rustix::fs::access(folder, rustix::fs::Access::WRITE_OK | rustix::fs::Access::EXEC_OK)
-        .map_err(|error| format!("directory {} is not writable: {error}", shown.display()))
 }
 
 #[cfg(test)]

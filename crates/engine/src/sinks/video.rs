@@ -38,19 +38,19 @@ const MAX_SAID_BYTES: u64 = 1 << 10;
 /// Time in which an encoder that takes no more frames says why.
 const SAYING_SPAN: Duration = Duration::from_secs(5);
 
-/// Returns the encoder's format for a file, or the names that it may have.
-pub fn format_of(path: &Path) -> Result<&'static str, String> {
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the video file extension must be {} or .{RAW_VIDEO}", FORMATS.map(|(name, _)| format!(".{name}")).join(", "))]
+pub struct UnknownFormat;
+
+/// Returns the encoder's format for a file.
+pub fn format_of(path: &Path) -> Result<&'static str, UnknownFormat> {
     let end = path.extension().unwrap_or_default();
-    let known = FORMATS.iter().find(|(name, _)| end.eq_ignore_ascii_case(name));
-    let names = || FORMATS.map(|(name, _)| format!(".{name}")).join(", ");
-    known
-        .map(|(_, format)| *format)
-        .ok_or_else(|| format!("the video file extension must be {} or .{RAW_VIDEO}", names()))
+    FORMATS.iter().find(|(name, _)| end.eq_ignore_ascii_case(name)).map(|(_, format)| *format).ok_or(UnknownFormat)
 }
 
 /// Returns the command line that makes a film of the pictures in a folder, which are named 00001.png and so on. Later ones than `frames` are
 /// another film's.
-pub fn command(folder: &Path, (fps, frames): (u32, Option<u32>), film: &Path) -> String {
+pub fn command(folder: &Path, fps: u32, frames: Option<u32>, film: &Path) -> String {
     // ffmpeg takes a percent sign for the beginning of a number.
     let folder = folder.as_os_str().as_bytes().split(|byte| *byte == b'%').collect::<Vec<_>>().join(&b"%%"[..]);
     let pictures = [&folder[..], b"/%05d.png"].concat();
@@ -180,7 +180,9 @@ mod tests {
     fn the_name_of_a_film_says_its_format() {
         assert_eq!(format_of(Path::new("a/b.MP4")), Ok("mp4"));
         assert_eq!(format_of(Path::new("b.mkv")), Ok("matroska"));
-        assert!(format_of(Path::new("b.avi")).unwrap_err().contains(".mp4, .m4v, .mkv, .webm, .mov or .y4m"));
+        assert!(
+            format_of(Path::new("b.avi")).unwrap_err().to_string().contains(".mp4, .m4v, .mkv, .webm, .mov or .y4m")
+        );
         let target = |path: &str| Target::of(OutputKind::Film { frames: "frames" }, path.into());
         assert!(matches!((target("b.y4m"), target("y4m")), (Target::File(_), Target::Film(_))));
     }
@@ -197,7 +199,7 @@ mod tests {
 
     #[test]
     fn the_command_for_a_film_suits_any_names() {
-        let line = |folder: &str| command(Path::new(folder), (6, Some(12)), Path::new("film.mp4"));
+        let line = |folder: &str| command(Path::new(folder), 6, Some(12), Path::new("film.mp4"));
         assert!(line("film").starts_with("ffmpeg -framerate 6 -i film/%05d.png -frames:v 12 -vf "));
         assert!(line("film").ends_with(":range=tv' film.mp4"));
         assert!(line("it's 5%").contains(r"-i 'it'\''s 5%%/%05d.png' "), "{}", line("it's 5%"));

@@ -191,12 +191,12 @@ impl FileSummary {
         [first_few(conflicts, fate), first_few(unplaced, "not written")].concat()
     }
 
-    pub fn kept_json(&self) -> Value {
+    pub(crate) fn kept_json(&self) -> Value {
         let LeftoverTotals { tasks, files, bytes, hosts, .. } = &self.kept;
         json!({ "tasks": tasks, "files": files, "bytes": bytes, "hosts": hosts })
     }
 
-    pub fn conflicts_json(&self) -> Value {
+    pub(crate) fn conflicts_json(&self) -> Value {
         let conflict = |Conflict { task, path, saved_as, .. }: &Conflict| json!({ "job": task.job.0, "task": task.index, "path": String::from_utf8_lossy(path), "saved_as": String::from_utf8_lossy(saved_as) });
         self.report.conflicts.iter().map(conflict).collect()
     }

@@ -277,7 +277,7 @@ impl Tally {
     }
 
     /// Counts a task that ended otherwise than COMPLETED.
-    pub fn add_missed(&mut self, end: &TaskEnd) {
+    pub(crate) fn add_missed(&mut self, end: &TaskEnd) {
         let is_cancelled = end.state == Lifecycle::Cancelled;
         // A task without a reason was cancelled with all others, and isn't reported by itself.
         let Some(reason) = &end.reason else { return };

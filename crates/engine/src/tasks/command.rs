@@ -14,11 +14,11 @@ use titan_proto::id::JobId;
 use titan_proto::message::Part;
 use titan_spec::batch::job::words_of;
 use titan_spec::batch::{Array, InputSpec, Job, Run, Stdin, Workdir};
-use titan_spec::paths::{Input, Output, PathError};
+use titan_spec::paths::{Input, Output};
 use titan_store::intake;
 
 use super::table::Table;
-use super::{Asked, JobTasks, identity_of};
+use super::{Asked, JobTasks, TaskError, identity_of};
 
 /// Empty stdin. It exists on every host, and tasks read it by default.
 const NOTHING: &[u8] = b"/dev/null";
@@ -74,7 +74,7 @@ impl CommandTasks {
     }
 
     /// Returns the command of a task with these values, so that it can be pasted into sh.
-    pub fn command_line(&self, values: &[Vec<u8>], index: u32) -> Vec<u8> {
+    pub(crate) fn command_line(&self, values: &[Vec<u8>], index: u32) -> Vec<u8> {
         command_line(&self.job, values, self.number(index))
     }
 
@@ -100,12 +100,10 @@ impl CommandTasks {
         Input::from_anywhere(&file).map(|input| input.own_place().to_vec()).ok()
     }
 
-    fn files_of(&self, values: &[Vec<u8>], number: u64) -> Result<TaskFiles, String> {
+    fn files_of(&self, values: &[Vec<u8>], number: u64) -> Result<TaskFiles, TaskError> {
         let mut files = files(&self.job, values, number, self.in_scratch)?;
         if self.in_scratch && self.job.stdin == Stdin::Kept {
-            files
-                .inputs
-                .push(Input::from_anywhere(self.kept_stdin.as_os_str().as_bytes()).map_err(|error| error.to_string())?);
+            files.inputs.push(Input::from_anywhere(self.kept_stdin.as_os_str().as_bytes())?);
         }
         if let (Stdin::PipeChunk, Some(chunk)) = (&self.job.stdin, &mut files.chunk) {
             chunk.path.clone_from(&self.kept_stdin);
@@ -163,7 +161,7 @@ impl JobTasks for CommandTasks {
         }))
     }
 
-    fn files(&self, index: u32) -> Result<TaskFiles, String> {
+    fn files(&self, index: u32) -> Result<TaskFiles, TaskError> {
         self.filled(index).map_or(Ok(TaskFiles::default()), |values| self.files_of(&values, self.number(index)))
     }
 
@@ -250,26 +248,22 @@ fn chunk_command(path: &Path, Chunk { header_bytes, body }: &Chunk) -> Vec<u8> {
 }
 
 /// Returns the files of a task, without those that all tasks are given. A task that runs in a folder of its own is also given its stdin.
-/// Fails with a sentence if a value makes an invalid path.
-pub fn files(job: &Job, values: &[Vec<u8>], number: u64, in_scratch: bool) -> Result<TaskFiles, String> {
+/// Fails if a value makes an invalid path.
+pub fn files(job: &Job, values: &[Vec<u8>], number: u64, in_scratch: bool) -> Result<TaskFiles, TaskError> {
     let shared = if job.after.is_empty() { Vec::new() } else { job.base.clone() };
     let mut files = TaskFiles { shared, is_synced: job.sync.is_some(), ..TaskFiles::default() };
-    job.checkpoint
-        .iter()
-        .try_for_each(|checkpoint| checkpoint.place(values, number).map(drop))
-        .map_err(|error| error.to_string())?;
-    let text = |error: PathError| error.to_string();
+    job.checkpoint.iter().try_for_each(|checkpoint| checkpoint.place(values, number).map(drop))?;
     for input in &job.inputs {
         match input {
             InputSpec::OfJob(other) => files.of_jobs.push(*other),
             InputSpec::Path(pattern) => {
                 for path in pattern.paths(values, number) {
-                    files.inputs.push(Input::new(&path, pattern.has_glob()).map_err(text)?);
+                    files.inputs.push(Input::new(&path, pattern.has_glob())?);
                 }
             }
             InputSpec::Mapped { from, to } => {
-                let to = Input::new(&to.text(values, number), false).map_err(text)?.text;
-                let from = Input::from_anywhere(&from.text(values, number)).map_err(text)?;
+                let to = Input::new(&to.text(values, number), false)?.text;
+                let from = Input::from_anywhere(&from.text(values, number))?;
                 files.inputs.push(Input { place: Some(to), ..from });
             }
         }
@@ -279,16 +273,16 @@ pub fn files(job: &Job, values: &[Vec<u8>], number: u64, in_scratch: bool) -> Re
     {
         let stdin = stdin.text(values, number);
         if stdin != NOTHING {
-            files.inputs.push(Input::from_anywhere(&stdin).map_err(text)?);
+            files.inputs.push(Input::from_anywhere(&stdin)?);
         }
     }
     files.chunk = chunk(&job.stdin, values, number);
     if files.chunk.is_none() && job.stdin.is_chunk() {
-        return Err("the position of the task's chunk is unknown".to_owned());
+        return Err(TaskError::UnknownChunk);
     }
     for output in &job.outputs {
         for path in output.paths(values, number) {
-            files.outputs.push(Output::new(&path, output.has_glob()).map_err(text)?);
+            files.outputs.push(Output::new(&path, output.has_glob())?);
         }
     }
     if files.is_synced && files.outputs.is_empty() {

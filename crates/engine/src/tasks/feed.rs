@@ -2,6 +2,8 @@
 //! driver.
 
 use std::sync::Arc;
+use titan_config::Diagnostic;
+use titan_config::values::ValuesError;
 
 use titan_agent::faults;
 use titan_config::text::cut;
@@ -33,8 +35,25 @@ pub(crate) enum Fed {
     /// A job has all its tasks.
     Closed { job: JobId },
     /// No more tasks can be made.
-    Failed { job: JobId, reason: String },
+    Failed { job: JobId, error: FeedError },
 }
+
+/// Why no more tasks can be made of a job's values.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum FeedError {
+    #[error(transparent)]
+    Values(#[from] ValuesError),
+    #[error("a batch cannot have more than {MAX_TASKS} tasks")]
+    TooManyTasks,
+    #[error("the values of task {number} are too long for a command line")]
+    TooLong { number: u32 },
+    #[error("the input has changed: the number of values is now {count}, but Titan had already read {read}")]
+    Truncated { count: usize, read: usize },
+    #[error("the input has changed: value {number} is now '{}'", cut(&String::from_utf8_lossy(value), MAX_SHOWN_CHARS))]
+    Changed { number: usize, value: Vec<u8> },
+}
+
+impl Diagnostic for FeedError {}
 
 /// Values that are still to be taken.
 pub(crate) enum Remaining {
@@ -72,7 +91,7 @@ pub(crate) fn start(
         let last = match feed(job, table_of(&tasks), source, &marks, &journal, &fed).await {
             Ok(true) => Fed::Closed { job },
             Ok(false) => return,
-            Err(reason) => Fed::Failed { job, reason },
+            Err(error) => Fed::Failed { job, error },
         };
         // Sending fails only when the batch is over.
         let _ = fed.send(last).await;
@@ -82,7 +101,7 @@ pub(crate) fn start(
 
 impl Remaining {
     /// Returns the values that come after those in the log, for which `marks` stand.
-    pub(crate) fn after(self, marks: &[ValuesMark]) -> Result<Rows, String> {
+    pub(crate) fn after(self, marks: &[ValuesMark]) -> Result<Rows, FeedError> {
         match self {
             Self::Closed => Ok(Box::new(std::iter::empty())),
             Self::Rest(values) => Ok(values),
@@ -92,12 +111,12 @@ impl Remaining {
 }
 
 /// Checks that a task can be made of these values.
-pub(crate) fn check(index: u32, values: &[Vec<u8>]) -> Result<(), String> {
+pub(crate) fn check(index: u32, values: &[Vec<u8>]) -> Result<(), FeedError> {
     if index >= MAX_TASKS {
-        return Err(format!("a batch cannot have more than {MAX_TASKS} tasks"));
+        return Err(FeedError::TooManyTasks);
     }
     if values.iter().map(Vec::len).sum::<usize>() > MAX_TASK_BYTES {
-        return Err(format!("the values of task {} are too long for a command line", index + 1));
+        return Err(FeedError::TooLong { number: index + 1 });
     }
     Ok(())
 }
@@ -115,10 +134,10 @@ async fn feed(
     marks: &[ValuesMark],
     journal: &Journal,
     fed: &mpsc::Sender<Fed>,
-) -> Result<bool, String> {
+) -> Result<bool, FeedError> {
     for values in source.after(marks)? {
         faults::checkpoint();
-        let (values, task) = (values.map_err(|error| error.to_string())?, TaskId { job, index: table.added() });
+        let (values, task) = (values?, TaskId { job, index: table.added() });
         check(task.index, &values)?;
         journal.write([Entry::Taken { task, values: values.clone() }], None);
         tokio::select! {
@@ -135,17 +154,11 @@ async fn feed(
 
 /// Skips the values that an earlier titan process has taken. If the sources have other values in their place, this is an error: nobody can
 /// say then which values weren't taken.
-fn skip_taken(values: &mut Rows, marks: &[ValuesMark]) -> Result<(), String> {
+fn skip_taken(values: &mut Rows, marks: &[ValuesMark]) -> Result<(), FeedError> {
     for (index, mark) in marks.iter().enumerate() {
-        let Some(now) = values.next().transpose().map_err(|error| error.to_string())? else {
-            return Err(format!(
-                "the input has changed: the number of values is now {index}, but Titan had already read {}",
-                marks.len()
-            ));
-        };
+        let now = values.next().ok_or(FeedError::Truncated { count: index, read: marks.len() })??;
         if ValuesMark::of(&now) != *mark {
-            let shown = cut(&String::from_utf8_lossy(&now.join(&b' ')), MAX_SHOWN_CHARS);
-            return Err(format!("the input has changed: value {} is now '{shown}'", index + 1));
+            return Err(FeedError::Changed { number: index + 1, value: now.join(&b' ') });
         }
     }
     Ok(())
@@ -158,7 +171,7 @@ mod tests {
     fn skip(taken: &[&str], now: &'static [&str]) -> Result<Vec<String>, String> {
         let marks: Vec<ValuesMark> = taken.iter().map(|value| ValuesMark::of(&[value.as_bytes().to_vec()])).collect();
         let mut now: Rows = Box::new(now.iter().map(|value| Ok(vec![value.as_bytes().to_vec()])));
-        skip_taken(&mut now, &marks)?;
+        skip_taken(&mut now, &marks).map_err(|error| error.to_string())?;
         Ok(now.map(|values| String::from_utf8(values.unwrap().concat()).unwrap()).collect())
     }
 

@@ -11,7 +11,7 @@ use titan_spec::batch::{Batch, InputSpec, Job, Stdin, Values};
 use titan_spec::order::TaskOrder;
 use titan_spec::paths::path_of;
 
-use crate::tasks::command;
+use super::{TaskError, command};
 
 /// The input files of a set of tasks.
 #[derive(Debug, Default)]
@@ -41,7 +41,7 @@ pub fn of_unfinished(batch: &Batch, past: &mut Past) -> Inputs {
 
 /// Returns the files that the tasks of added values need. `first` is the index of the first task. Fails if a value
 /// makes an invalid path.
-pub fn of_added(batch: &Batch, job: &Job, added: &[Vec<Vec<u8>>], first: u32) -> Result<Inputs, String> {
+pub fn of_added(batch: &Batch, job: &Job, added: &[Vec<Vec<u8>>], first: u32) -> Result<Inputs, TaskError> {
     let mut needed = Needed::new(&batch.root);
     for (values, index) in added.iter().zip(first..) {
         command::files(job, values, u64::from(index) + 1, job.has_files())?;

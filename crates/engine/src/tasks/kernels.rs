@@ -16,7 +16,7 @@ use titan_spec::batch::job::Target;
 use titan_spec::batch::{Array, Job, Run, Values};
 use titan_spec::paths::{Output, PathError};
 
-use super::{JobTasks, identity_of};
+use super::{JobTasks, TaskError, identity_of};
 use crate::image_format;
 use crate::tasks::spec::timeout_ms;
 
@@ -88,16 +88,16 @@ impl KernelRuns {
     }
 
     /// Returns the number of tasks of each run.
-    pub fn group(&self) -> u32 {
+    pub(crate) fn group(&self) -> u32 {
         self.group
     }
 
     /// Returns the most memory that a task takes, in bytes.
-    pub fn task_memory_bytes(&self) -> u64 {
+    pub(crate) fn task_memory_bytes(&self) -> u64 {
         self.task_memory_bytes
     }
 
-    pub fn first_work(&self) -> Work {
+    pub(crate) fn first_work(&self) -> Work {
         Work::Kernel { name: self.kernel.name().to_owned(), params: self.first.clone(), timeout_ms: self.timeout_ms }
     }
 
@@ -114,7 +114,7 @@ impl KernelRuns {
     }
 
     /// Returns the output that a run leaves.
-    pub fn leaves(&self, run: u32) -> Result<Output, PathError> {
+    pub(crate) fn leaves(&self, run: u32) -> Result<Output, PathError> {
         let (values, number) = (self.array.values(run), u64::from(self.array.position(run)) + 1);
         Output::new(&self.leaves.text(&values, number), false)
     }
@@ -132,7 +132,7 @@ impl KernelRuns {
         self.kernel.name()
     }
 
-    pub fn plan(&self, run: u32) -> Result<Box<dyn Plan>, Error> {
+    pub(crate) fn plan(&self, run: u32) -> Result<Box<dyn Plan>, Error> {
         let outputs = BTreeSet::from([self.output().name.to_owned()]);
         let (mut options, path) = (self.options(run), self.target(run));
         if let Target::Film(_) = Target::of(self.output().kind, path.clone()) {
@@ -176,7 +176,7 @@ impl JobTasks for KernelRuns {
         Some(identity_of(&(kernel, plan.params(), self.group, index % self.group, target)))
     }
 
-    fn files(&self, index: u32) -> Result<TaskFiles, String> {
-        self.plan(index / self.group).map(|_| TaskFiles::default()).map_err(|error| error.problem)
+    fn files(&self, index: u32) -> Result<TaskFiles, TaskError> {
+        self.plan(index / self.group).map(|_| TaskFiles::default()).map_err(TaskError::Plan)
     }
 }

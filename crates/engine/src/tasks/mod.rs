@@ -23,12 +23,41 @@ pub(crate) mod table;
 
 use serde::Serialize;
 use sha2::{Digest, Sha256};
+use std::path::PathBuf;
+use std::sync::Arc;
 use titan_config::values::split::Chunk;
-use titan_project::files::TaskFiles;
+use titan_config::{Diagnostic, Error};
+use titan_project::files::{InputError, TaskFiles};
 use titan_proto::codec;
 use titan_proto::files::BlobId;
 use titan_proto::id::JobId;
 use titan_proto::message::Part;
+use titan_spec::batch::job::CheckpointError;
+use titan_spec::paths::PathError;
+use tokio::sync::oneshot::error::RecvError;
+
+/// Why a task fails before it is sent to a worker.
+#[derive(Debug, thiserror::Error)]
+pub enum TaskError {
+    #[error(transparent)]
+    Path(#[from] PathError),
+    #[error(transparent)]
+    Checkpoint(#[from] CheckpointError),
+    #[error("the position of the task's chunk is unknown")]
+    UnknownChunk,
+    #[error("{}", .0.problem)]
+    Plan(#[source] Error),
+    #[error("not run, because other tasks have already written output {}", .0.display())]
+    ContestedOutput(PathBuf),
+    #[error(transparent)]
+    Input(#[from] InputError),
+    #[error(transparent)]
+    Snapshot(Arc<InputError>),
+    #[error("cannot read the task's {subject}: {source}")]
+    ReadAborted { subject: &'static str, source: RecvError },
+}
+
+impl Diagnostic for TaskError {}
 
 /// Work of the tasks of one job.
 pub trait JobTasks: Send + Sync {
@@ -37,8 +66,8 @@ pub trait JobTasks: Send + Sync {
         Part::OfJob
     }
 
-    /// Returns the files of the task. An error is a sentence, and fails the task.
-    fn files(&self, _index: u32) -> Result<TaskFiles, String> {
+    /// Returns the files of the task. An error fails the task.
+    fn files(&self, _index: u32) -> Result<TaskFiles, TaskError> {
         Ok(TaskFiles::default())
     }
 

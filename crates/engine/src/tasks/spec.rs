@@ -56,7 +56,7 @@ pub enum ReadyTasks {
 
 impl ReadyTasks {
     /// Returns what the driver needs to know of them.
-    pub fn for_driver(&self) -> Arc<dyn JobTasks> {
+    pub(crate) fn for_driver(&self) -> Arc<dyn JobTasks> {
         match self {
             Self::Command(tasks) => Arc::clone(tasks) as _,
             Self::Kernels(runs) => Arc::clone(runs) as _,

@@ -32,18 +32,18 @@ struct Inner {
 }
 
 impl Table {
-    pub fn new(max_open: usize) -> Self {
+    pub(crate) fn new(max_open: usize) -> Self {
         Self { inner: Mutex::default(), has_room: Notify::new(), max_open, max_waiting: None }
     }
 
     /// Also limits the tasks that wait for a worker. The open tasks are then bounded by the slots.
     #[must_use]
-    pub fn with_max_waiting(self, max_waiting: Option<usize>) -> Self {
+    pub(crate) fn with_max_waiting(self, max_waiting: Option<usize>) -> Self {
         Self { max_waiting, ..self }
     }
 
     /// Waits until there is room for another task.
-    pub async fn room(&self) {
+    pub(crate) async fn room(&self) {
         let has_backlog = |inner: &Inner| self.max_waiting.is_some_and(|max| inner.waiting.len() >= max);
         let is_full = |inner: &Inner| (inner.open >= self.max_open || has_backlog(inner)) && !inner.is_unbounded;
         while is_full(&lock(&self.inner)) {
@@ -52,13 +52,13 @@ impl Table {
     }
 
     /// Lifts or restores the limit on open tasks.
-    pub fn set_unbounded(&self, is_unbounded: bool) {
+    pub(crate) fn set_unbounded(&self, is_unbounded: bool) {
         lock(&self.inner).is_unbounded = is_unbounded;
         self.has_room.notify_one();
     }
 
     /// Adds a task, whether there is room or not. `None` stands for a task whose end is already reported.
-    pub fn add(&self, values: Option<Values>) {
+    pub(crate) fn add(&self, values: Option<Values>) {
         let mut inner = lock(&self.inner);
         let index = inner.added;
         inner.added += 1;
@@ -69,7 +69,7 @@ impl Table {
     }
 
     /// Adds a task that was just read, and waits for a worker.
-    pub fn add_waiting(&self, values: Values) {
+    pub(crate) fn add_waiting(&self, values: Values) {
         if self.max_waiting.is_some() {
             let mut inner = lock(&self.inner);
             let index = inner.added;
@@ -79,30 +79,30 @@ impl Table {
     }
 
     /// Notes that a task was sent to a worker, or has finished without one.
-    pub fn stop_waiting(&self, index: u32) {
+    pub(crate) fn stop_waiting(&self, index: u32) {
         if self.max_waiting.is_some() && lock(&self.inner).waiting.remove(&index) {
             self.has_room.notify_one();
         }
     }
 
     /// Puts back a task that was taken, because it is retried.
-    pub fn put_back(&self, index: u32, values: Values) {
+    pub(crate) fn put_back(&self, index: u32, values: Values) {
         let mut inner = lock(&self.inner);
         inner.open += usize::from(inner.values.insert(index, values).is_none());
     }
 
     /// Returns the number of tasks that were added so far.
-    pub fn added(&self) -> u32 {
+    pub(crate) fn added(&self) -> u32 {
         lock(&self.inner).added
     }
 
     /// Returns the values of a task that is under way.
-    pub fn get(&self, index: u32) -> Option<Values> {
+    pub(crate) fn get(&self, index: u32) -> Option<Values> {
         lock(&self.inner).values.get(&index).cloned()
     }
 
     /// Removes a task whose end is being reported, and returns its values.
-    pub fn take(&self, index: u32) -> Values {
+    pub(crate) fn take(&self, index: u32) -> Values {
         let mut inner = lock(&self.inner);
         inner.open = inner.open.saturating_sub(1);
         let values = inner.values.remove(&index).unwrap_or_default();

@@ -87,7 +87,7 @@ impl Gateway {
                     lock(&waiting).remove(&process).inspect(|exit| _ = exit.send(Some(code)));
                 }
             };
-            let error = running.run(outbox, (reader, writer), on_control).await;
+            let error = running.run(outbox, reader, writer, on_control).await;
             tracing::info!(%error, "lost the connection to a login node");
             lock(&waiting).clear();
             drop(guard);

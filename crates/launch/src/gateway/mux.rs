@@ -141,7 +141,8 @@ impl Mux {
     pub(super) async fn run(
         &self,
         outbox: Outbox,
-        (reader, writer): (impl AsyncRead + Unpin, impl AsyncWrite + Unpin),
+        reader: impl AsyncRead + Unpin,
+        writer: impl AsyncWrite + Unpin,
         on_control: impl FnMut(Control),
     ) -> io::Error {
         let error = tokio::select! {
@@ -241,7 +242,7 @@ mod fuzz {
                     (mux.upload((0, 0), tokio::io::repeat(0)), mux.download((0, 1), &mut received));
                 // Both streams must end with the connection.
                 runtime.block_on(async {
-                    tokio::join!(mux.run(outbox, (&bytes[..], tokio::io::sink()), drop), upload, download)
+                    tokio::join!(mux.run(outbox, &bytes[..], tokio::io::sink(), drop), upload, download)
                 });
                 assert!(received.len() <= bytes.len());
             });

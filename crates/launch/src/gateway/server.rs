@@ -52,7 +52,7 @@ pub(super) async fn serve(reader: impl AsyncRead + Unpin, writer: impl AsyncWrit
         Control::Stop { process } => drop(stops.remove(&process)),
         Control::Exited { .. } => {}
     };
-    mux.run(outbox, (reader, writer), on_control).await;
+    mux.run(outbox, reader, writer, on_control).await;
     drop(stops);
     processes.join_all().await;
 }

@@ -28,25 +28,25 @@ pub struct Login {
 }
 
 impl Login {
-    pub fn new(destination: &Destination, config: UserConfig, options: &SshOptions, log: PathBuf) -> Self {
+    pub(crate) fn new(destination: &Destination, config: UserConfig, options: &SshOptions, log: PathBuf) -> Self {
         Self { destination: destination.clone(), config, options: options.clone(), log: Temporary(log) }
     }
 
     /// Returns the arguments for any ssh to this host, the destination last.
-    pub fn arguments(&self) -> Vec<OsString> {
+    pub(crate) fn arguments(&self) -> Vec<OsString> {
         let own = [OsString::from("-E"), self.log.0.clone().into()].into_iter();
         let config = self.config.arguments().into_iter().map(OsString::from);
         own.chain(config).chain(self.destination.arguments(&self.options)).collect()
     }
 
     /// True if ssh itself has complained.
-    pub fn has_failed(&self) -> bool {
+    pub(crate) fn has_failed(&self) -> bool {
         complaints::is_one(&read(&self.log.0))
     }
 
     /// Finds the reason of the failure. If another ssh makes the way, its messages may be lost, or be about another
     /// host. Then each host on the way is asked, and the first that fails is the reason.
-    pub async fn why(&self, beside: &str) -> LaunchError {
+    pub(crate) async fn why(&self, beside: &str) -> LaunchError {
         let said = read(&self.log.0);
         if self.config.has_proxy() && complaints::is_of_the_way(&said) {
             if let Some(error) = self.ask_hops().await {

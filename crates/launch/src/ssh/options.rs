@@ -57,7 +57,7 @@ impl Destination {
     }
 
     /// Returns what a person would type after `ssh`.
-    pub fn typed(&self) -> String {
+    pub(crate) fn typed(&self) -> String {
         let user = self.user.as_ref().map(|user| format!("{user}@")).unwrap_or_default();
         let port = self.port.map(|port| format!("-p {port} ")).unwrap_or_default();
         format!("{port}{user}{}", self.host)
@@ -131,7 +131,7 @@ impl Destination {
     }
 
     /// Asks ssh for its configuration, without contacting anybody.
-    pub async fn user_config(&self, options: &SshOptions) -> Result<UserConfig, LaunchError> {
+    pub(crate) async fn user_config(&self, options: &SshOptions) -> Result<UserConfig, LaunchError> {
         let mut command = child::detached(SSH);
         // Without -N, ssh refuses a configuration that sends it to the background, even if it is only asked for it.
         command.args(["-G", "-N"]).args(self.common_arguments(options)).stdin(Stdio::null()).kill_on_drop(true);
@@ -158,7 +158,7 @@ impl UserConfig {
     }
 
     /// Returns the options that follow from the configuration, to be put before those of [`Destination::arguments`].
-    pub fn arguments(&self) -> Vec<String> {
+    pub(crate) fn arguments(&self) -> Vec<String> {
         let is_other = |(name, value): &&(&str, &str)| {
             self.all(&name.to_lowercase()).next().is_some_and(|theirs| !theirs.eq_ignore_ascii_case(value))
         };
@@ -170,7 +170,7 @@ impl UserConfig {
     /// Returns the variables of this process that ssh is to send (`SendEnv`). An sshd takes few of them unless it is
     /// told to, but whoever has a shell there may set them. Variables of the locale are left to
     /// [`Locale`](crate::Locale).
-    pub fn sent(&self) -> BTreeMap<String, String> {
+    pub(crate) fn sent(&self) -> BTreeMap<String, String> {
         self.sent_of(own_variables())
     }
 
@@ -214,18 +214,18 @@ impl UserConfig {
     }
 
     /// True if the way leads through another host or program.
-    pub fn has_proxy(&self) -> bool {
+    pub(crate) fn has_proxy(&self) -> bool {
         self.get("proxyjump").or(self.get("proxycommand")).is_some()
     }
 
     /// Returns the hosts that the way leads through, in order.
-    pub fn hops(&self) -> Vec<Destination> {
+    pub(crate) fn hops(&self) -> Vec<Destination> {
         let hops = self.get("proxyjump").into_iter().flat_map(|hops| hops.split(','));
         hops.map_while(|hop| destination::Destination::parse(hop).ok()).map(Destination).collect()
     }
 
     /// Names the sshd whose logins are counted: that of the first jump host, or of the host itself.
-    pub fn gate(&self) -> String {
+    pub(crate) fn gate(&self) -> String {
         if let Some(hops) = self.get("proxyjump") {
             return format!("jump {}", hops.split(',').next().unwrap_or(hops));
         }

@@ -2,8 +2,8 @@
 //! declared paths below the task's own folder are taken.
 
 use titan_config::units::human_size;
-use titan_proto::capture::{Channel, Splitter};
-use titan_proto::files::{Content, Entry, EntryKind, EntryReader, OutputPattern, is_in_repository, parents};
+use titan_proto::capture::{Channel, NoRecord, Splitter};
+use titan_proto::files::{Content, Entry, EntryKind, EntryReader, NoEntry, OutputPattern, is_in_repository, parents};
 use titan_spec::paths::{Output, shown};
 
 use super::TaskFiles;
@@ -14,13 +14,31 @@ const MAX_FILES: usize = 2_000_000;
 /// Most bytes of these files' paths: a long path for each file would take gigabytes.
 const MAX_PATHS_BYTES: usize = 512 << 20;
 
-/// Reason why an attempt's files aren't taken.
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// Why an attempt's files are refused. Only `LimitExceeded` is the task's fault: no correct agent causes the others.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refused {
-    /// The task is the cause: its files would be the same from any host.
-    OfTask(String),
-    /// The host is the cause: it does something that no agent does.
-    OfHost(String),
+    #[error(
+        "the task's outputs exceed a limit: there are more than {MAX_FILES} files, or the combined length of their paths is over {}",
+        human_size(MAX_PATHS_BYTES as u64)
+    )]
+    LimitExceeded,
+    #[error(transparent)]
+    MalformedStream(#[from] NoRecord),
+    #[error(transparent)]
+    MalformedEntry(#[from] NoEntry),
+    /// See [`Entry::problem`].
+    #[error("{0}")]
+    OutsidePath(String),
+    #[error("the host sent an incomplete file")]
+    Incomplete,
+    #[error("the host sent a file that is larger than its declared size")]
+    Oversized,
+    #[error("the host sent {} without its contents", shown(.0))]
+    NoContents(Vec<u8>),
+    #[error("the host sent {}, which is not among the task's declared outputs", shown(.0))]
+    Undeclared(Vec<u8>),
+    #[error("the host did not send output {}", shown(.0))]
+    Missing(Vec<u8>),
 }
 
 /// Checks the stream of one attempt.
@@ -80,7 +98,7 @@ impl OutputCheck {
         });
         self.splitter = splitter;
         if let Err(error) = split {
-            self.problem.get_or_insert(Refused::OfHost(error.to_string()));
+            self.problem.get_or_insert(error.into());
         }
     }
 
@@ -90,16 +108,13 @@ impl OutputCheck {
             return Err(problem);
         }
         if self.left > 0 {
-            return Err(Refused::OfHost("the host sent an incomplete file".to_owned()));
+            return Err(Refused::Incomplete);
         }
-        if let Some(parent) = &self.parent {
-            return Err(Refused::OfHost(undeclared(parent)));
+        if let Some(parent) = self.parent {
+            return Err(Refused::Undeclared(parent));
         }
         match self.seen.iter().position(|seen| !seen) {
-            Some(missing) => {
-                let missing = shown(&self.outputs[missing].pattern.text);
-                Err(Refused::OfHost(format!("the host did not send output {missing}")))
-            }
+            Some(missing) => Err(Refused::Missing(self.outputs[missing].pattern.text.clone())),
             None => Ok(()),
         }
     }
@@ -108,19 +123,13 @@ impl OutputCheck {
         match channel {
             Channel::Stdout | Channel::Stderr => Ok(()),
             Channel::Content => {
-                let left = self.left.checked_sub(bytes.len() as u64);
-                self.left = left.ok_or_else(|| {
-                    Refused::OfHost("the host sent a file that is larger than its declared size".to_owned())
-                })?;
+                self.left = self.left.checked_sub(bytes.len() as u64).ok_or(Refused::Oversized)?;
                 Ok(())
             }
-            Channel::Entry => {
-                let entries = self.reader.push(bytes).map_err(|error| Refused::OfHost(error.to_string()))?;
-                entries.iter().try_for_each(|entry| {
-                    self.admit(entry).map_err(Refused::OfHost)?;
-                    self.note(entry)
-                })
-            }
+            Channel::Entry => self.reader.push(bytes)?.iter().try_for_each(|entry| {
+                self.admit(entry)?;
+                self.note(entry)
+            }),
         }
     }
 
@@ -132,24 +141,20 @@ impl OutputCheck {
         let count = if entry.removed_place().is_some() { &mut self.removals } else { &mut self.files };
         *count += 1;
         if *count > MAX_FILES || self.paths_bytes > MAX_PATHS_BYTES {
-            let most = human_size(MAX_PATHS_BYTES as u64);
-            return Err(Refused::OfTask(format!(
-                "the task's outputs exceed a limit: there are more than {MAX_FILES} files, or the combined length of \
-                 their paths is over {most}"
-            )));
+            return Err(Refused::LimitExceeded);
         }
         Ok(())
     }
 
     /// Checks an entry.
-    fn admit(&mut self, entry: &Entry) -> Result<(), String> {
+    fn admit(&mut self, entry: &Entry) -> Result<(), Refused> {
         if self.left > 0 {
-            return Err("the host sent an incomplete file".to_owned());
+            return Err(Refused::Incomplete);
         }
         if let Some(parent) = self.parent.take()
             && (entry.is_annotation() || !parents(&entry.place).any(|above| above == parent))
         {
-            return Err(undeclared(&parent));
+            return Err(Refused::Undeclared(parent));
         }
         // Nothing is written for a removal. That of an undeclared directory has the mode that the task was given.
         let is_declared = |place| self.outputs.iter().any(|output| output.pattern.covers(place));
@@ -157,7 +162,7 @@ impl OutputCheck {
             return Ok(());
         }
         if let Some(problem) = entry.problem() {
-            return Err(problem);
+            return Err(Refused::OutsidePath(problem));
         }
         self.is_in_caches |= entry.marked_cache().is_some();
         let is_refused = |output: &Output| {
@@ -165,15 +170,13 @@ impl OutputCheck {
         };
         if !self.outputs.iter().any(|output| output.pattern.covers(&entry.place) && !is_refused(output)) {
             if entry.kind != EntryKind::Folder {
-                return Err(undeclared(&entry.place));
+                return Err(Refused::Undeclared(entry.place.clone()));
             }
             self.parent = Some(entry.place.clone());
         }
         match &entry.kind {
             EntryKind::File { bytes, content: Content::Follows | Content::FollowsUnchanged } => self.left = *bytes,
-            EntryKind::File { .. } => {
-                return Err(format!("the host sent {} without its contents", shown(&entry.place)));
-            }
+            EntryKind::File { .. } => return Err(Refused::NoContents(entry.place.clone())),
             EntryKind::Folder | EntryKind::Link { .. } => {}
         }
         for (seen, output) in self.seen.iter_mut().zip(&self.outputs) {
@@ -181,10 +184,6 @@ impl OutputCheck {
         }
         Ok(())
     }
-}
-
-fn undeclared(place: &[u8]) -> String {
-    format!("the host sent {}, which is not among the task's declared outputs", shown(place))
 }
 
 #[cfg(test)]
@@ -243,7 +242,7 @@ mod tests {
             (vec![record(Channel::Entry, &[255; 9])], "the list of the task's outputs is malformed"),
             (vec![], "the host did not send output out"),
         ] {
-            assert_eq!(check(&["out"], &stream), Err(Refused::OfHost(expected.to_owned())));
+            assert_eq!(check(&["out"], &stream).unwrap_err().to_string(), expected);
         }
     }
 
@@ -252,7 +251,7 @@ mod tests {
         let directory = |place| entry(place, EntryKind::Folder);
         assert_eq!(check(&["a/b/c"], &[directory("a"), directory("a/b"), file("a/b/c", 0)]), Ok(()));
         for stream in [[directory("a/x"), file("a/b/c", 0)], [file("a/b/c", 0), directory("a/x")]] {
-            assert_eq!(check(&["a/b/c"], &stream), Err(Refused::OfHost(undeclared(b"a/x"))));
+            assert_eq!(check(&["a/b/c"], &stream), Err(Refused::Undeclared(b"a/x".to_vec())));
         }
         assert!(check(&["**"], &[directory(".git"), directory(".git/hooks")]).is_err());
     }
@@ -261,6 +260,6 @@ mod tests {
     fn a_synced_task_may_send_nothing_or_anything_outside_the_repository() {
         assert_eq!(check(&["**"], &[]), Ok(()));
         assert_eq!(check(&["**"], &[file(".hidden/deep/a", 0), file("!b", 0)]), Ok(()));
-        assert!(matches!(check(&["**"], &[file("sub/.git/hooks/pre-commit", 0)]), Err(Refused::OfHost(_))));
+        assert!(matches!(check(&["**"], &[file("sub/.git/hooks/pre-commit", 0)]), Err(Refused::Undeclared(_))));
     }
 }

@@ -9,13 +9,14 @@ use std::sync::{Arc, Mutex};
 
 use titan_collections::SortedMap;
 use titan_config::paths;
-use titan_config::values::split::{Chunk, Splitting, shown_range};
+use titan_config::values::split::{Chunk, Splitting};
 use titan_platform::sync::lock;
 use titan_proto::command::STDIN_CHUNK;
 use titan_proto::files::{Content, Entry, EntryKind};
-use titan_spec::paths::{FileVersion, cannot};
+use titan_spec::paths::FileVersion;
 use titan_store::intake::has_discarded;
 
+use super::InputError;
 use super::contents::{HashedFile, Listing, ListingBuilder, hash_range};
 use super::listing::Stamp;
 
@@ -62,24 +63,24 @@ struct Division {
 
 impl TaskChunk {
     /// Lists the header and the body of the chunk. This blocks.
-    pub fn describe(&self, root: &Path, divisions: &Divisions, purpose: Purpose) -> Result<Listing, String> {
+    pub fn describe(&self, root: &Path, divisions: &Divisions, purpose: Purpose) -> Result<Listing, InputError> {
         let path: Arc<Path> = paths::at(root, &self.path).into();
-        let cannot_read = |error| cannot(&self.path, &error);
+        let cannot_read = |error| InputError::unreadable(&self.path, error);
         let file = File::open(&path).map_err(cannot_read)?;
         let metadata = file.metadata().map_err(cannot_read)?;
         let (chunk, stamp) = match &self.position {
             Position::InPipe(chunk) => {
                 if chunk.body.end > metadata.len() || (!purpose.is_first_attempt && has_discarded(&file, &chunk.body)) {
-                    return Err(format!("bytes {} of the input are no longer stored", shown_range(&chunk.body)));
+                    return Err(InputError::Discarded(chunk.body.clone()));
                 }
                 (chunk.clone(), None)
             }
             Position::InFile(chunk, version) => {
-                version.check(&self.path, &metadata).map_err(|error| error.to_string())?;
+                version.check(&self.path, &metadata)?;
                 (chunk.clone(), Some(Stamp::of(&metadata)))
             }
             Position::Part { index, count, rules } => {
-                let chunks = divisions.divide(&self.path, (&file, &metadata), rules, *count)?;
+                let chunks = divisions.divide(&self.path, &file, &metadata, rules, *count)?;
                 (chunks[*index].clone(), Some(Stamp::of(&metadata)))
             }
         };
@@ -109,22 +110,20 @@ impl Divisions {
     fn divide(
         &self,
         path: &Path,
-        (file, metadata): (&File, &Metadata),
+        file: &File,
+        metadata: &Metadata,
         rules: &Splitting,
         count: u64,
-    ) -> Result<Arc<[Chunk]>, String> {
+    ) -> Result<Arc<[Chunk]>, InputError> {
         // The lock is held while the file is scanned, so that the other tasks wait for this result.
         let mut divisions = lock(&self.0);
         let of_file = divisions.entry(path.to_owned()).or_default();
         if let Some(known) = of_file.iter().find(|known| known.rules == *rules && known.chunks.len() as u64 == count) {
-            return known
-                .version
-                .check(path, metadata)
-                .map(|()| Arc::clone(&known.chunks))
-                .map_err(|error| error.to_string());
+            known.version.check(path, metadata)?;
+            return Ok(Arc::clone(&known.chunks));
         }
         let chunks = file.try_clone().and_then(|file| rules.divide(file, metadata.len(), count));
-        let chunks: Arc<[Chunk]> = chunks.map_err(|error| cannot(path, &error))?.into();
+        let chunks: Arc<[Chunk]> = chunks.map_err(|error| InputError::unreadable(path, error))?.into();
         of_file.push(Division {
             rules: rules.clone(),
             version: FileVersion::of(metadata),

@@ -9,14 +9,14 @@ use std::sync::{Arc, Mutex};
 
 use sha2::{Digest, Sha256};
 use titan_collections::SortedMap;
-use titan_config::text::printable;
 use titan_manager::journal::PlacedContent;
 use titan_platform::sync::lock;
 use titan_proto::files::{BlobId, Content, Entry, EntryKind};
-use titan_spec::paths::{bytes_of, cannot};
+use titan_spec::paths::bytes_of;
 use titan_store::hash::{digest, digest_of, hash_of, symlink_content};
 use titan_store::versions::VersionStore;
 
+use super::InputError;
 use super::implied::is_provided;
 use super::listing::{Local, LocalKind, Stamp};
 
@@ -72,13 +72,13 @@ impl Contents {
     }
 
     /// Describes files for an agent. `is_here`: the agent is on this machine, and reads files where they are. It verifies
-    /// those for whose place `is_version` returns true. An error is a sentence.
+    /// those for whose place `is_version` returns true.
     pub(crate) fn describe(
         &self,
         locals: Vec<Local>,
         is_here: bool,
         is_version: &dyn Fn(&[u8]) -> bool,
-    ) -> Result<Listing, String> {
+    ) -> Result<Listing, InputError> {
         let mut listing = ListingBuilder::default();
         for Local { place, path, mode, mtime_ns, kind } in locals {
             let (kind, blob) = match kind {
@@ -109,7 +109,7 @@ impl Contents {
         Ok(listing.finish())
     }
 
-    pub(super) fn blob(&self, path: &Path, stamp: Stamp) -> Result<BlobId, String> {
+    pub(super) fn blob(&self, path: &Path, stamp: Stamp) -> Result<BlobId, InputError> {
         if let Some(blob) = [&*self.known, &self.volatile].iter().find_map(|it| lock(it).get(&stamp).copied()) {
             return Ok(blob);
         }
@@ -177,9 +177,9 @@ impl ListingBuilder {
 }
 
 /// Hashes a file, which must still be as it was listed.
-pub(crate) fn hash_unchanged(path: &Path, stamp: Stamp) -> Result<BlobId, String> {
-    let (blob, bytes) = digest(&open(path, Some(stamp))?).map_err(|error| cannot(path, &error))?;
-    if bytes == stamp.bytes { Ok(blob) } else { Err(changed(path)) }
+pub(crate) fn hash_unchanged(path: &Path, stamp: Stamp) -> Result<BlobId, InputError> {
+    let (blob, bytes) = digest(&open(path, Some(stamp))?).map_err(|error| InputError::unreadable(path, error))?;
+    if bytes == stamp.bytes { Ok(blob) } else { Err(InputError::Changed(path.to_owned())) }
 }
 
 /// Returns what is at a path, without following it. A special file is an error.
@@ -199,32 +199,29 @@ pub(crate) fn hash_range(mut file: &File, range: Range<u64>) -> io::Result<BlobI
     if bytes == wanted { Ok(blob) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
 }
 
-pub(super) fn changed(path: &Path) -> String {
-    format!("input '{}' changed during the upload", printable(&path.to_string_lossy()))
-}
-
 /// Opens a file, which must still be as it was.
-fn open(path: &Path, stamp: Option<Stamp>) -> Result<File, String> {
-    let file = File::open(path).map_err(|error| cannot(path, &error))?;
-    let data = file.metadata().map_err(|error| cannot(path, &error))?;
-    if stamp.is_none_or(|stamp| Stamp::of(&data) == stamp) { Ok(file) } else { Err(changed(path)) }
+fn open(path: &Path, stamp: Option<Stamp>) -> Result<File, InputError> {
+    let file = File::open(path).map_err(|error| InputError::unreadable(path, error))?;
+    let data = file.metadata().map_err(|error| InputError::unreadable(path, error))?;
+    if stamp.is_none_or(|stamp| Stamp::of(&data) == stamp) {
+        Ok(file)
+    } else {
+        Err(InputError::Changed(path.to_owned()))
+    }
 }
 
 impl HashedFile {
-    /// Reads a piece of the content. This blocks. Fails with a sentence if the file is gone, or isn't as it was.
-    pub fn read(&self, blob: BlobId, offset: u64, bytes: u64) -> Result<Vec<u8>, String> {
+    /// Reads a piece of the content. This blocks. Fails if the file is gone, or isn't as it was.
+    pub fn read(&self, blob: BlobId, offset: u64, bytes: u64) -> Result<Vec<u8>, InputError> {
         // In this order, because a version is stored before its file is replaced.
         let original = open(&self.path, self.stamp);
         let file = self.store.as_ref().and_then(|store| File::open(store.path(blob)).ok()).map_or(original, Ok)?;
         let is_within = offset.checked_add(bytes).is_some_and(|end| end <= self.bytes);
-        let bytes = usize::try_from(bytes)
-            .ok()
-            .filter(|_| is_within)
-            .ok_or("the agent requested data past the end of an input file")?;
+        let bytes = usize::try_from(bytes).ok().filter(|_| is_within).ok_or(InputError::PastEnd)?;
         let mut piece = vec![0; bytes];
         file.read_exact_at(&mut piece, self.offset + offset).map_err(|error| match error.kind() {
-            io::ErrorKind::UnexpectedEof => changed(&self.path),
-            _ => cannot(&self.path, &error),
+            io::ErrorKind::UnexpectedEof => InputError::Changed(self.path.to_path_buf()),
+            _ => InputError::unreadable(&self.path, error),
         })?;
         Ok(piece)
     }
@@ -248,6 +245,6 @@ mod tests {
         assert_eq!(source.read(*blob, 1, 2).unwrap(), b"ne");
         assert!(source.read(*blob, 2, 2).is_err());
         std::fs::write(&path, b"other").unwrap();
-        assert!(source.read(*blob, 0, 3).unwrap_err().ends_with("changed during the upload"));
+        assert!(source.read(*blob, 0, 3).unwrap_err().to_string().ends_with("changed during the upload"));
     }
 }

@@ -1,8 +1,8 @@
 //! What git tracks and ignores.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::{fs, io};
 
 use ignore::gitignore::gitconfig_excludes_path;
 use titan_spec::paths::path_of;
@@ -16,6 +16,14 @@ const CLASSES: [(&str, &str); 6] = [
     ("[:upper:]", "A-Z"),
     ("[:xdigit:]", "0-9A-Fa-f"),
 ];
+
+#[derive(Debug, thiserror::Error)]
+pub enum GitError {
+    #[error("cannot run git: {0}")]
+    Spawn(#[from] io::Error),
+    #[error("git: {}", String::from_utf8_lossy(stderr).lines().next().unwrap_or("failed"))]
+    Failed { stderr: Vec<u8> },
+}
 
 /// A repository, worktree or submodule.
 pub(super) struct Repository {
@@ -39,7 +47,7 @@ impl Repository {
     }
 
     /// Returns the tracked paths below a directory of the working tree, relative to it.
-    pub(super) fn tracked(&self, directory: &Path) -> Result<Vec<Vec<u8>>, String> {
+    pub(super) fn tracked(&self, directory: &Path) -> Result<Vec<Vec<u8>>, GitError> {
         if !self.git_directory.join("index").exists() {
             return Ok(Vec::new());
         }
@@ -48,9 +56,9 @@ impl Repository {
         git.args(["-c", "core.fsmonitor=", "ls-files", "-z"]).current_dir(directory).stdin(Stdio::null());
         // A hook has these set for its own repository.
         git.env_remove("GIT_DIR").env_remove("GIT_WORK_TREE").env_remove("GIT_INDEX_FILE");
-        let output = git.output().map_err(|error| format!("cannot run git: {error}"))?;
+        let output = git.output()?;
         if !output.status.success() {
-            return Err(format!("git: {}", String::from_utf8_lossy(&output.stderr).lines().next().unwrap_or("failed")));
+            return Err(GitError::Failed { stderr: output.stderr });
         }
         Ok(output.stdout.split(|byte| *byte == 0).filter(|path| !path.is_empty()).map(<[u8]>::to_vec).collect())
     }

@@ -18,8 +18,9 @@ use titan_manager::journal::Attributes;
 use titan_platform::timestamps;
 use titan_proto::files::{parents, stays_inside, time_of};
 use titan_spec::glob::expand;
-use titan_spec::paths::{Input, shown};
+use titan_spec::paths::{Input, path_of, shown};
 
+use super::InputError;
 use super::companions::existing_journals;
 
 /// A file that changed less than this long before it was read may change again without a new timestamp.
@@ -92,7 +93,7 @@ impl Local {
 }
 
 impl Stamp {
-    pub fn of(data: &Metadata) -> Self {
+    pub(crate) fn of(data: &Metadata) -> Self {
         let changed_ns = nanos(data.ctime(), data.ctime_nsec());
         Self { device: data.dev(), inode: data.ino(), bytes: data.len(), changed_ns }
     }
@@ -124,35 +125,20 @@ const MAX_LOOKS: u32 = 20;
 /// Time between two looks.
 const LOOK_SPAN: Duration = Duration::from_millis(5);
 
-/// Reason why inputs can't be listed.
-#[derive(Debug)]
-struct Problem {
-    /// A sentence.
-    told: String,
-    /// True if something that was found, and not named, is gone again: somebody has renamed or removed it.
-    has_moved: bool,
-}
-
-impl From<String> for Problem {
-    fn from(told: String) -> Self {
-        Self { told, has_moved: false }
-    }
-}
-
 /// Returns everything that these inputs name, each place once, in the order of the places: a folder before what is in it.
-/// Fails with a sentence if something isn't there, or can't be sent.
-pub fn list(root: &Path, inputs: &[Input]) -> Result<Vec<Local>, String> {
-    look_again(|| list_once(root, inputs, OuterLinks::Refuse)).map_err(|problem| problem.told)
+/// Fails if something isn't there, or can't be sent.
+pub fn list(root: &Path, inputs: &[Input]) -> Result<Vec<Local>, InputError> {
+    look_again(|| list_once(root, inputs, OuterLinks::Refuse))
 }
 
 /// Does what [`list`] does for the inputs that all tasks share, where a symlink may point anywhere.
-pub fn list_shared(root: &Path, inputs: &[Input]) -> Result<Vec<Local>, String> {
-    look_again(|| list_once(root, inputs, OuterLinks::Keep)).map_err(|problem| problem.told)
+pub(crate) fn list_shared(root: &Path, inputs: &[Input]) -> Result<Vec<Local>, InputError> {
+    look_again(|| list_once(root, inputs, OuterLinks::Keep))
 }
 
 /// Does what [`list`] does in a place where others write all the time. Only what is there now and was there `span` ago
 /// is returned, since files that are about to be renamed aren't there for long.
-pub fn list_settled(root: &Path, inputs: &[Input], span: Duration) -> Result<Vec<Local>, String> {
+pub fn list_settled(root: &Path, inputs: &[Input], span: Duration) -> Result<Vec<Local>, InputError> {
     let before: SortedSet<Vec<u8>> = list(root, inputs)?.into_iter().map(|local| local.place).collect();
     thread::sleep(span);
     let mut now = list(root, inputs)?;
@@ -161,10 +147,10 @@ pub fn list_settled(root: &Path, inputs: &[Input], span: Duration) -> Result<Vec
 }
 
 /// Repeats a look until nothing has moved meanwhile, a bounded number of times.
-fn look_again<T>(mut look: impl FnMut() -> Result<T, Problem>) -> Result<T, Problem> {
+fn look_again<T>(mut look: impl FnMut() -> Result<T, InputError>) -> Result<T, InputError> {
     for _ in 1..MAX_LOOKS {
         match look() {
-            Err(problem) if problem.has_moved => thread::sleep(LOOK_SPAN),
+            Err(InputError::Missing { was_found: true, .. }) => thread::sleep(LOOK_SPAN),
             looked => return looked,
         }
     }
@@ -172,28 +158,29 @@ fn look_again<T>(mut look: impl FnMut() -> Result<T, Problem>) -> Result<T, Prob
 }
 
 /// Returns the paths on this machine that these inputs mean.
-pub fn named_paths(root: &Path, inputs: &[Input]) -> Result<Vec<PathBuf>, String> {
-    let of_input = |input| Ok(paths(root, input)?.into_iter().map(|text| at(root, OsStr::from_bytes(&text))));
-    let named: Vec<PathBuf> =
-        inputs.iter().map(of_input).collect::<Result<Vec<_>, String>>()?.into_iter().flatten().collect();
+pub fn named_paths(root: &Path, inputs: &[Input]) -> Result<Vec<PathBuf>, InputError> {
+    let mut named = Vec::new();
+    for input in inputs {
+        named.extend(paths(root, input)?.iter().map(|text| at(root, path_of(text))));
+    }
     Ok(named.iter().flat_map(|path| existing_journals(path)).map(|(_, journal)| journal).chain(named.clone()).collect())
 }
 
-fn list_once(root: &Path, inputs: &[Input], links: OuterLinks) -> Result<Vec<Local>, Problem> {
-    let mut found = SortedMap::new();
+fn list_once(root: &Path, inputs: &[Input], links: OuterLinks) -> Result<Vec<Local>, InputError> {
+    let mut walk = Walk { links, found: SortedMap::new() };
     for input in inputs {
         for text in paths(root, input)? {
             let place = place_of(input, &text);
             // A link that a person names stands for what it leads to.
             let path = fs::canonicalize(at(root, OsStr::from_bytes(&text)));
-            let path = path.map_err(|error| missing(&text, &error, input.is_glob))?;
+            let path = path.map_err(|error| missing(&text, error, input.is_glob))?;
             for (suffix, journal) in existing_journals(&path) {
-                add(&journal, &[&text, suffix].concat(), [&place, suffix].concat(), (true, links), &mut found)?;
+                walk.add(&journal, &[&text, suffix].concat(), [&place, suffix].concat(), true)?;
             }
-            add(&path, &text, place, (input.is_glob, links), &mut found)?;
+            walk.add(&path, &text, place, input.is_glob)?;
         }
     }
-    Ok(found.into_values().collect())
+    Ok(walk.found.into_values().collect())
 }
 
 /// Returns how many files these are, and their bytes.
@@ -217,59 +204,59 @@ pub(super) fn place_of(input: &Input, text: &[u8]) -> Vec<u8> {
     }
 }
 
-fn missing(text: &[u8], error: &io::Error, was_found: bool) -> Problem {
-    let (shown, is_gone) = (shown(text), error.kind() == io::ErrorKind::NotFound);
-    let told = match is_gone {
-        true => format!("input '{shown}' does not exist on the local machine"),
-        false => format!("cannot read input '{shown}': {error}"),
-    };
-    Problem { told, has_moved: is_gone && was_found }
+fn missing(text: &[u8], error: io::Error, was_found: bool) -> InputError {
+    match error.kind() {
+        io::ErrorKind::NotFound => InputError::Missing { path: shown(text), was_found },
+        _ => InputError::unreadable(path_of(text), error),
+    }
 }
 
 /// Returns the paths that an input means.
-fn paths(root: &Path, input: &Input) -> Result<Vec<Vec<u8>>, String> {
+fn paths(root: &Path, input: &Input) -> Result<Vec<Vec<u8>>, InputError> {
     if !input.is_glob {
         return Ok(vec![input.text.clone()]);
     }
     // The part before the anchor keeps its length, so that the place can be cut off.
     let found = expand(root, &input.text);
     if found.is_empty() {
-        return Err(format!("input '{}' does not match any file", shown(&input.text)));
+        return Err(InputError::NoMatch(shown(&input.text)));
     }
     Ok(found)
 }
 
-/// Adds what is at a path, and all below it. `was_found`: a folder or a pattern led there, and nobody has named it.
-fn add(
-    path: &Path,
-    text: &[u8],
-    place: Vec<u8>,
-    (was_found, links): (bool, OuterLinks),
-    found: &mut SortedMap<Vec<u8>, Local>,
-) -> Result<(), Problem> {
-    let missing = |error: io::Error| missing(text, &error, was_found);
-    let data = fs::symlink_metadata(path).map_err(missing)?;
-    let Some(local) = Local::new(place, path.to_owned(), &data).map_err(missing)? else {
-        return Err(format!("input '{}' is not a regular file, directory or symlink", shown(text)).into());
-    };
-    if links == OuterLinks::Refuse && local.is_outer_link() {
-        let (link, target) = (shown(text), shown(fs::read_link(path).map_err(missing)?.as_os_str().as_bytes()));
-        return Err(format!("input '{link}' is a symlink to '{target}', which is outside the uploaded files").into());
-    }
-    if local.kind == LocalKind::Folder {
-        for entry in fs::read_dir(path).map_err(missing)? {
-            let name = entry.map_err(missing)?.file_name();
-            let below =
-                |of: &[u8]| if of.is_empty() { name.as_bytes().to_vec() } else { [of, b"/", name.as_bytes()].concat() };
-            if !is_temporary(name.as_bytes()) {
-                add(&path.join(&name), &below(text), below(&local.place), (true, links), found)?;
+struct Walk {
+    links: OuterLinks,
+    found: SortedMap<Vec<u8>, Local>,
+}
+
+impl Walk {
+    /// Adds what is at a path, and all below it. `was_found`: a folder or a pattern led there, and nobody has named it.
+    fn add(&mut self, path: &Path, text: &[u8], place: Vec<u8>, was_found: bool) -> Result<(), InputError> {
+        let missing = |error| missing(text, error, was_found);
+        let data = fs::symlink_metadata(path).map_err(missing)?;
+        let Some(local) = Local::new(place, path.to_owned(), &data).map_err(missing)? else {
+            return Err(InputError::SpecialFile(shown(text)));
+        };
+        if self.links == OuterLinks::Refuse && local.is_outer_link() {
+            let (link, target) = (shown(text), shown(fs::read_link(path).map_err(missing)?.as_os_str().as_bytes()));
+            return Err(InputError::OuterLink { link, target });
+        }
+        if local.kind == LocalKind::Folder {
+            for entry in fs::read_dir(path).map_err(missing)? {
+                let name = entry.map_err(missing)?.file_name();
+                let below = |of: &[u8]| {
+                    if of.is_empty() { name.as_bytes().to_vec() } else { [of, b"/", name.as_bytes()].concat() }
+                };
+                if !is_temporary(name.as_bytes()) {
+                    self.add(&path.join(&name), &below(text), below(&local.place), true)?;
+                }
             }
         }
+        if !local.place.is_empty() {
+            self.found.insert(local.place.clone(), local);
+        }
+        Ok(())
     }
-    if !local.place.is_empty() {
-        found.insert(local.place.clone(), local);
-    }
-    Ok(())
 }
 
 #[cfg(test)]
@@ -288,8 +275,8 @@ mod tests {
     }
 
     fn places(root: &Path, text: &str, is_glob: bool) -> Result<Vec<String>, String> {
-        let input = Input::new(text.as_bytes(), is_glob).map_err(|error| error.to_string())?;
-        let found = list(root, &[input])?;
+        let input = Input::new(text.as_bytes(), is_glob).unwrap();
+        let found = list(root, &[input]).map_err(|error| error.to_string())?;
         Ok(found.into_iter().map(|local| String::from_utf8(local.place).unwrap()).collect())
     }
 
@@ -332,7 +319,7 @@ mod tests {
 
     #[test]
     fn while_others_rename_what_is_there_it_is_looked_at_again_and_not_for_ever() {
-        let moved = |has_moved| Problem { told: "gone".to_owned(), has_moved };
+        let moved = |was_found| InputError::Missing { path: "gone".to_owned(), was_found };
         let mut looks = 0;
         let found = look_again(|| {
             looks += 1;
@@ -341,11 +328,11 @@ mod tests {
         assert_eq!(found.unwrap(), 4);
         for (has_moved, expected) in [(true, MAX_LOOKS), (false, 1)] {
             let mut looks = 0;
-            let refused = look_again(|| -> Result<(), Problem> {
+            let refused = look_again(|| -> Result<(), InputError> {
                 looks += 1;
                 Err(moved(has_moved))
             });
-            assert_eq!((refused.unwrap_err().told.as_str(), looks), ("gone", expected));
+            assert_eq!((refused.unwrap_err().to_string(), looks), (moved(has_moved).to_string(), expected));
         }
     }
 

@@ -1,7 +1,7 @@
 //! Local files of tasks: their inputs and their outputs.
 //!
 //! # Layout
-//! - this file: the files of one task.
+//! - this file: the files of one task. `error`: why inputs cannot be read.
 //! - [`listing`]: expands declared inputs into files, directories and links; `implied`: the directories above those.
 //! - [`project`]: lists a project directory for `--sync`; `git`: what git tracks and ignores.
 //! - [`chunk`]: the part of a split file that is a task's stdin.
@@ -17,6 +17,7 @@ pub mod chunk;
 mod committed;
 pub(crate) mod companions;
 pub mod contents;
+mod error;
 mod git;
 pub mod implied;
 pub mod listing;
@@ -28,6 +29,7 @@ pub mod view;
 use titan_proto::id::JobId;
 
 pub use committed::{Author, Committed, Location};
+pub use error::InputError;
 pub use report::{Conflict, OutputReport};
 use titan_spec::paths::{Input, Output};
 

@@ -16,14 +16,14 @@ use titan_proto::files::{CACHE_MARKERS, has_glob, is_cache_name, parents};
 use titan_spec::glob::compile_excludes;
 use titan_spec::paths::{Input, bytes_of, path_of, shown};
 
-use super::companions;
-use super::git::{Repository, translate_pattern};
+use super::git::{GitError, Repository, translate_pattern};
 use super::listing::{Local, LocalKind, list_shared};
+use super::{InputError, companions};
 
 /// Name of the ignore files that only Titan reads. They override `.gitignore`.
-pub const IGNORE_FILE: &str = ".titanignore";
+pub(crate) const IGNORE_FILE: &str = ".titanignore";
 /// Maximum number of files and directories of a project.
-const MAX_FILES: usize = 1_000_000;
+pub(super) const MAX_FILES: usize = 1_000_000;
 
 /// The inputs that all tasks of a job share.
 #[derive(Debug, Default)]
@@ -33,15 +33,18 @@ pub struct SharedFiles {
     /// The outermost paths of the project that are not sent. Those of directories end in `/`.
     pub left_out: Vec<Vec<u8>>,
     /// Why the tracked files are unknown, so that those that match an ignore pattern are left out.
-    pub git_problem: Option<String>,
+    pub git_problem: Option<GitError>,
 }
 
 /// Lists the project in `root` if there are `excludes`, and adds `base`. Titan's `own` directories are never sent.
-pub fn list(root: &Path, excludes: Option<&[String]>, base: &[Input], own: &[PathBuf]) -> Result<SharedFiles, String> {
+pub(crate) fn list(
+    root: &Path,
+    excludes: Option<&[String]>,
+    base: &[Input],
+    own: &[PathBuf],
+) -> Result<SharedFiles, InputError> {
     let Listed { mut files, mut left_out, git_problem } = match excludes {
-        Some(excludes) => {
-            list_project(root, compile_excludes(root, excludes).map_err(|error| error.to_string())?, own)?
-        }
+        Some(excludes) => list_project(root, compile_excludes(root, excludes)?, own)?,
         None => Listed::default(),
     };
     for local in list_shared(root, base)? {
@@ -66,7 +69,7 @@ pub fn list(root: &Path, excludes: Option<&[String]>, base: &[Input], own: &[Pat
 struct Listed {
     files: SortedMap<Vec<u8>, Local>,
     left_out: Vec<Vec<u8>>,
-    git_problem: Option<String>,
+    git_problem: Option<GitError>,
 }
 
 /// What becomes of a path. For a directory, it is also the default for its contents.
@@ -102,8 +105,8 @@ struct Walk {
     listed: Listed,
 }
 
-fn list_project(root: &Path, excludes: Gitignore, own: &[PathBuf]) -> Result<Listed, String> {
-    let root = fs::canonicalize(root).map_err(|error| format!("cannot read {}: {error}", root.display()))?;
+fn list_project(root: &Path, excludes: Gitignore, own: &[PathBuf]) -> Result<Listed, InputError> {
+    let root = fs::canonicalize(root).map_err(|source| InputError::ProjectRoot { path: root.to_owned(), source })?;
     let (own, (tracked, needed, listed)) = (own.iter().flat_map(fs::canonicalize).collect(), Default::default());
     let mut walk = Walk { root: root.clone(), excludes, own, tracked, needed, listed };
     // Outside a repository, only the ignore files of the project itself count.
@@ -128,20 +131,16 @@ impl Walk {
         bytes_of(path.strip_prefix(&self.root).unwrap_or(path))
     }
 
-    fn unless_gone<T>(&self, path: &Path, result: io::Result<T>) -> Result<Option<T>, String> {
+    fn unless_gone<T>(&self, path: &Path, result: io::Result<T>) -> Result<Option<T>, InputError> {
         match result {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            result => result.map(Some).map_err(|error| {
-                format!(
-                    "cannot read '{}': {error} (to skip the path, add it to {IGNORE_FILE})",
-                    shown(self.place_of(path))
-                )
-            }),
+            Err(source) => Err(InputError::ProjectFile { path: shown(self.place_of(path)), source }),
+            Ok(value) => Ok(Some(value)),
         }
     }
 
     /// Adds the ignore files of a directory to `rules`, and reads the index if it is a repository.
-    fn read_rules(&mut self, directory: &Path, rules: &mut Rules) -> Result<(), String> {
+    fn read_rules(&mut self, directory: &Path, rules: &mut Rules) -> Result<(), InputError> {
         let mut git_files = Vec::new();
         if let Some(repository) = Repository::at(directory) {
             rules.git.clear();
@@ -171,11 +170,10 @@ impl Walk {
         }
     }
 
-    fn read_patterns(&self, file: &Path) -> Result<String, String> {
+    fn read_patterns(&self, file: &Path) -> Result<String, InputError> {
         let text = file.is_file().then(|| fs::read(file).ok()).flatten().unwrap_or_default();
         if matches!(text[..], [0xff, 0xfe, ..] | [0xfe, 0xff, ..]) && file.starts_with(&self.root) {
-            let file = shown(self.place_of(file));
-            return Err(format!("'{file}' is encoded in UTF-16, so its patterns have no effect: save it as UTF-8"));
+            return Err(InputError::Utf16Patterns(shown(self.place_of(file))));
         }
         Ok(String::from_utf8_lossy(&text).trim_start_matches('\u{feff}').to_owned())
     }
@@ -208,7 +206,7 @@ impl Walk {
     }
 
     /// Lists one entry of a directory. Returns its verdict if it is a directory that has to be read.
-    fn visit(&mut self, entry: &fs::DirEntry, parent: Verdict, rules: &Rules) -> Result<Option<Verdict>, String> {
+    fn visit(&mut self, entry: &fs::DirEntry, parent: Verdict, rules: &Rules) -> Result<Option<Verdict>, InputError> {
         let (path, is_directory) = (entry.path(), entry.file_type().is_ok_and(|kind| kind.is_dir()));
         let (place, verdict) = (self.place_of(&path), self.judge(&path, is_directory, parent, rules));
         let is_sent = match verdict {
@@ -226,10 +224,7 @@ impl Walk {
         let extra_mode = if is_emptied { 0o700 } else { 0 };
         self.listed.files.extend(local.map(|local| (place.to_vec(), Local { mode: local.mode | extra_mode, ..local })));
         if self.listed.files.len() > MAX_FILES {
-            return Err(format!(
-                "{} has more than {MAX_FILES} files: exclude some in {IGNORE_FILE}",
-                self.root.display()
-            ));
+            return Err(InputError::TooManyFiles(self.root.clone()));
         }
         Ok((is_sent && is_directory).then_some(verdict))
     }

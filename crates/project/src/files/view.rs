@@ -11,13 +11,13 @@ use titan_config::paths::at;
 use titan_manager::journal::{Attributes, PlacedContent, Remark};
 use titan_proto::files::{CACHE_MARKERS, Entry, OutputPattern, is_inside, parents};
 use titan_proto::id::{JobId, TaskId};
-use titan_spec::paths::{Input, bytes_of, cannot, path_of};
+use titan_spec::paths::{Input, bytes_of, path_of};
 
 use super::committed::{Key, Location, Version, Versions};
-use super::contents::{Contents, Listing, changed};
+use super::contents::{Contents, Listing};
 use super::implied::{ImpliedDirectories, is_provided};
 use super::listing::{self, Local, LocalKind, named_paths, place_of};
-use super::{TaskFiles, companions};
+use super::{InputError, TaskFiles, companions};
 
 #[derive(Debug, Default)]
 pub struct View {
@@ -167,7 +167,7 @@ impl View {
         contents: &Contents,
         is_local: bool,
         remark: &dyn Fn(Remark, &[u8]),
-    ) -> Result<Listing, String> {
+    ) -> Result<Listing, InputError> {
         for path in &self.contested {
             let cache = parents(path).find(|above| self.inherited.contains_key(&Entry::cache_mark(above).place));
             remark(Remark::ContestedCache, cache.or_else(|| parents(path).next()).unwrap_or(path));
@@ -257,10 +257,10 @@ fn locate(
     written_at: &[u8],
     version: &Version,
     contents: &Contents,
-) -> Result<Local, String> {
+) -> Result<Local, InputError> {
     let read = |path: &Path, metadata: std::io::Result<fs::Metadata>| {
         let local = metadata.and_then(|metadata| Local::new(place.to_vec(), path.to_owned(), &metadata));
-        local.map_err(|error| cannot(path, &error))?.ok_or_else(|| changed(path))
+        local.map_err(|error| InputError::unreadable(path, error))?.ok_or_else(|| InputError::Changed(path.to_owned()))
     };
     let as_written = |local: Local| match version.attributes {
         Some(Attributes { mode, mtime_ns }) => Local { mode, mtime_ns, ..local },
@@ -278,7 +278,7 @@ fn locate(
             false => Ok(as_written(without_file(directory, LocalKind::Folder))),
         },
         PlacedContent::Symlink(blob) | PlacedContent::UnchangedSymlink(blob) => {
-            let target = fs::read(contents.store.path(blob)).map_err(|error| cannot(source, &error))?;
+            let target = fs::read(contents.store.path(blob)).map_err(|error| InputError::unreadable(source, error))?;
             Ok(without_file(directory, LocalKind::Link { target }))
         }
         PlacedContent::Link => read(source, source.symlink_metadata()),
@@ -289,7 +289,7 @@ fn locate(
             match current.as_ref().map(|local| &local.kind) {
                 // Formats up to 3 have no attributes, and those of the stored copy may be another file's.
                 Ok(&LocalKind::File { stamp })
-                    if version.attributes.is_none() && contents.blob(source, stamp) == Ok(blob) =>
+                    if version.attributes.is_none() && contents.blob(source, stamp).ok() == Some(blob) =>
                 {
                     current
                 }

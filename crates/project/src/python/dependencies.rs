@@ -140,7 +140,7 @@ impl Dependencies {
     }
 
     /// Returns true if the dependency files have not changed since a batch stored this key.
-    pub fn matches(&self, key: BlobId) -> bool {
+    pub(crate) fn matches(&self, key: BlobId) -> bool {
         key == self.key || key == self.legacy_key
     }
 

@@ -57,7 +57,7 @@ const READ_AHEAD: usize = 64;
 /// Why a host has no environment.
 enum Failure {
     /// The batch can run on the other hosts.
-    Unreachable(String),
+    Unreachable(HelperError),
     Fatal(Error),
 }
 
@@ -71,7 +71,7 @@ impl From<HelperError> for Failure {
     fn from(error: HelperError) -> Self {
         match error {
             HelperError::Failed(reason) => Self::Fatal(Error::asked(reason)),
-            HelperError::Lost(_) => Self::Unreachable(error.to_string()),
+            HelperError::Launch(_) | HelperError::Lost(_) => Self::Unreachable(error),
         }
     }
 }
@@ -175,8 +175,7 @@ impl<'a> Installation<'a> {
     }
 
     async fn install(&self, host: &Host, hosts: Vec<String>) -> Result<(), Failure> {
-        let mut helper =
-            Helper::connect(host, &self.launching).await.map_err(|error| Failure::Unreachable(error.reason))?;
+        let mut helper = Helper::connect(host, &self.launching).await?;
         let Reply::Pythons(pythons) =
             helper.ask(&Request::FindPythons { setup: host.setup.clone() }, STEP_TIMEOUT).await?
         else {

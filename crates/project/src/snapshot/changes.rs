@@ -1,5 +1,6 @@
 //! Finds the inputs that have changed since a batch started.
 
+use crate::files::InputError;
 use std::io;
 use std::path::Path;
 
@@ -92,8 +93,8 @@ impl OutputHistory {
 }
 
 impl Snapshot {
-    /// Compares the snapshot with the files as they are now. The error says which input cannot be read.
-    pub fn changes(&self, batch: &Batch, directory: &Path, past: &Past) -> Result<InputChanges, String> {
+    /// Compares the snapshot with the files as they are now.
+    pub fn changes(&self, batch: &Batch, directory: &Path, past: &Past) -> Result<InputChanges, InputError> {
         let (mut changes, outputs) = (InputChanges::default(), outputs(past));
         for set in &self.sets {
             let current = list_job(batch, &batch.jobs[set.jobs[0].0 as usize], Some(directory))?.files;

@@ -12,6 +12,7 @@ mod changes;
 mod hashes;
 mod take;
 
+use crate::files::InputError;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -38,7 +39,7 @@ pub use changes::{InputChanges, modified_task_inputs};
 pub use take::{list_job, take};
 
 /// Maximum size of the files that are copied into the batch directory.
-pub const MAX_STORED_BYTES: u64 = 32 << 20;
+pub(crate) const MAX_STORED_BYTES: u64 = 32 << 20;
 const MANIFEST: &str = "manifest";
 const DATA: &str = "data";
 
@@ -116,8 +117,8 @@ impl Snapshot {
         read_checked(&directory.join(SNAPSHOT).join(MANIFEST))
     }
 
-    /// Reads the batch's snapshot, or takes it now. The error says which input cannot be read.
-    pub fn open(batch: &Batch, directory: &Path) -> Result<Self, String> {
+    /// Reads the batch's snapshot, or takes it now.
+    pub fn open(batch: &Batch, directory: &Path) -> Result<Self, InputError> {
         match Self::is_needed(batch).then(|| Self::read(directory)) {
             None => Ok(Self::default()),
             Some(Some(snapshot)) => Ok(snapshot),

@@ -1,5 +1,6 @@
 //! Takes a snapshot: lists the shared inputs, copies some into the batch directory, and hashes the others.
 
+use crate::files::InputError;
 use std::fs;
 use std::io::{self, BufWriter, Write};
 use std::os::unix::ffi::OsStringExt;
@@ -8,12 +9,10 @@ use std::path::Path;
 use rayon::prelude::*;
 use sha2::{Digest, Sha256};
 use titan_collections::SortedMap;
-use titan_config::paths::named;
 use titan_proto::files::{BlobId, Entry};
 use titan_proto::id::JobId;
 use titan_spec::batch;
 use titan_spec::batch::{Batch, Job};
-use titan_spec::paths::cannot;
 use titan_store::dir::SNAPSHOT;
 use titan_store::{disk, make_file, make_folders};
 
@@ -34,18 +33,20 @@ const SOURCE_EXTENSIONS: [&str; 26] = [
 ];
 
 /// Lists the shared inputs of one job. `directory` is the batch directory, if there is one yet.
-pub fn list_job(batch: &Batch, job: &Job, directory: Option<&Path>) -> Result<SharedFiles, String> {
+pub fn list_job(batch: &Batch, job: &Job, directory: Option<&Path>) -> Result<SharedFiles, InputError> {
     let excludes = job.sync.as_ref().map(|sync| &sync.exclude[..]);
     project::list(&batch.root, excludes, &job.base, &own_directories(directory))
 }
 
 /// Takes a snapshot, in place of an earlier one. `listed` gets each set of files before it is read, with its first job.
-pub fn take(batch: &Batch, directory: &Path, listed: &mut dyn FnMut(&Job, &SharedFiles)) -> Result<Snapshot, String> {
+pub fn take(
+    batch: &Batch,
+    directory: &Path,
+    listed: &mut dyn FnMut(&Job, &SharedFiles),
+) -> Result<Snapshot, InputError> {
     let has_venv = batch.jobs.iter().any(|job| job.has_venv);
-    let venv = has_venv
-        .then(|| Dependencies::read(&batch.root).map(|it| it.key))
-        .transpose()
-        .map_err(|error| error.problem)?;
+    let venv =
+        if has_venv { Some(Dependencies::read(&batch.root).map_err(InputError::Dependencies)?.key) } else { None };
     let mut sets: Vec<(Vec<JobId>, Vec<Local>)> = Vec::new();
     for (job, id) in batch.jobs.iter().zip((0..).map(JobId)).filter(|(job, _)| job.has_shared_inputs()) {
         let is_alike = |other: &Job| (&other.sync, &other.base) == (&job.sync, &job.base);
@@ -59,7 +60,7 @@ pub fn take(batch: &Batch, directory: &Path, listed: &mut dyn FnMut(&Job, &Share
         }
     }
     let (new, current) = (directory.join(SNAPSHOT).with_added_extension("new"), directory.join(SNAPSHOT));
-    let cannot_store = |error| format!("cannot store the snapshot of the inputs: {}", named(&new, &error));
+    let cannot_store = |source| InputError::Snapshot { path: new.clone(), source };
     let take = || {
         make_folders(&new).map_err(cannot_store)?;
         let stored = store(sets.iter().flat_map(|(_, files)| files), &new.join(DATA), &cannot_store)?;
@@ -88,8 +89,8 @@ type Stored = SortedMap<Stamp, (u64, u64, BlobId)>;
 fn store<'f>(
     files: impl Iterator<Item = &'f Local>,
     path: &Path,
-    cannot_store: &dyn Fn(io::Error) -> String,
-) -> Result<Stored, String> {
+    cannot_store: &dyn Fn(io::Error) -> InputError,
+) -> Result<Stored, InputError> {
     let is_source = |local: &Local| {
         let extension = local.path.extension().unwrap_or_default();
         local.mode & 0o100 != 0 || SOURCE_EXTENSIONS.iter().any(|known| extension.eq_ignore_ascii_case(known))
@@ -108,7 +109,7 @@ fn store<'f>(
         {
             continue;
         }
-        let content = fs::read(&local.path).map_err(|error| cannot(&local.path, &error))?;
+        let content = fs::read(&local.path).map_err(|error| InputError::unreadable(&local.path, error))?;
         data.write_all(&content).map_err(cannot_store)?;
         stored.insert(stamp, (offset, content.len() as u64, BlobId(Sha256::digest(&content).into())));
         offset += content.len() as u64;
@@ -116,7 +117,7 @@ fn store<'f>(
     data.flush().map(|()| stored).map_err(cannot_store)
 }
 
-fn describe(sets: Vec<(Vec<JobId>, Vec<Local>)>, stored: &Stored, root: &Path) -> Result<Vec<Set>, String> {
+fn describe(sets: Vec<(Vec<JobId>, Vec<Local>)>, stored: &Stored, root: &Path) -> Result<Vec<Set>, InputError> {
     let cache = HashCache::open(root);
     let describe = |Local { place, path, mode, mtime_ns, kind }: Local| {
         let kind = match kind {
@@ -142,7 +143,7 @@ fn describe(sets: Vec<(Vec<JobId>, Vec<Local>)>, stored: &Stored, root: &Path) -
         let implied = implied_directories(&files, root);
         // A pool of its own, whose threads do not outlive the hashing.
         let pool = files.iter().any(needs_hash).then(|| rayon::ThreadPoolBuilder::new().build().ok()).flatten();
-        let files: Result<Vec<File>, String> = match pool {
+        let files: Result<Vec<File>, InputError> = match pool {
             Some(pool) => pool.install(|| files.into_par_iter().map(describe).collect()),
             None => files.into_iter().map(describe).collect(),
         };
@@ -151,7 +152,7 @@ fn describe(sets: Vec<(Vec<JobId>, Vec<Local>)>, stored: &Stored, root: &Path) -
         files.sort_by(|one, other| one.place.cmp(&other.place));
         Ok(Set { jobs, files, aliases: Vec::new() })
     };
-    let sets = sets.into_iter().map(describe_set).collect::<Result<Vec<Set>, String>>()?;
+    let sets = sets.into_iter().map(describe_set).collect::<Result<Vec<Set>, InputError>>()?;
     cache.save();
     Ok(sets)
 }

@@ -111,7 +111,7 @@ enum End {
     Reached,
     /// An earlier titan has read a part, and the rest is gone.
     Gone,
-    Failed(String),
+    Failed(Arc<io::Error>),
 }
 
 /// Tells people that there may be more lines.
@@ -135,7 +135,7 @@ impl Intake {
     }
 
     /// Continues with what an earlier titan has kept in a batch's directory, and then with what `more` gives.
-    pub fn go_on(name: &str, framing: Framing, directory: &Path, more: Option<File>) -> io::Result<Self> {
+    pub(crate) fn go_on(name: &str, framing: Framing, directory: &Path, more: Option<File>) -> io::Result<Self> {
         let is_whole = directory.join(WHOLE).exists();
         let file = framing.open(directory, if is_whole { WHOLE } else { PART })?;
         if let (Framing::Lines { end: line_end }, false) = (framing, is_whole) {
@@ -263,7 +263,7 @@ impl Intake {
                     self.lock().given += length as u64;
                     self.0.changed.notify_all();
                 }
-                Err(error) => break End::Failed(error.to_string()),
+                Err(error) => break End::Failed(Arc::new(error)),
             }
         };
         let is_file = source.metadata().is_ok_and(|data| data.is_file());
@@ -343,7 +343,7 @@ impl Intake {
                     let problem = "the input was not read to the end, and the rest is no longer available";
                     return Err(io::Error::other(problem));
                 }
-                Some(End::Failed(problem)) => return Err(io::Error::other(problem.clone())),
+                Some(End::Failed(error)) => return Err(io::Error::other(Arc::clone(error))),
             }
         }
         Ok(inner)

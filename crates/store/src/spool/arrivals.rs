@@ -14,21 +14,21 @@ use super::packs::MAX_SMALL_BYTES;
 use super::{READ_BYTES, Spool, StoredResult};
 use crate::steady::Steady;
 
-/// Reason why bytes can't be taken.
-#[derive(Debug)]
+/// Why bytes cannot be stored. Only `Local` is not the sender's fault.
+#[derive(Debug, thiserror::Error)]
 pub enum SpoolError {
-    /// The sender does something that no agent does.
-    Sender { reason: String },
-    /// This machine can't write them to their file.
-    Here { path: PathBuf, cause: io::Error },
+    #[error("the agent sent too many results at once")]
+    TooManyResults,
+    #[error("received a result that exceeds the limit of {0} bytes")]
+    TooLarge(u64),
+    #[error("{}: {source}", path.display())]
+    Local { path: PathBuf, source: io::Error },
 }
 
-impl SpoolError {
-    pub fn into_io(self) -> io::Error {
-        match self {
-            Self::Sender { reason } => io::Error::other(reason),
-            Self::Here { path, cause } => named(&path, &cause),
-        }
+impl From<SpoolError> for io::Error {
+    fn from(error: SpoolError) -> Self {
+        let kind = if let SpoolError::Local { source, .. } = &error { source.kind() } else { io::ErrorKind::Other };
+        Self::new(kind, error)
     }
 }
 
@@ -65,12 +65,11 @@ impl Writer {
     pub fn append(&mut self, attempt: AttemptId, data: &[u8]) -> Result<(), SpoolError> {
         let max_bytes = self.max_result_bytes;
         if !self.parts.contains_key(&attempt) && self.parts.len() >= self.max_parts {
-            return Err(SpoolError::Sender { reason: "the agent sent too many results at once".to_owned() });
+            return Err(SpoolError::TooManyResults);
         }
         let part = self.parts.entry(attempt).or_default();
         if part.bytes + data.len() as u64 > max_bytes {
-            let reason = format!("received a result that exceeds the limit of {max_bytes} bytes");
-            return Err(SpoolError::Sender { reason });
+            return Err(SpoolError::TooLarge(max_bytes));
         }
         part.crc.update(data);
         part.bytes += data.len() as u64;
@@ -159,8 +158,8 @@ impl Writer {
         Ok(is_whole)
     }
 
-    fn cannot(&self, attempt: AttemptId, cause: io::Error) -> SpoolError {
-        SpoolError::Here { path: self.spool.part(attempt), cause }
+    fn cannot(&self, attempt: AttemptId, source: io::Error) -> SpoolError {
+        SpoolError::Local { path: self.spool.part(attempt), source }
     }
 
     /// Takes a part of a result, unless it is already here.
@@ -168,14 +167,14 @@ impl Writer {
         let have = self.parts.get(&attempt).map_or(0, |part| part.bytes);
         let new = have.checked_sub(at).and_then(|known| bytes.get(usize::try_from(known).ok()?..));
         let new = new.filter(|new| !new.is_empty());
-        new.map_or(Ok(()), |new| self.append(attempt, new)).map_err(SpoolError::into_io)
+        new.map_or(Ok(()), |new| self.append(attempt, new)).map_err(io::Error::from)
     }
 
     /// Ends a result that is known to be whole. Returns whether there is anything of it.
     pub fn end(&mut self, attempt: AttemptId) -> io::Result<bool> {
         let Some(part) = self.parts.get(&attempt) else { return Ok(false) };
         let summary = ResultSummary { bytes: part.bytes, crc: part.crc.clone().finalize(), compute_us: 0 };
-        self.finish(attempt, summary).map_err(SpoolError::into_io)
+        self.finish(attempt, summary).map_err(io::Error::from)
     }
 
     /// Writes the unfinished results to the spool and leaves them there, for the sessions that will adopt them.
@@ -280,9 +279,9 @@ mod tests {
     fn a_sender_can_fill_neither_disk_nor_table() {
         let folder = tempfile::tempdir().unwrap();
         let mut writer = spool(&folder).writer(4, 1);
-        assert!(matches!(writer.append(ATTEMPT, b"12345"), Err(SpoolError::Sender { .. })));
+        assert!(matches!(writer.append(ATTEMPT, b"12345"), Err(SpoolError::TooLarge(_))));
         let other = AttemptId { number: 2, ..ATTEMPT };
-        assert!(matches!(writer.append(other, b"1"), Err(SpoolError::Sender { .. })));
+        assert!(matches!(writer.append(other, b"1"), Err(SpoolError::TooManyResults)));
         writer.abandon(ATTEMPT);
         assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 0);
         writer.append(other, b"1").unwrap();

@@ -165,7 +165,7 @@ impl Spool {
     }
 
     /// Checks that a task's result is as it was, and syncs it to the disk.
-    pub fn check(&self, task: TaskId, summary: ResultSummary) -> Result<(), Damaged> {
+    pub(crate) fn check(&self, task: TaskId, summary: ResultSummary) -> Result<(), Damaged> {
         let Some(mut result) = self.open(task)? else {
             return Err(if self.packs().torn().is_some() { Damaged::Changed } else { Damaged::Missing });
         };

@@ -19,7 +19,7 @@ pub(super) async fn show(batch: &Stored, as_json: bool) -> Result<u8, Failure> {
     })?;
     let mut code = exit::NO_WORKERS;
     for (host, log) in crate::commands::frontend::handle(batch.clone()).client().diagnostics(&detached).await? {
-        let log = log.map(|log| String::from_utf8_lossy(&log).into_owned());
+        let log = log.map(|log| String::from_utf8_lossy(&log).into_owned()).map_err(|error| error.to_string());
         code = if log.is_ok() { exit::SUCCESS } else { code };
         match &log {
             _ if as_json => {

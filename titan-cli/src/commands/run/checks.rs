@@ -47,7 +47,6 @@ pub(super) fn films(run: &mut KernelRun) -> Result<(), Failure> {
             continue;
         }
         let plan = plan(run)?;
-        let course = (plan.frames_per_second().unwrap_or(25), plan.frames());
         run.outputs.remove(*name);
         let folder = path.with_extension("");
         let given = run.outputs.entry((*frames).to_owned()).or_insert_with(|| Target::Folder(folder));
@@ -57,7 +56,7 @@ pub(super) fn films(run: &mut KernelRun) -> Result<(), Failure> {
              {0} ({INSTALL_COMMAND} {0}) and run: {2}",
             video::ENCODER,
             folder.display(),
-            video::command(folder, course, &path),
+            video::command(folder, plan.frames_per_second().unwrap_or(25), plan.frames(), &path),
         ));
     }
     Ok(())

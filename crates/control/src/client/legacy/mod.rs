@@ -6,6 +6,7 @@
 mod local;
 mod protocol;
 
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use titan_collections::SortedMap;
 use titan_config::Error;
 use titan_config::cluster::Host;
 use titan_engine::driver::handshake::rendezvous_name;
-use titan_launch::Transport;
+use titan_launch::{LaunchError, Transport};
 use titan_manager::journal;
 use titan_proto::codec;
 use titan_store::detached::Detached;
@@ -27,7 +28,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::replicas::{Item, ManagerLog, Origin, Replicas, Unavailable};
 use super::wait::Wait;
-use crate::connection::{Connection, Connector};
+use crate::connection::{CallError, Connection, Connector};
 use crate::legacy_names::{BY_BATCH_PREFIX, NAME_PREFIX, REMOVAL_PREFIX};
 use crate::protocol::{NO_BATCH, Reply};
 use crate::record::Record;
@@ -73,8 +74,8 @@ impl LegacyGroup {
         }
     }
 
-    async fn connect(&self, host: &Host) -> Reply<Connection> {
-        self.connector.connect(host, &self.name(host)).await.map_err(|error| error.reason)
+    async fn connect(&self, host: &Host) -> Result<Connection, LaunchError> {
+        self.connector.connect(host, &self.name(host)).await
     }
 
     /// Makes a call on all hosts at once, and returns those on which it failed although they may have the batch.
@@ -85,7 +86,7 @@ impl LegacyGroup {
             calls.spawn(async move {
                 let Ok(mut connection) = connector.connect(&host, &name).await else { return Some(host.name) };
                 let reply = connection.call::<()>(&call()).await;
-                reply.is_err_and(|problem| !problem.contains(NO_BATCH)).then_some(host.name)
+                reply.is_err_and(|problem| !problem.to_string().contains(NO_BATCH)).then_some(host.name)
             });
         }
         calls.join_all().await.into_iter().flatten().collect()
@@ -111,7 +112,7 @@ impl LegacyGroup {
                     follower = follower.or(contact);
                     problems.insert(host, "up, but without a leader".to_owned());
                 }
-                Err(problem) => drop(problems.insert(host, problem)),
+                Err(problem) => drop(problems.insert(host, problem.to_string())),
             }
         }
         if problems.values().filter(|problem| problem.contains(NO_BATCH)).count() == self.detached.replicas.len() {
@@ -119,8 +120,9 @@ impl LegacyGroup {
         }
         follower.ok_or_else(|| {
             let problem = |host: &Host| problems.get(&host.name).map_or("not responding", String::as_str);
-            let hosts = self.detached.replicas.iter().map(|host| format!("{} ({})", host.name, problem(host)));
-            unreachable(format!("no leader found among the manager replicas: {}", hosts.collect::<Vec<_>>().join(", ")))
+            Unavailable::NoLeader(
+                self.detached.replicas.iter().map(|host| (host.name.clone(), problem(host).to_owned())).collect(),
+            )
         })
     }
 
@@ -137,11 +139,11 @@ impl LegacyGroup {
                 connection.call(&Call::Cancel).await
             }
             Request::UpdateServices(changes) => {
-                let (link, json) = (&mut connection.link, serde_json::to_vec(changes).map_err(unreachable)?);
+                let (link, json) = (&mut connection.link, serde_json::to_vec(changes).map_err(io::Error::other)?);
                 wait.record_send();
-                wire::send(&mut *link.writer, &Call::UpdateServices(json)).await.map_err(unreachable)?;
-                transfer::send(&mut wait.monitor(&mut *link.writer), files).await.map_err(unreachable)?;
-                wire::receive(&mut *link.reader, STALL_TIMEOUT).await.map_err(unreachable)?
+                wire::send(&mut *link.writer, &Call::UpdateServices(json)).await?;
+                transfer::send(&mut wait.monitor(&mut *link.writer), files).await?;
+                wire::receive::<Reply<()>>(&mut *link.reader, STALL_TIMEOUT).await?.map_err(CallError::Remote)
             }
             Request::Control { .. } => {
                 let refusal = Refusal::new("it was detached by Titan 0.2.0, which cannot change a running batch");
@@ -152,14 +154,14 @@ impl LegacyGroup {
                 return Ok(Err(Refusal::new("the batch is already detached")));
             }
         };
-        reply.map(Ok).map_err(unreachable)
+        Ok(Ok(reply?))
     }
 
     async fn stream(&self, from: u64, items: &mpsc::Sender<Item>) -> Result<(), Unavailable> {
         let contact = self.contact().await?;
         // A connection that streams the log accepts no further calls.
-        let mut log = self.connect(&contact.host).await.map_err(unreachable)?;
-        wire::send(&mut *log.link.writer, &Call::Follow { from }).await.map_err(unreachable)?;
+        let mut log = self.connect(&contact.host).await?;
+        wire::send(&mut *log.link.writer, &Call::Follow { from }).await?;
         let forward_log = async {
             while items.send(next_item(&mut log).await?).await.is_ok() {}
             Ok(())
@@ -204,7 +206,7 @@ impl Replicas for LegacyGroup {
         })
     }
 
-    fn origin(&self) -> BoxFuture<'_, Result<Origin, String>> {
+    fn origin(&self) -> BoxFuture<'_, Result<Origin, Unavailable>> {
         Box::pin(async {
             let origin: protocol::Origin = self.connect(&self.detached.replicas[0]).await?.call(&Call::Origin).await?;
             Origin::parse(&origin.batch, &origin.specification, origin.journal)
@@ -212,9 +214,8 @@ impl Replicas for LegacyGroup {
     }
 
     fn diagnostics(&self) -> BoxFuture<'_, Vec<ManagerLog>> {
-        let explanation = "the batch was detached by Titan 0.2.0, whose manager replicas keep no diagnostic log";
         let hosts = self.detached.replica_names().into_iter();
-        Box::pin(std::future::ready(hosts.map(|host| (host, Err(explanation.to_owned()))).collect()))
+        Box::pin(std::future::ready(hosts.map(|host| (host, Err(Unavailable::NoDiagnostics))).collect()))
     }
 
     fn remove(&self) -> BoxFuture<'_, Vec<String>> {
@@ -228,8 +229,8 @@ async fn wait_for_leader(
     host: Host,
     name: &str,
     accepts_follower: bool,
-) -> Reply<Option<Contact>> {
-    let mut connection = connector.connect(&host, name).await.map_err(|error| error.reason)?;
+) -> Result<Option<Contact>, CallError> {
+    let mut connection = connector.connect(&host, name).await?;
     let deadline = Instant::now() + ELECTION_PATIENCE;
     loop {
         let (live, has_leader) = describe(&mut connection, &host).await?;
@@ -245,12 +246,12 @@ async fn wait_for_leader(
 }
 
 /// Returns a replica's progress report, and whether it knows of a leader.
-async fn describe(connection: &mut Connection, host: &Host) -> Reply<(Option<Live>, bool)> {
+async fn describe(connection: &mut Connection, host: &Host) -> Result<(Option<Live>, bool), CallError> {
     let ReplicaStatus { live, has_batch, has_leader } = connection.call(&Call::Describe).await?;
     if !has_batch {
-        return Err(NO_BATCH.to_owned());
+        return Err(CallError::Remote(NO_BATCH.to_owned()));
     }
-    let live = live.map(|json| serde_json::from_slice(&json)).transpose().map_err(|error| error.to_string())?;
+    let live = live.map(|json| serde_json::from_slice(&json)).transpose().map_err(io::Error::other)?;
     let group = Some(LiveGroup { leader: Some(host.name.clone()), has_quorum: true, missing: Vec::new() });
     Ok((live.map(|live| Live { group, ..live }), has_leader))
 }
@@ -273,16 +274,16 @@ async fn forward_status(contact: Contact, items: &mpsc::Sender<Item>) -> Result<
         && items.send(Item::Status(Box::new(status))).await.is_ok()
     {
         sleep(STATUS_INTERVAL).await;
-        (live, _) = describe(&mut connection, &host).await.map_err(unreachable)?;
+        (live, _) = describe(&mut connection, &host).await?;
     }
     Ok(())
 }
 
 async fn next_item(connection: &mut Connection) -> Result<Item, Unavailable> {
     loop {
-        match wire::receive(&mut *connection.link.reader, FOLLOW_TIMEOUT).await.map_err(unreachable)? {
+        match wire::receive(&mut *connection.link.reader, FOLLOW_TIMEOUT).await? {
             Followed::Record(bytes) => {
-                let (record, body) = decode_record(&bytes.into()).map_err(unreachable)?;
+                let (record, body) = decode_record(&bytes.into()).map_err(io::Error::other)?;
                 return Ok(Item::Record(record, body));
             }
             Followed::UpToDate => return Ok(Item::UpToDate),
@@ -303,10 +304,10 @@ struct LogSummary {
 
 impl LogSummary {
     async fn start(mut connection: Connection) -> Result<Self, Unavailable> {
-        let origin: protocol::Origin = connection.call(&Call::Origin).await.map_err(unreachable)?;
+        let origin: protocol::Origin = connection.call(&Call::Origin).await?;
         let mut history = History::default();
-        journal::read(&origin.journal, |entry, _| history.add(entry)).map_err(unreachable)?;
-        wire::send(&mut *connection.link.writer, &Call::Follow { from: 0 }).await.map_err(unreachable)?;
+        journal::read(&origin.journal, |entry, _| history.add(entry)).map_err(io::Error::other)?;
+        wire::send(&mut *connection.link.writer, &Call::Follow { from: 0 }).await?;
         Ok(Self { connection, history })
     }
 
@@ -324,8 +325,4 @@ impl LogSummary {
         let group = Some(LiveGroup { has_quorum: true, ..LiveGroup::default() });
         Live { workers: Vec::new(), group, ..self.history.status() }
     }
-}
-
-fn unreachable(error: impl std::fmt::Display) -> Unavailable {
-    Unavailable::Unreachable(error.to_string())
 }

@@ -81,7 +81,8 @@ impl Printer {
     pub(crate) fn open(
         mut console: Box<dyn Console>,
         output: TaskOutput,
-        (batch, spool): (&Path, Spool),
+        batch: &Path,
+        spool: Spool,
         is_unreported: &dyn Fn(ResultId) -> bool,
     ) -> io::Result<Self> {
         let (cursors, was_killed) = Cursors::open(batch, is_unreported)?;

@@ -58,8 +58,7 @@ impl Fixture {
     /// Runs one printer until it is done or its reader stops.
     fn print(&self, room: usize, start: impl FnOnce(&mut Printer) -> io::Result<()>) -> io::Result<()> {
         let reader = Box::new(Reader { streams: Arc::clone(&self.streams), room });
-        let mut printer =
-            Printer::open(reader, self.output.clone(), (self.batch.path(), self.spool.clone()), &|_| true)?;
+        let mut printer = Printer::open(reader, self.output.clone(), self.batch.path(), self.spool.clone(), &|_| true)?;
         start(&mut printer)?;
         while printer.step()? == Step::Progressed {}
         printer.close();

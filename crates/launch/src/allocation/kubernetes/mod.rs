@@ -101,7 +101,7 @@ impl Kubernetes {
         Ok(self.template(launching).await?.as_ref().and_then(|template| template["metadata"]["namespace"].as_str()))
     }
 
-    async fn list(&self, launching: &Launching, (label, value): (&str, &str)) -> Result<Vec<Value>, LaunchError> {
+    async fn list(&self, launching: &Launching, label: &str, value: &str) -> Result<Vec<Value>, LaunchError> {
         let (namespace, selector) = (self.namespace(launching).await?, format!("--selector={label}={value}"));
         let mut list = self.request(launching, namespace, &["get", "pods", &selector], "").await?;
         Ok(list.get_mut("items").and_then(Value::as_array_mut).map(std::mem::take).unwrap_or_default())
@@ -182,7 +182,7 @@ impl Scheduler for Kubernetes {
     }
 
     async fn jobs(&self, launching: &Launching) -> Result<Vec<Job>, LaunchError> {
-        let pods = self.list(launching, (WORKER_LABEL, &self.worker_label(launching))).await?;
+        let pods = self.list(launching, WORKER_LABEL, &self.worker_label(launching)).await?;
         let mut jobs: Vec<Job> = pods.iter().map(|pod| self.job(pod)).collect();
         for (job, pod) in jobs.iter_mut().zip(&pods) {
             if matches!(job.state, JobState::Pending(_)) && self.has_started_unreported(pod, launching).await {
@@ -203,7 +203,7 @@ pub async fn clean(host: &Host, launching: &Launching, deletes: bool) -> Result<
         let is_in_use = directory.is_some_and(|directory| lock::holder(Path::new(directory)).is_some());
         !is_in_use && (has_stopped || metadata["labels"][OWNER_LABEL] == owner())
     };
-    let pods = kubernetes.list(launching, MANAGED_BY).await?;
+    let pods = kubernetes.list(launching, MANAGED_BY.0, MANAGED_BY.1).await?;
     if pods.is_empty() {
         kubernetes.check_namespace(launching).await?;
     }
