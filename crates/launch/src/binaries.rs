@@ -13,9 +13,9 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use sha2::{Digest, Sha256};
 use titan_collections::SortedMap;
 use titan_platform::{directories, executable};
+use titan_store::hash::sha256;
 use tokio::sync::OnceCell;
 
 use super::LaunchError;
@@ -218,10 +218,6 @@ fn read_libraries() -> Vec<Library> {
         Some(Library { name: name.into_string().ok()?, hash: sha256(&bytes), parcel: Parcel::new(bytes) })
     };
     files.into_iter().map(read).collect::<Option<_>>().unwrap_or_default()
-}
-
-pub(super) fn sha256(bytes: &[u8]) -> String {
-    Sha256::digest(bytes).iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 fn read_binary(path: &Path) -> Result<Binary, LaunchError> {

@@ -7,12 +7,12 @@ use std::io;
 use std::path::PathBuf;
 
 use titan_agent::serve::{is_rendezvous_name, surroundings};
+use titan_config::cluster::Host;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::binaries::{Binaries, Binary, Executable};
 use super::parcel::{Packing, Upload};
 use super::{LaunchError, LaunchStats, Launching, Link, Shell, gateway, script};
-use titan_config::cluster::Host;
 
 /// Most bytes that rc files may print before they must come to an end.
 const MAX_CHATTER_BYTES: usize = 256 << 10;

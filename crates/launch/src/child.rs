@@ -164,10 +164,8 @@ pub(super) fn spawn_with(
     let begun = Instant::now();
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
     let mut child = command.spawn().map_err(|error| LaunchError::no_program(program, &error))?;
-    let (stdin, stdout, stderr) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
-    let (Some(stdin), Some(stdout), Some(stderr)) = (stdin, stdout, stderr) else {
-        unreachable!("all three streams were piped in the lines above")
-    };
+    let streams = child.stdin.take().zip(child.stdout.take()).zip(child.stderr.take());
+    let ((stdin, stdout), stderr) = streams.expect("all three streams are piped");
     widen([stdin.as_fd(), stdout.as_fd()]);
     let kind = if ending == Ending::Gentle { GENTLE } else { "child" };
     let noted = control.zip(child.id()).map(|(control, pid)| control.note(&format!("{kind}-{pid}"), pid));

@@ -145,7 +145,7 @@ impl Cleanup {
 
 /// A process of titan that the guard knows.
 #[derive(Debug)]
-pub struct Noted {
+pub(crate) struct Noted {
     file: PathBuf,
     pid: u32,
 }

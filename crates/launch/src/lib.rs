@@ -61,10 +61,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
-use sha2::{Digest, Sha256};
 use titan_config::Error;
-use titan_config::cluster::{Cluster, Control, Host, Reach, SshOptions};
+use titan_config::cluster::{Cluster, Host, Reach, SshOptions};
 use titan_store::dir::BatchDir;
+use titan_store::hash::sha256;
 pub use titan_store::temporaries::Temporaries;
 use tokio::io::{AsyncRead, AsyncWrite};
 
@@ -137,7 +137,7 @@ impl Launching {
 
 /// Derives a name that may be public from a secret.
 fn token(secret: u64) -> String {
-    Sha256::digest(secret.to_le_bytes()).iter().take(8).map(|byte| format!("{byte:02x}")).collect()
+    sha256(&secret.to_le_bytes())[..16].to_owned()
 }
 
 /// A stream that reaches an agent; the agent's hello is the first thing on it.
@@ -249,8 +249,7 @@ pub fn launcher_for(host: &Host, options: &SshOptions) -> Arc<dyn Launcher> {
     match &host.reach {
         Reach::Local => Arc::new(local::Local::new(host)),
         Reach::Command(words) => Arc::new(command::Command::new(host, words)),
-        Reach::Ssh { .. } if options.control == Control::User => Arc::new(ssh::user::UserSsh::new(host)),
-        Reach::Ssh { .. } => Arc::new(ssh::Ssh::new(host)),
+        Reach::Ssh { .. } => Arc::new(ssh::Ssh::new(host, options.control)),
         Reach::Slurm(_) => unreachable!("a Slurm node belongs to a pool"),
         Reach::Deputy(_) => Arc::new(Unreachable),
     }

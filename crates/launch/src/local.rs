@@ -2,12 +2,12 @@
 
 use titan_agent::descriptors;
 use titan_agent::serve::surroundings;
+use titan_config::cluster::Host;
 use titan_platform::executable;
 use tokio::process::Command;
 
 use super::bootstrap::Requirements;
 use super::{BoxFuture, LaunchError, LaunchStats, Launcher, Launching, Link, Shell, child};
-use titan_config::cluster::Host;
 
 /// Argument that makes titan an agent.
 pub const AGENT_WORD: &str = "agent";

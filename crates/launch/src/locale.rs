@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 
 use titan_agent::serve::surroundings;
 use titan_collections::SortedMap;
-
 use titan_config::cluster::{Cluster, Reach};
 
 /// Variable that wins over all others of a locale.

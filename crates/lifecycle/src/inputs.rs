@@ -141,8 +141,7 @@ impl BatchHandle {
         let stored = &self.stored;
         let snapshot = Snapshot::read(&stored.path)?;
         let batch = self.partial_specification().ok()?.batch;
-        let mut past = Past::default();
-        view::read(&stored.path, |entry| past.add(entry, true)).ok()?;
+        let past = view::past(&stored.path).ok()?;
         let changes = snapshot.changes(&batch, &stored.path, &past).ok()?;
         Some(changes.modified.into_iter().chain(changes.added).collect())
     }

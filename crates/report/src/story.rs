@@ -6,11 +6,11 @@ use std::path::Path;
 
 use titan_collections::{SortedMap, SortedSet};
 use titan_config::{Error, pattern};
-use titan_engine::tasks::command::words;
 use titan_manager::journal::{Aside, Entry, JobName, Why};
 use titan_manager::{Lifecycle, Record, TaskEnd};
 use titan_proto::command::{ProcessEnd, Word};
 use titan_proto::id::{AttemptId, JobId, TaskId};
+use titan_spec::batch::job::words_of;
 use titan_spec::batch::{Batch, Kind, Run, Values};
 use titan_store::ended::BatchState;
 use titan_store::live::{Live, LiveTask, LiveWorker};
@@ -341,7 +341,7 @@ impl Story {
         }
         let values = self.values.get(&task).cloned().unwrap_or_default();
         let is_command = matches!(job.run, Run::Command(_) | Run::Shell(_));
-        let words = is_command.then(|| words(job, &values, u64::from(task.index) + 1))?;
+        let words = is_command.then(|| words_of(&job.run, &values, u64::from(task.index) + 1))?;
         let words: Vec<Vec<u8>> = words.iter().map(Word::shown).collect();
         // Values of variables may be passwords.
         let env = job.env.iter().map(|variable| format!("{}=… ", String::from_utf8_lossy(&variable.name)));

@@ -1,15 +1,14 @@
 //! The local record of a batch that runs on its hosts. Writing it commits a handover.
 
-use std::fs;
-use std::io::{self, Write};
 use std::path::Path;
+use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 use titan_collections::SortedMap;
 use titan_config::cluster::{Host, SshOptions};
 
 use super::live::Live;
-use super::{disk, make_file, replace_file};
+use super::{disk, read_json, replace_file};
 
 // The first two names, like the renamed fields below, are part of the stored format.
 const FILE: &str = "deputies.json";
@@ -47,7 +46,7 @@ pub enum Protocol {
 impl Detached {
     /// Returns `None` if the batch was never detached, or has been downloaded completely.
     pub fn of(batch: &Path) -> Option<Self> {
-        Self::read(&batch.join(FILE))
+        read_json(&batch.join(FILE))
     }
 
     /// Checks whether the record exists, without taking an error for its absence.
@@ -69,11 +68,7 @@ impl Detached {
         let names =
             fs::read_dir(batch).into_iter().flatten().flatten().filter_map(|it| it.file_name().into_string().ok());
         let names = names.filter(|name| name.starts_with(LEFTOVER_PREFIX) && name.ends_with(".json"));
-        names.filter_map(|name| Self::read(&batch.join(&name)).map(|leftover| (name, leftover))).collect()
-    }
-
-    fn read(path: &Path) -> Option<Self> {
-        serde_json::from_slice(&fs::read(path).ok()?).ok()
+        names.filter_map(|name| read_json(&batch.join(&name)).map(|leftover| (name, leftover))).collect()
     }
 
     /// Writes the record atomically and durably.
@@ -83,11 +78,7 @@ impl Detached {
     }
 
     fn write_as(&self, batch: &Path, name: &str) -> io::Result<()> {
-        let temporary = batch.join(format!("{name}.new"));
-        let mut file = make_file(&temporary)?;
-        file.write_all(&serde_json::to_vec(self)?)?;
-        titan_platform::fs::sync(&file)?;
-        fs::rename(&temporary, batch.join(name))?;
+        disk::replace(&batch.join(name), &serde_json::to_vec(self)?)?;
         // The rename is visible, so other processes act on it: an error must not report it as undone.
         let _ = disk::sync(batch);
         Ok(())
@@ -122,7 +113,7 @@ impl Detached {
 
     /// Returns the status that the hosts last reported.
     pub(crate) fn cached_status(batch: &Path) -> Option<Live> {
-        serde_json::from_slice(&fs::read(batch.join(STATUS_FILE)).ok()?).ok()
+        read_json(&batch.join(STATUS_FILE))
     }
 
     pub fn cache_status(batch: &Path, status: &Live) {

@@ -329,7 +329,7 @@ impl BatchDir {
         }
         self.journal.write([Entry::Ended { verdict, exit_code, is_final, at_ms }], None);
         self.journal.sync()?;
-        super::live::remove(&self.path);
+        Live::forget(&self.path);
         if is_final {
             EndMark { state, verdict, exit_code, at_ms }.write(&self.path)?;
         }
@@ -363,7 +363,7 @@ impl Drop for BatchDir {
             let _ = fs::remove_dir_all(&self.path);
         }
         // Shows others that nobody works on the batch any more.
-        super::live::remove(&self.path);
+        Live::forget(&self.path);
         mailbox::remove(&self.path);
     }
 }

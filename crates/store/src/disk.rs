@@ -1,16 +1,15 @@
 //! Syncs files that must survive a power failure.
 
 use std::fs::File;
-use std::io;
+use std::io::{self, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::thread;
 
 use rustix::io::{Errno, retry_on_intr};
 use titan_collections::{SortedMap, SortedSet};
-use titan_platform::fs::{FSYNC_FLUSHES_DISK, sync_file_system};
-
 use titan_config::paths::{folder_of, named};
+use titan_platform::fs::{FSYNC_FLUSHES_DISK, sync_file_system};
 
 /// Number of files that are synced at the same time: a file system does several with one write of its own journal.
 const SYNCED_AT_ONCE: usize = 8;
@@ -62,6 +61,15 @@ fn fsync_concurrently(paths: &[&Path]) -> io::Result<()> {
             Err(part) => sync_part(part),
         })
     })
+}
+
+/// Replaces a file atomically with synced contents. Its directory is not synced.
+pub fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let temporary = path.with_added_extension("new");
+    let mut file = crate::make_file(&temporary)?;
+    file.write_all(bytes)?;
+    titan_platform::fs::sync(&file)?;
+    std::fs::rename(&temporary, path)
 }
 
 /// Syncs a file or a folder. A folder that can't be synced is no error, since it is as safe as its file system can make

@@ -1,8 +1,7 @@
 //! The marker file of a finished batch, which saves readers from replaying the journal.
 
-use std::fs;
-use std::io;
 use std::path::Path;
+use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 use titan_manager::Verdict;
@@ -52,7 +51,7 @@ impl EndMark {
 
     /// Reads the mark of a batch. None: the batch isn't over.
     pub fn read(batch: &Path) -> Option<Self> {
-        serde_json::from_slice(&fs::read(batch.join(FILE)).ok()?).ok()
+        super::read_json(&batch.join(FILE))
     }
 }
 

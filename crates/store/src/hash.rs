@@ -16,6 +16,11 @@ pub fn hash_of(path: &Path) -> io::Result<BlobId> {
     digest(&File::open(path)?).map(|(blob, _)| blob)
 }
 
+/// Returns the 64 hexadecimal digits of a SHA-256.
+pub fn sha256(bytes: &[u8]) -> String {
+    Sha256::digest(bytes).iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
 /// Returns what a symlink with this target counts as.
 pub fn symlink_content(target: &[u8]) -> PlacedContent {
     PlacedContent::Symlink(BlobId(Sha256::new().chain_update(b"symlink\0").chain_update(target).finalize().into()))

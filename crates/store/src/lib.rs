@@ -355,6 +355,10 @@ pub fn replace_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
     replaced.inspect_err(|_| drop(fs::remove_file(&temporary)))
 }
 
+fn read_json<T: serde::de::DeserializeOwned>(path: &Path) -> Option<T> {
+    serde_json::from_slice(&fs::read(path).ok()?).ok()
+}
+
 /// Makes a batch in that folder of batches, for tests.
 #[cfg(test)]
 pub(crate) fn any_batch(batches: &Path) -> BatchDir {

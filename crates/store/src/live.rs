@@ -1,10 +1,9 @@
 //! A snapshot of a running batch's progress, written periodically for other processes to read. No decision depends on
 //! it.
 
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
+use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 use titan_manager::HostId;
@@ -142,8 +141,7 @@ impl Live {
     pub fn read(batch: &Path) -> Option<Self> {
         let path = path(batch);
         let is_short = fs::metadata(&path).is_ok_and(|data| data.len() <= MAX_BYTES);
-        let text = is_short.then(|| fs::read(&path).ok()).flatten()?;
-        serde_json::from_slice(&text).ok()
+        is_short.then(|| super::read_json(&path))?
     }
 
     /// Returns what a killed titan was running when it wrote its progress last, as entries for the journal. `hosts` are the batch's.
@@ -166,15 +164,10 @@ impl Live {
         live.workers.iter().flat_map(of_host).collect()
     }
 
-    /// Removes what a titan has left that was killed.
+    /// Removes the file, because no process works on the batch any more.
     pub fn forget(batch: &Path) {
-        remove(batch);
+        let _ = fs::remove_file(path(batch));
     }
-}
-
-/// Removes the file, since nobody works on the batch any more.
-pub(super) fn remove(batch: &Path) {
-    let _ = fs::remove_file(path(batch));
 }
 
 fn path(batch: &Path) -> PathBuf {

@@ -71,7 +71,7 @@ pub(super) fn remove_left(directory: &Path, id: &BatchId) {
     };
     let paths = list.split(|byte| *byte == 0).map(|path| Path::new(OsStr::from_bytes(path)));
     paths.filter(is_ours).for_each(remove);
-    super::live::remove(directory);
+    super::live::Live::forget(directory);
 }
 
 fn remove(path: &Path) {

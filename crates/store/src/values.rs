@@ -1,11 +1,11 @@
 //! Reads the values of a job from its lists, one of which may be the batch's saved pipe.
 
-use rand_xoshiro::SplitMix64;
-use rand_xoshiro::rand_core::{RngCore, SeedableRng};
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Cursor, Read};
 use std::path::Path;
 
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{RngCore, SeedableRng};
 use titan_config::text::printable;
 use titan_config::values::columns::Columns;
 use titan_config::values::combine::{Opened, Rows, Tasks, Values, combine};

@@ -5,6 +5,9 @@ use std::fs;
 use std::path::Path;
 
 use titan_collections::SortedMap;
+use titan_config::Error;
+use titan_config::paths::named;
+use titan_config::text::{counted, printable};
 use titan_manager::journal::past::PastEnd;
 use titan_manager::journal::{self, Entry, JobName, Past, Traffic};
 use titan_manager::{Control, HostId, Lifecycle, Record, TaskEnd};
@@ -17,9 +20,6 @@ use super::live::{Live, LiveFailure, LiveWorker};
 use super::lock::Holder;
 use super::owner::Owner;
 use super::traffic::Traffics;
-use titan_config::Error;
-use titan_config::paths::named;
-use titan_config::text::{counted, printable};
 
 /// Most tasks that are named for one kind of failure.
 const MAX_FAILED: usize = 10;
@@ -121,8 +121,7 @@ impl Brief {
             let state = state.unwrap_or(BatchState::Running);
             return Some(Self { state, completed, failed, total, is_growing, exit_code });
         }
-        let mut past = Past::default();
-        read(&batch.path, |entry| past.add(entry, true)).ok()?;
+        let past = past(&batch.path).ok()?;
         let counts = past.counts();
         let state = if matches!(owner, Owner::Nobody) { state_of(past.ended, None) } else { BatchState::Running };
         Some(Self {
@@ -154,6 +153,12 @@ pub fn read(batch: &Path, mut take: impl FnMut(Entry)) -> Result<(), Error> {
     let bytes = fs::read(&path).map_err(|error| cannot(&named(&path, &error)))?;
     let read = journal::read(&bytes, |entry, _| take(entry));
     read.map(drop).map_err(|damage| cannot(&format!("{}: {damage}", path.display())))
+}
+
+/// Returns the state in a batch's journal.
+pub fn past(batch: &Path) -> Result<Past, Error> {
+    let mut past = Past::default();
+    read(batch, |entry| past.add(entry, true)).map(|()| past)
 }
 
 fn cannot(problem: &dyn std::fmt::Display) -> Error {

@@ -7,7 +7,6 @@ use serde_json::json;
 use titan_config::cluster::Cluster;
 use titan_config::text::{counted, printable};
 use titan_config::units::human_size;
-use titan_manager::journal::Past;
 use titan_project::fetch::{Fetch, FetchOutcome, FetchedTask};
 use titan_proto::id::TaskId;
 use titan_spec::batch::Batch;
@@ -63,8 +62,7 @@ pub(super) fn run(args: &FetchArgs) -> Result<u8, Failure> {
     let state = handle.current_state()?;
     let batch = &state.batch;
     let tasks = args.task.as_deref().map(|word| {
-        let mut past = Past::default();
-        view::read(&batch.path, |entry| past.add(entry, true))?;
+        let past = view::past(&batch.path)?;
         let (task, is_job) = (find_task(&past, word)?, past.names.iter().any(|job| job.name == word));
         let indices = if is_job { 0..past.tasks_of(task.job) } else { task.index..task.index + 1 };
         Ok::<_, Failure>(indices.map(|index| TaskId { index, ..task }).collect())

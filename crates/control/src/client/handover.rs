@@ -26,6 +26,7 @@ use titan_spec::batch::Values;
 use titan_store::detached::Detached;
 use titan_store::dir::{BatchDir, Opened, SNAPSHOT};
 use titan_store::ended::EndMark;
+use titan_store::intake::STDIN;
 use titan_store::live::Live;
 use titan_store::request::Request;
 use titan_store::specification::{Convert, Specification};
@@ -41,8 +42,6 @@ use crate::transfer::{PARTIAL_RESULTS, Source, link_tree};
 
 /// Directory, in the batch directory, in which the state is assembled for the upload.
 const OUTGOING: &str = "outgoing";
-/// The file with the tasks' standard input.
-const STDIN: &str = "stdin";
 /// Size of an upload, and duration of a wait, from which on the user is told.
 const REPORTED_BYTES: u64 = 1 << 20;
 const REPORTED_WAIT: Duration = Duration::from_secs(1);
@@ -90,8 +89,7 @@ impl Client {
             self.start_daemons(lock, self.batch.current_specification(convert)?, placement, report).await?;
         let prepared = async {
             self.ask_manager(&Request::ReadAllValues).await?;
-            let mut past = Past::default();
-            view::read(&self.batch.path, |entry| past.add(entry, true))?;
+            let past = view::past(&self.batch.path)?;
             handover.upload(Vec::new(), past, report).await?;
             self.pause_manager(&handover, report).await?;
             // Agents get no heartbeats during the pause.

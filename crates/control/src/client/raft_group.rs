@@ -183,47 +183,6 @@ impl RaftGroup {
         Ok(self.poll().await?.0.call(&Call::Members).await?)
     }
 
-    async fn send_request(
-        &self,
-        request: &Request,
-        mut files: &[Source],
-        wait: &Wait<'_>,
-    ) -> Result<Response, Unavailable> {
-        let call = Call::Request(serde_json::to_vec(request).map_err(io::Error::other)?);
-        let mut had_quorum_at = Instant::now();
-        loop {
-            let (Connection { mut link }, status, problems) = self.poll().await?;
-            let group = group_of(&status, &problems);
-            // Only a leader that has just responded has a progress report.
-            if status.leader.is_some() && status.live.is_some() {
-                let mut stream = wait.monitor(tokio::io::join(&mut *link.reader, &mut *link.writer));
-                if !files.is_empty() {
-                    upload(&mut stream, std::mem::take(&mut files)).await?;
-                }
-                wait.record_send();
-                let reply = async {
-                    wire::send(&mut stream, &call).await?;
-                    wire::receive::<Reply<Outcome>>(&mut stream, wire::STALL_TIMEOUT).await
-                };
-                tokio::select! {
-                    reply = reply => if let Ok(Ok(Outcome::Responded(response))) = reply {
-                        return Ok(response);
-                    },
-                    () = self.wait_for_new_leader(&status) => {}
-                }
-            } else {
-                wait.record_cause(explain(&group, status.replicas.len()));
-            }
-            if group.has_quorum {
-                had_quorum_at = Instant::now();
-            }
-            if had_quorum_at.elapsed() > ELECTION_PATIENCE {
-                return Err(Unavailable::NoQuorum { group, replicas: status.replicas.len() });
-            }
-            sleep(RETRY_DELAY).await;
-        }
-    }
-
     /// A leader that is frozen or cut off does not close its connections.
     async fn wait_for_new_leader(&self, before: &ReplicaStatus) {
         loop {
@@ -283,18 +242,6 @@ impl RaftGroup {
             }
         }
     }
-
-    async fn remove_everywhere(&self) -> Vec<String> {
-        let mut remaining: Vec<&Host> = self.detached.hosts().collect();
-        // One replica tells the others, which saves logins and reaches hosts that this machine cannot.
-        if let Ok((mut connection, ..)) = self.poll().await
-            && let Ok(removed) = connection.call::<Vec<String>>(&Call::RemoveAll).await
-        {
-            remaining.retain(|host| !removed.contains(&host.name));
-        }
-        let replies = self.call_each::<()>(remaining.into_iter(), &Call::Remove).await;
-        replies.into_iter().filter_map(|(host, reply)| reply.is_err().then_some(host)).collect()
-    }
 }
 
 impl Replicas for RaftGroup {
@@ -305,10 +252,44 @@ impl Replicas for RaftGroup {
     fn request<'a>(
         &'a self,
         request: &'a Request,
-        files: &'a [Source],
+        mut files: &'a [Source],
         wait: &'a Wait<'_>,
     ) -> BoxFuture<'a, Result<Response, Unavailable>> {
-        Box::pin(self.send_request(request, files, wait))
+        Box::pin(async move {
+            let call = Call::Request(serde_json::to_vec(request).map_err(io::Error::other)?);
+            let mut had_quorum_at = Instant::now();
+            loop {
+                let (Connection { mut link }, status, problems) = self.poll().await?;
+                let group = group_of(&status, &problems);
+                // Only a leader that has just responded has a progress report.
+                if status.leader.is_some() && status.live.is_some() {
+                    let mut stream = wait.monitor(tokio::io::join(&mut *link.reader, &mut *link.writer));
+                    if !files.is_empty() {
+                        upload(&mut stream, std::mem::take(&mut files)).await?;
+                    }
+                    wait.record_send();
+                    let reply = async {
+                        wire::send(&mut stream, &call).await?;
+                        wire::receive::<Reply<Outcome>>(&mut stream, wire::STALL_TIMEOUT).await
+                    };
+                    tokio::select! {
+                        reply = reply => if let Ok(Ok(Outcome::Responded(response))) = reply {
+                            return Ok(response);
+                        },
+                        () = self.wait_for_new_leader(&status) => {}
+                    }
+                } else {
+                    wait.record_cause(explain(&group, status.replicas.len()));
+                }
+                if group.has_quorum {
+                    had_quorum_at = Instant::now();
+                }
+                if had_quorum_at.elapsed() > ELECTION_PATIENCE {
+                    return Err(Unavailable::NoQuorum { group, replicas: status.replicas.len() });
+                }
+                sleep(RETRY_DELAY).await;
+            }
+        })
     }
 
     fn follow(&self, from: u64, items: mpsc::Sender<Item>) -> BoxFuture<'_, Result<(), Unavailable>> {
@@ -341,7 +322,17 @@ impl Replicas for RaftGroup {
     }
 
     fn remove(&self) -> BoxFuture<'_, Vec<String>> {
-        Box::pin(self.remove_everywhere())
+        Box::pin(async move {
+            let mut remaining: Vec<&Host> = self.detached.hosts().collect();
+            // One replica tells the others, which saves logins and reaches hosts that this machine cannot.
+            if let Ok((mut connection, ..)) = self.poll().await
+                && let Ok(removed) = connection.call::<Vec<String>>(&Call::RemoveAll).await
+            {
+                remaining.retain(|host| !removed.contains(&host.name));
+            }
+            let replies = self.call_each::<()>(remaining.into_iter(), &Call::Remove).await;
+            replies.into_iter().filter_map(|(host, reply)| reply.is_err().then_some(host)).collect()
+        })
     }
 }
 

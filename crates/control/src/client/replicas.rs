@@ -2,10 +2,10 @@
 
 use std::io;
 use std::path::Path;
-use titan_launch::LaunchError;
 
 use bytes::Bytes;
 use titan_engine::driver::notification::Notification;
+use titan_launch::LaunchError;
 use titan_proto::id::BatchId;
 use titan_store::live::{Live, LiveGroup};
 use titan_store::request::{Request, Response};

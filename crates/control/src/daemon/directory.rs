@@ -8,10 +8,9 @@
 //! | `work/` | the leader's scratch files, which it can restore from the two above |
 //! | `daemon.log*` | diagnostics |
 
-use std::fs;
-use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
+use std::{fs, io};
 
 use titan_collections::SortedSet;
 use titan_config::paths::folder_of;
@@ -59,11 +58,7 @@ impl Directory {
 
     pub(super) fn stage(&self, membership: &Membership) -> io::Result<()> {
         make_folders(&self.0)?;
-        let temporary = self.0.join(format!("{MEMBERSHIP}.new"));
-        let mut file = make_file(&temporary)?;
-        file.write_all(&codec::encode_long(membership).map_err(io::Error::other)?)?;
-        titan_platform::fs::sync(&file)?;
-        fs::rename(&temporary, self.0.join(MEMBERSHIP))?;
+        disk::replace(&self.0.join(MEMBERSHIP), &codec::encode_long(membership).map_err(io::Error::other)?)?;
         disk::sync(&self.0)?;
         disk::sync(folder_of(&self.0))
     }

@@ -11,13 +11,12 @@ use std::time::Instant;
 use std::{fs, io, thread};
 
 use titan_agent::own_file::{cached_agents, legacy_daemon_roots};
-use titan_agent::serve::meeting::Meeting;
 use titan_launch::local::AGENT_WORD;
 use titan_proto::codec;
 
 use super::RETENTION;
 use super::directory::Root;
-use super::process::{RETRY_DELAY, START_TIMEOUT, is_running, relay};
+use super::process::{RETRY_DELAY, START_TIMEOUT, is_running, meeting, relay};
 use crate::legacy_names::{BY_BATCH_PREFIX, REMOVAL_PREFIX};
 use crate::protocol::NO_BATCH;
 
@@ -30,9 +29,7 @@ pub(super) fn run(name: &str) -> io::Result<()> {
     let (name, is_removal) = name.strip_prefix(REMOVAL_PREFIX).map_or((name, false), |name| (name, true));
     let name = name.strip_prefix(BY_BATCH_PREFIX).map_or_else(|| Ok(name.to_owned()), find_batch)?;
     sweep(&name);
-    let meeting = Meeting::named(&name);
-    let meeting =
-        meeting.ok_or_else(|| io::Error::other("cannot create a private directory in /tmp, /var/tmp or /dev/shm"))?;
+    let meeting = meeting(&name)?;
     let deadline = Instant::now() + START_TIMEOUT;
     // While its lock is held, the daemon is starting, being restarted after a crash, or exiting.
     let lock = loop {

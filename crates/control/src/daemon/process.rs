@@ -58,14 +58,17 @@ fn run(name: &str, role: Option<&str>) -> io::Result<()> {
         }
     };
     let _ = rustix::process::setsid();
-    let meeting = Meeting::named(&name);
-    let meeting =
-        meeting.ok_or_else(|| io::Error::other("cannot create a private directory in /tmp, /var/tmp or /dev/shm"))?;
+    let meeting = meeting(&name)?;
     match role {
         Some(SUPERVISE) => supervise(&name, &meeting),
         Some(SERVE) => serve(&name, &meeting),
         _ => relay(connect(&name, &meeting)?),
     }
+}
+
+pub(super) fn meeting(name: &str) -> io::Result<Meeting> {
+    Meeting::named(name)
+        .ok_or_else(|| io::Error::other("cannot create a private directory in /tmp, /var/tmp or /dev/shm"))
 }
 
 pub(super) fn is_running(name: &str) -> bool {

@@ -3,7 +3,6 @@
 use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
 
-use sha2::{Digest, Sha256};
 use titan_launch::prompt::Deadline;
 use titan_launch::reasons::install_hint;
 use titan_launch::{LaunchError, LaunchErrorKind, Link};
@@ -14,6 +13,7 @@ use titan_proto::frame::Decoder;
 use titan_proto::handshake::{GOODBYE, HandshakeError, Hello, Opening, Role, Surroundings};
 use titan_proto::id::{Epoch, SessionId};
 use titan_proto::message::{Configure, ToAgent};
+use titan_store::hash::sha256;
 use titan_store::leftovers::kept_key;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, timeout};
@@ -43,8 +43,7 @@ pub(super) fn new_session_id() -> SessionId {
 
 /// Returns the rendezvous name of a batch's agent on the given host.
 pub fn rendezvous_name(secret: u64, host: &str) -> String {
-    let hash = Sha256::new().chain_update(secret.to_le_bytes()).chain_update(host).finalize();
-    hash.iter().take(RENDEZVOUS_BYTES).map(|byte| format!("{byte:02x}")).collect()
+    sha256(&[&secret.to_le_bytes(), host.as_bytes()].concat())[..2 * RENDEZVOUS_BYTES].to_owned()
 }
 
 /// The builds of agents that a manager works with. All of them speak its protocol.

@@ -2,9 +2,9 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use titan_project::files::InputError;
 
 use titan_collections::{SortedMap, SortedSet};
+use titan_project::files::InputError;
 use titan_project::files::contents::{HashedFile, Listing};
 use titan_proto::files::{BlobId, Content, Entry, EntryKind, FileSet, MAX_PIECE_BYTES};
 use titan_proto::id::AttemptId;

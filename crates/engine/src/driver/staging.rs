@@ -1,7 +1,6 @@
 //! Prepares a task between the manager's decision to start it and the message to its worker. Input files are listed and
 //! hashed off the driver's thread.
 
-use crate::tasks::TaskError;
 use std::future;
 use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
@@ -31,6 +30,8 @@ use titan_store::journal::Journal;
 use titan_store::system::{System, blocking, boxed};
 use titan_store::versions::VersionStore;
 use tokio::sync::{Semaphore, mpsc, oneshot};
+
+use crate::tasks::TaskError;
 
 /// Maximum number of times an attempt's inputs are read while they are being modified.
 const MAX_READS: u32 = 4;

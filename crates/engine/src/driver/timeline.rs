@@ -5,13 +5,13 @@ use std::mem::take;
 use std::time::Duration;
 
 use titan_collections::{SortedMap, SortedSet};
+use titan_config::text::cut;
 use titan_manager::journal::{Aside, Traffic, Why};
 use titan_manager::{Counts, HostId, Report};
 use titan_proto::id::{AttemptId, TaskId};
 use tokio::time::Instant;
 
 use super::notification::Notification;
-use titan_config::text::cut;
 
 /// Interval between two samples.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);

@@ -9,7 +9,6 @@ use titan_config::Error;
 use titan_config::pattern::shell;
 use titan_config::text::{counted, path_list, printable};
 use titan_config::units::human_size;
-use titan_manager::journal::Past;
 use titan_project::files::{Committed, Conflict, OutputReport};
 use titan_proto::id::TaskId;
 use titan_spec::batch::job::task_order;
@@ -57,8 +56,7 @@ impl FileSummary {
 
     /// Summarizes the tasks that the journal records as finished. Unless the batch `is_idle`, it may yet replace older files.
     pub fn read(directory: &Path, batch: &Batch, is_idle: bool) -> Result<Self, Error> {
-        let mut past = Past::default();
-        view::read(directory, |entry| past.add(entry, true))?;
+        let past = view::past(directory)?;
         let order = task_order(batch.jobs.iter().zip(past.names.iter().map(|job| job.group)));
         let report = OutputReport::new(&Committed::restore(order, &past).lock(), &batch.root, is_idle);
         Ok(Self::new(directory, batch, Leftovers::read(directory)?, report))

@@ -57,11 +57,9 @@ impl CommandTasks {
         u64::from(position) + 1
     }
 
-    /// Notes that a task is no longer among those that were read ahead.
-    fn stop_waiting(&self, index: u32) {
-        if let TaskValues::Table(table) = &self.values {
-            table.stop_waiting(index);
-        }
+    /// Returns the values of the unfinished tasks, if the job grows.
+    pub(crate) fn table(&self) -> Option<&Table> {
+        if let TaskValues::Table(table) = &self.values { Some(table) } else { None }
     }
 
     /// Returns the values that are filled in, if the task is still under way.
@@ -120,33 +118,29 @@ impl CommandTasks {
 
 impl JobTasks for CommandTasks {
     fn set_unbounded(&self, is_unbounded: bool) {
-        if let TaskValues::Table(table) = &self.values {
-            table.set_unbounded(is_unbounded);
-        }
+        self.table().inspect(|table| table.set_unbounded(is_unbounded));
     }
 
     fn accepts_values(&self) -> bool {
-        matches!(self.values, TaskValues::Table(_)) && !self.job.stdin.is_chunk()
+        self.table().is_some() && !self.job.stdin.is_chunk()
     }
 
     fn append(&self, values: &[Vec<Vec<u8>>]) {
-        if let TaskValues::Table(table) = &self.values {
+        if let Some(table) = self.table() {
             values.iter().for_each(|values| table.add(Some(values.clone())));
         }
     }
 
     fn reopen(&self, index: u32, values: Vec<Vec<u8>>) {
-        if let TaskValues::Table(table) = &self.values {
-            table.put_back(index, values);
-        }
+        self.table().inspect(|table| table.put_back(index, values));
     }
 
     fn part(&self, index: u32) -> Part {
-        self.stop_waiting(index);
+        self.table().inspect(|table| table.stop_waiting(index));
         let (filled, number) = (self.filled(index), self.number(index));
         let values = filled.as_deref().unwrap_or_default();
         Part::Command(Box::new(CommandTask {
-            words: if filled.is_some() { words(&self.job, values, number) } else { Vec::new() },
+            words: if filled.is_some() { words_of(&self.job.run, values, number) } else { Vec::new() },
             number,
             env: self.env(values, number, false),
             folder: self.folder(values, number),
@@ -175,7 +169,7 @@ impl JobTasks for CommandTasks {
         let outputs = self.files(index).map(|files| files.outputs).unwrap_or_default();
         let outputs: Vec<_> =
             outputs.iter().map(|output| (&output.pattern, output.folder.as_os_str().as_bytes())).collect();
-        let (words, env) = (words(&self.job, &values, number), self.env(&values, number, true));
+        let (words, env) = (words_of(&self.job.run, &values, number), self.env(&values, number, true));
         let (folder, stdin) = (self.folder(&values, number), self.stdin(&values, number));
         let identity = identity_of(&("command", words, env, folder, stdin, &self.job.setup, outputs));
         Some(self.served_by.map_or(identity, |services| identity_of(&(identity, services))))
@@ -202,12 +196,12 @@ impl JobTasks for CommandTasks {
 
     fn finish_chunk(&self, index: u32) -> Option<Chunk> {
         let chunk = self.job.stdin.is_chunk().then(|| Chunk::from_values(&self.filled(index)?))?;
-        self.stop_waiting(index);
+        self.table().inspect(|table| table.stop_waiting(index));
         chunk
     }
 
     fn conclude(&self, index: u32) -> Asked {
-        let TaskValues::Table(table) = &self.values else {
+        let Some(table) = self.table() else {
             return Asked { values: self.values(index), command: self.command(index).unwrap_or_default() };
         };
         let values = table.take(index);
@@ -215,14 +209,9 @@ impl JobTasks for CommandTasks {
     }
 }
 
-/// Returns the program of a task and its arguments.
-pub fn words(job: &Job, values: &[Vec<u8>], number: u64) -> Vec<Word> {
-    words_of(&job.run, values, number)
-}
-
 /// Returns the command of a task, so that it can be pasted into sh.
 pub fn command_line(job: &Job, values: &[Vec<u8>], number: u64) -> Vec<u8> {
-    let words: Vec<Vec<u8>> = words(job, values, number).iter().map(Word::shown).collect();
+    let words: Vec<Vec<u8>> = words_of(&job.run, values, number).iter().map(Word::shown).collect();
     let line = || match &job.run {
         Run::Shell(_) => shell::script_for_paste(words.last().map(Vec::as_slice).unwrap_or_default()),
         _ => shell::for_paste(&words),

@@ -2,11 +2,11 @@
 //! driver.
 
 use std::sync::Arc;
-use titan_config::Diagnostic;
-use titan_config::values::ValuesError;
 
 use titan_agent::faults;
+use titan_config::Diagnostic;
 use titan_config::text::cut;
+use titan_config::values::ValuesError;
 use titan_config::values::combine::Rows;
 use titan_manager::journal::past::ValuesMark;
 use titan_manager::journal::{Entry, Past};
@@ -15,7 +15,7 @@ use titan_store::dir::BatchDir;
 use titan_store::journal::Journal;
 use tokio::sync::mpsc;
 
-use super::command::{CommandTasks, TaskValues};
+use super::command::CommandTasks;
 use super::table::Table;
 
 /// Most tasks of a job: a task is numbered in 32 bits.
@@ -122,8 +122,7 @@ pub(crate) fn check(index: u32, values: &[Vec<u8>]) -> Result<(), FeedError> {
 }
 
 fn table_of(tasks: &CommandTasks) -> &Table {
-    let TaskValues::Table(table) = &tasks.values else { unreachable!("only such jobs grow") };
-    table
+    tasks.table().expect("only such jobs grow")
 }
 
 /// Passes on all values. Returns false if the batch was over before.

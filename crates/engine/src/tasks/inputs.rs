@@ -100,22 +100,16 @@ impl<'a> Needed<'a> {
             return;
         }
         let of_task = command::files(job, values, u64::from(index) + 1, job.has_files()).unwrap_or_default();
-        if let Some(chunk) = of_task.chunk.filter(|_| job.stdin != Stdin::PipeChunk) {
-            let path = self.root.join(chunk.path);
-            let set = if path.exists() { &mut self.inputs.files } else { &mut self.inputs.missing };
-            set.insert(path);
-        }
         for path in ImpliedDirectories::above_outputs(&of_task.outputs).local_paths(self.root) {
             if !self.inputs.output_directories.contains(&path) && path.is_dir() {
                 self.inputs.output_directories.insert(path);
             }
         }
-        for input in &of_task.inputs {
-            let paths = listing::named_paths(self.root, std::slice::from_ref(input)).unwrap_or_default();
-            for path in paths {
-                let set = if path.exists() { &mut self.inputs.files } else { &mut self.inputs.missing };
-                set.insert(path);
-            }
+        let chunk = of_task.chunk.filter(|_| job.stdin != Stdin::PipeChunk).map(|chunk| self.root.join(chunk.path));
+        let named = |input| listing::named_paths(self.root, std::slice::from_ref(input)).unwrap_or_default();
+        for path in chunk.into_iter().chain(of_task.inputs.iter().flat_map(named)) {
+            let set = if path.exists() { &mut self.inputs.files } else { &mut self.inputs.missing };
+            set.insert(path);
         }
     }
 }

@@ -21,10 +21,11 @@ mod rerun;
 pub mod spec;
 pub(crate) mod table;
 
-use serde::Serialize;
-use sha2::{Digest, Sha256};
 use std::path::PathBuf;
 use std::sync::Arc;
+
+use serde::Serialize;
+use sha2::{Digest, Sha256};
 use titan_config::values::split::Chunk;
 use titan_config::{Diagnostic, Error};
 use titan_project::files::{InputError, TaskFiles};

@@ -1,10 +1,11 @@
 //! Runs the scripts in the shells that are installed here.
 
-use super::super::parcel::{Packing, Parcel};
-use super::*;
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::process::{Command, Output, Stdio};
+
+use super::super::parcel::{Packing, Parcel};
+use super::*;
 
 const SPAN: Duration = Duration::from_secs(10);
 
@@ -15,8 +16,7 @@ fn shells() -> impl Iterator<Item = &'static [&'static str]> {
 }
 
 fn binary(bytes: &[u8]) -> Binary {
-    use sha2::{Digest, Sha256};
-    let hash = Sha256::digest(bytes).iter().map(|byte| format!("{byte:02x}")).collect();
+    let hash = titan_store::hash::sha256(bytes);
     Binary {
         path: "agent".into(),
         parcel: Parcel::new(bytes.to_vec()),

@@ -12,13 +12,13 @@ use std::time::{Duration, Instant};
 use titan_collections::SortedMap;
 use titan_config::cluster::SshOptions;
 use titan_platform::sync::lock;
+use titan_store::hash::sha256;
 use titan_store::make_folders;
 
 use super::keys;
 use super::master::Master;
 use super::options::Destination;
 use crate::LaunchError;
-use crate::binaries::sha256;
 
 /// The pause after a first refusal, its growth, and its maximum. fail2ban's default allows four failures in ten minutes.
 const FIRST_PAUSE: Duration = Duration::from_secs(60);

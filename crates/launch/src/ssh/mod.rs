@@ -1,4 +1,4 @@
-//! Reaches a host with the system's ssh. The first of these that works is used:
+//! Reaches a host with the system's ssh. Unless `control = "user"` selects plain `ssh`, the first of these that works is used:
 //!
 //! 1. a master that logs in without a prompt, with one channel;
 //! 2. the user's own open ControlMaster;
@@ -15,13 +15,13 @@ mod keys;
 pub(crate) mod login;
 mod master;
 pub mod options;
-pub(crate) mod user;
+mod user;
 
 use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::Instant;
 
-use titan_config::cluster::Host;
+use titan_config::cluster::{Control, Host};
 
 use crate::bootstrap::{self, Requirements};
 use crate::prompt::Turn;
@@ -33,21 +33,30 @@ use options::{Destination, UserConfig};
 /// Command that gives a shell under every login shell.
 const SHELL_COMMAND: &str = "exec /bin/sh";
 
-/// A host that is reached by ssh, over a master that titan starts.
+/// A host that is reached by ssh.
 pub(crate) struct Ssh {
     name: String,
     destination: Destination,
     requirements: Requirements,
+    control: Control,
 }
 
 impl Ssh {
-    pub(crate) fn new(host: &Host) -> Self {
-        Self { name: host.name.clone(), destination: Destination::of(host), requirements: Requirements::of(host) }
+    pub(crate) fn new(host: &Host, control: Control) -> Self {
+        Self {
+            name: host.name.clone(),
+            destination: Destination::of(host),
+            requirements: Requirements::of(host),
+            control,
+        }
     }
 
     async fn open(&self, launching: &Launching) -> Result<Shell, LaunchError> {
         let (destination, options) = (&self.destination, &launching.ssh);
         let (config, access) = (destination.user_config(options).await?, Access::of(destination, options));
+        if self.control == Control::User {
+            return user::open(destination, config, launching).await;
+        }
         if let Some(master) = access.authenticated().await {
             return self.open_channel(master, &config, Instant::now()).await;
         }
@@ -127,10 +136,8 @@ impl Ssh {
         command.stdin(openssh::Stdio::piped()).stdout(openssh::Stdio::piped()).stderr(openssh::Stdio::piped());
         let failed = |error: openssh::Error| complaints::explain(&self.destination.typed(), &chain(&error), "");
         let mut child = command.spawn().await.map_err(failed)?;
-        let (stdin, stdout, stderr) = (child.stdin().take(), child.stdout().take(), child.stderr().take());
-        let (Some(stdin), Some(stdout), Some(stderr)) = (stdin, stdout, stderr) else {
-            unreachable!("all three streams were piped in the lines above")
-        };
+        let streams = child.stdin().take().zip(child.stdout().take()).zip(child.stderr().take());
+        let ((stdin, stdout), stderr) = streams.expect("all three streams are piped");
         child::widen([stdin.as_fd(), stdout.as_fd()]);
         Ok(Shell {
             reader: Box::new(stdout),

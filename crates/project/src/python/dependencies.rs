@@ -4,10 +4,9 @@ use std::fs;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use titan_collections::SortedMap;
-
 use pep440_rs::{Version, VersionSpecifiers};
 use sha2::{Digest, Sha256};
+use titan_collections::SortedMap;
 use titan_config::Error;
 use titan_config::paths::named;
 use titan_proto::files::BlobId;

@@ -1,6 +1,5 @@
 //! Finds the inputs that have changed since a batch started.
 
-use crate::files::InputError;
 use std::io;
 use std::path::Path;
 
@@ -15,6 +14,7 @@ use titan_store::hash::hash_of;
 use titan_store::versions::VersionStore;
 
 use super::{File, Kind, Snapshot, Source, list_job};
+use crate::files::InputError;
 use crate::files::contents::content_at;
 use crate::files::listing::{self, Local, LocalKind};
 use crate::python::{Dependencies, changed_packages};

@@ -12,7 +12,6 @@ mod changes;
 mod hashes;
 mod take;
 
-use crate::files::InputError;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -31,6 +30,7 @@ use titan_spec::batch::Batch;
 use titan_store::dir::SNAPSHOT;
 use titan_store::versions::VersionStore;
 
+use crate::files::InputError;
 use crate::files::contents::{HashedFile, Listing, ListingBuilder};
 use crate::files::listing::Stamp;
 use crate::python::environment_identity;

@@ -1,6 +1,5 @@
 //! Takes a snapshot: lists the shared inputs, copies some into the batch directory, and hashes the others.
 
-use crate::files::InputError;
 use std::fs;
 use std::io::{self, BufWriter, Write};
 use std::os::unix::ffi::OsStringExt;
@@ -18,6 +17,7 @@ use titan_store::{disk, make_file, make_folders};
 
 use super::hashes::HashCache;
 use super::{DATA, File, Kind, MANIFEST, MAX_STORED_BYTES, Set, Snapshot, Source, own_directories, write_checked};
+use crate::files::InputError;
 use crate::files::contents::hash_unchanged;
 use crate::files::implied::ImpliedDirectories;
 use crate::files::listing::{Local, LocalKind, Stamp};

@@ -138,8 +138,7 @@ impl Source {
 /// Prints the output of a task; with `-f` also what it writes from then on.
 async fn written(args: &LogsArgs, mut source: Source, word: &str) -> Result<u8, Failure> {
     let mut signals = Signals::listen()?;
-    let mut past = Past::default();
-    view::read(&source.seen().path, |entry| past.add(entry, true))?;
+    let past = view::past(&source.seen().path)?;
     let task = find_task(&past, word)?;
     if let Some(logs) = logs_of(&source.seen().path, &past, word, task) {
         return tell_logs(args, source, logs, signals).await;

@@ -33,10 +33,10 @@ use titan_config::pattern::language::{Language, Plus};
 use titan_config::pattern::packing::Packing;
 use titan_config::values::combine::Tasks;
 use titan_config::values::header::Header;
-use titan_engine::tasks::command::words;
 use titan_engine::tasks::spec::workdir;
 use titan_lifecycle::{NewBatch, OpenBatch, StartOptions};
 use titan_proto::command::{Word, Workdir};
+use titan_spec::batch::job::words_of;
 use titan_spec::batch::printing::{Destination, Order, Tag, TaskOutput};
 use titan_spec::batch::{Batch, Job, Kind, Lists, Printing, Rules, Source, SourceKind, Stdin, Values};
 use titan_store::dir::BatchDir;
@@ -210,7 +210,7 @@ fn check(args: &MapArgs, batch: &Batch, tasks: &mut Tasks) -> Result<(), Failure
     let rest = std::mem::replace(&mut tasks.values, Box::new(std::iter::empty()));
     tasks.values = Box::new(known.into_iter().chain(rest));
     let command = match &job.run {
-        titan_spec::batch::Run::Command(_) => words(job, first.as_deref().unwrap_or_default(), 1),
+        titan_spec::batch::Run::Command(_) => words_of(&job.run, first.as_deref().unwrap_or_default(), 1),
         _ => Vec::new(),
     };
     let command: Vec<Vec<u8>> = command.iter().map(Word::shown).collect();

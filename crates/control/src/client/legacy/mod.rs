@@ -126,37 +126,6 @@ impl LegacyGroup {
         })
     }
 
-    async fn send_request(
-        &self,
-        request: &Request,
-        files: &[Source],
-        wait: &Wait<'_>,
-    ) -> Result<Response, Unavailable> {
-        let mut connection = self.contact().await?.connection;
-        let reply = match request {
-            Request::Cancel => {
-                wait.record_send();
-                connection.call(&Call::Cancel).await
-            }
-            Request::UpdateServices(changes) => {
-                let (link, json) = (&mut connection.link, serde_json::to_vec(changes).map_err(io::Error::other)?);
-                wait.record_send();
-                wire::send(&mut *link.writer, &Call::UpdateServices(json)).await?;
-                transfer::send(&mut wait.monitor(&mut *link.writer), files).await?;
-                wire::receive::<Reply<()>>(&mut *link.reader, STALL_TIMEOUT).await?.map_err(CallError::Remote)
-            }
-            Request::Control { .. } => {
-                let refusal = Refusal::new("it was detached by Titan 0.2.0, which cannot change a running batch");
-                return Ok(Err(refusal.with_hint("wait until the batch has finished, or cancel all of it")));
-            }
-            Request::Ping => Ok(()),
-            Request::ReadAllValues | Request::Pause { .. } => {
-                return Ok(Err(Refusal::new("the batch is already detached")));
-            }
-        };
-        Ok(Ok(reply?))
-    }
-
     async fn stream(&self, from: u64, items: &mpsc::Sender<Item>) -> Result<(), Unavailable> {
         let contact = self.contact().await?;
         // A connection that streams the log accepts no further calls.
@@ -190,7 +159,31 @@ impl Replicas for LegacyGroup {
         files: &'a [Source],
         wait: &'a Wait<'_>,
     ) -> BoxFuture<'a, Result<Response, Unavailable>> {
-        Box::pin(self.send_request(request, files, wait))
+        Box::pin(async move {
+            let mut connection = self.contact().await?.connection;
+            let reply = match request {
+                Request::Cancel => {
+                    wait.record_send();
+                    connection.call(&Call::Cancel).await
+                }
+                Request::UpdateServices(changes) => {
+                    let (link, json) = (&mut connection.link, serde_json::to_vec(changes).map_err(io::Error::other)?);
+                    wait.record_send();
+                    wire::send(&mut *link.writer, &Call::UpdateServices(json)).await?;
+                    transfer::send(&mut wait.monitor(&mut *link.writer), files).await?;
+                    wire::receive::<Reply<()>>(&mut *link.reader, STALL_TIMEOUT).await?.map_err(CallError::Remote)
+                }
+                Request::Control { .. } => {
+                    let refusal = Refusal::new("it was detached by Titan 0.2.0, which cannot change a running batch");
+                    return Ok(Err(refusal.with_hint("wait until the batch has finished, or cancel all of it")));
+                }
+                Request::Ping => Ok(()),
+                Request::ReadAllValues | Request::Pause { .. } => {
+                    return Ok(Err(Refusal::new("the batch is already detached")));
+                }
+            };
+            Ok(Ok(reply?))
+        })
     }
 
     fn follow(&self, from: u64, items: mpsc::Sender<Item>) -> BoxFuture<'_, Result<(), Unavailable>> {

@@ -8,9 +8,9 @@ mod pull;
 use std::path::Path;
 
 use serde_json::Value;
-use sha2::{Digest, Sha256};
 use titan_config::cluster::Host;
 use titan_config::cluster::kubernetes::Pod;
+use titan_store::hash::sha256;
 use titan_store::lock;
 use tokio::sync::OnceCell;
 
@@ -219,7 +219,7 @@ pub async fn clean(host: &Host, launching: &Launching, deletes: bool) -> Result<
 }
 
 fn digest(text: &str) -> String {
-    Sha256::digest(text).iter().take(10).map(|byte| format!("{byte:02x}")).collect()
+    sha256(text.as_bytes())[..20].to_owned()
 }
 
 fn owner() -> String {
