@@ -54,7 +54,7 @@ impl Figure {
         let runs: Vec<(f64, f64)> = (0..runs.max(1)).map(|_| measure()).collect::<io::Result<_>>()?;
         let sorted = |number: fn(&(f64, f64)) -> f64| {
             let mut numbers: Vec<f64> = runs.iter().map(number).collect();
-            numbers.sort_by(f64::total_cmp);
+            titan_collections::sort_by(&mut numbers, f64::total_cmp);
             numbers
         };
         let (measured, bound_value) = (median(&sorted(|run| run.0)), median(&sorted(|run| run.1)));

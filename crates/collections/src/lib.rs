@@ -8,6 +8,8 @@
 //! is split or emptied. With a million entries, that list has about 20,000 elements.
 //!
 //! The public API and the agent protocol use the standard types.
+//!
+//! [`sort()`], [`sort_by`] and [`sort_by_key`] save code in the same way.
 
 #![forbid(unsafe_code)]
 
@@ -15,9 +17,11 @@ mod iter;
 mod map;
 mod serialization;
 mod set;
+mod sort;
 #[cfg(test)]
 mod tests;
 
 pub use iter::{Iter, Keys};
 pub use map::{Entry, OccupiedEntry, SortedMap, VacantEntry};
 pub use set::SortedSet;
+pub use sort::{sort, sort_by, sort_by_key};

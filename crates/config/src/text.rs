@@ -24,7 +24,9 @@ pub fn counted(count: u64, thing: &str) -> String {
 /// Names the first few paths, the outermost first.
 pub fn path_list<'p>(paths: impl IntoIterator<Item = &'p Vec<u8>>) -> String {
     let mut paths: Vec<&Vec<u8>> = paths.into_iter().collect();
-    paths.sort_by_cached_key(|path| path.split(|byte| *byte == b'/').filter(|name| !name.is_empty()).count());
+    titan_collections::sort_by_key(&mut paths, |path| {
+        path.split(|byte| *byte == b'/').filter(|name| !name.is_empty()).count()
+    });
     let names: Vec<String> =
         paths.iter().take(MAX_LISTED_PATHS).map(|path| printable(&String::from_utf8_lossy(path))).collect();
     match paths.len() - names.len() {

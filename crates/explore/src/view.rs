@@ -105,7 +105,7 @@ impl View {
         let mut tiles: Vec<(u32, u32)> =
             rows.flat_map(|row| columns.clone().map(move |column| (column, row))).collect();
         let away = |tile: u32, at: u32, size: u32| (tile * pixels + pixels / 2).abs_diff(at + size / 2);
-        tiles.sort_by_key(|(column, row)| {
+        titan_collections::sort_by_key(&mut tiles, |(column, row)| {
             away(*column, self.at.0, self.size.0).pow(2) + away(*row, self.at.1, self.size.1).pow(2)
         });
         tiles

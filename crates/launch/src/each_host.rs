@@ -36,7 +36,7 @@ where
         });
     }
     let mut acts = acts.join_all().await;
-    acts.sort_by_key(|(number, ..)| *number);
+    titan_collections::sort_by_key(&mut acts, |(number, ..)| *number);
     acts.into_iter().map(|(_, name, result)| (name, result)).collect()
 }
 

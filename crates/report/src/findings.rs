@@ -259,7 +259,9 @@ fn failures(story: &Story, directory: &Path) -> Vec<FailureKind> {
         kinds.entry((&bad.reason, !is_failed)).or_default().push(bad);
     }
     let mut kinds: Vec<_> = kinds.into_iter().collect();
-    kinds.sort_by_key(|((_, is_cancelled), bad)| (*is_cancelled, std::cmp::Reverse(bad.len())));
+    titan_collections::sort_by_key(&mut kinds, |((_, is_cancelled), bad)| {
+        (*is_cancelled, std::cmp::Reverse(bad.len()))
+    });
     let kind = |((reason, is_cancelled), bad): ((&str, bool), Vec<&super::story::Bad>)| {
         let mut hosts: Vec<u32> = bad.iter().filter_map(|bad| bad.end.host).map(|host| host.0).collect();
         hosts.sort_unstable();

@@ -18,7 +18,7 @@ pub fn expand(root: &Path, pattern: &[u8]) -> Vec<Vec<u8>> {
     let first = if known == 1 && first.is_empty() { b"/".to_vec() } else { first };
     let mut found = Vec::new();
     search(root, &first, &names[known..], &mut found);
-    found.sort();
+    titan_collections::sort(&mut found);
     found.dedup();
     found
 }

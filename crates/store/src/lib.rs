@@ -222,7 +222,9 @@ impl Store {
     /// Returns all batches, the newest first.
     pub fn list(&self) -> Vec<Stored> {
         let mut batches: Vec<Stored> = self.entries().filter_map(|(id, path)| Stored::read(id, path)).collect();
-        batches.sort_by(|one, other| other.began.cmp(&one.began).then_with(|| one.id.cmp(&other.id)));
+        titan_collections::sort_by(&mut batches, |one, other| {
+            other.began.cmp(&one.began).then_with(|| one.id.cmp(&other.id))
+        });
         batches
     }
 

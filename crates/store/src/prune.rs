@@ -49,7 +49,7 @@ pub(super) fn sweep(store: &Store, options: StateOptions) {
             completed.push((age, path));
         }
     }
-    completed.sort();
+    titan_collections::sort(&mut completed);
     for (_, path) in completed.iter().skip(MAX_COMPLETED) {
         let _ = fs::remove_dir_all(path);
     }

@@ -98,7 +98,7 @@ impl Problems {
 
 /// Describes the problems of a file, each with the line that it is on.
 fn report(file: &str, text: &str, mut problems: Vec<Problem>) -> String {
-    problems.sort_by_key(|problem| problem.span.start);
+    titan_collections::sort_by_key(&mut problems, |problem| problem.span.start);
     let told = problems.iter().take(MOST_TOLD).map(|Problem { span, message, label, related }| {
         let excerpt = Excerpt::of(text, span);
         let note = related.as_ref().map(|(span, what)| {

@@ -96,7 +96,7 @@ impl Daemons {
                 .spawn(async move { (index, host.name.clone(), Member::start(&connector, host, secret, ports).await) });
         }
         let (mut started, mut members) = (starts.join_all().await, Vec::new());
-        started.sort_by_key(|(index, ..)| *index);
+        titan_collections::sort_by_key(&mut started, |(index, ..)| *index);
         for (_, name, member) in started {
             match member {
                 Ok(member) => {
@@ -245,7 +245,7 @@ impl Daemons {
             });
         }
         let mut finished = calls.join_all().await;
-        finished.sort_by_key(|(id, ..)| *id);
+        titan_collections::sort_by_key(&mut finished, |(id, ..)| *id);
         let (replies, members): (Vec<Result<T, CallError>>, _) =
             finished.into_iter().map(|(_, reply, member)| (reply, member)).unzip();
         self.members = members;

@@ -101,7 +101,7 @@ impl Connectivity {
     /// Grows a group greedily from each starting point, and returns the first of the largest.
     fn largest_group(&self, limit: usize) -> Vec<NodeId> {
         let mut ids: Vec<NodeId> = self.ids().collect();
-        ids.sort_by_key(|id| self.unreached[usize::from(*id) - 1].len());
+        titan_collections::sort_by_key(&mut ids, |id| self.unreached[usize::from(*id) - 1].len());
         let grow = |first: usize| {
             let mut group: Vec<NodeId> = Vec::new();
             for &id in ids[first..].iter().chain(&ids[..first]) {

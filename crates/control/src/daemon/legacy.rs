@@ -86,7 +86,9 @@ fn find_batch(prefix: &str) -> io::Result<String> {
 fn find_executable(directory: &Path) -> io::Result<PathBuf> {
     let modified = |path: &Path| fs::metadata(path).map_or(0, |metadata| metadata.mtime());
     let (mut agents, handed_over_at) = (cached_agents(), modified(&directory.join(MEMBERSHIP_FILE)));
-    agents.sort_by_cached_key(|agent| (modified(agent) > handed_over_at, modified(agent).abs_diff(handed_over_at)));
+    titan_collections::sort_by_key(&mut agents, |agent| {
+        (modified(agent) > handed_over_at, modified(agent).abs_diff(handed_over_at))
+    });
     agents.into_iter().find(|agent| is_legacy_executable(agent)).ok_or_else(|| {
         io::Error::other(
             "cannot restart the host daemon: Titan 0.2.0 is no longer in the host's agent cache; run 'titan attach' \

@@ -27,14 +27,22 @@ pub struct ResultsFolder {
     digits: usize,
 }
 
+#[derive(Debug, thiserror::Error)]
+pub enum UnusableDirectory {
+    #[error("{} is not empty and may contain files from another batch", .0.display())]
+    NotEmpty(PathBuf),
+    #[error("{}: {source}", path.display())]
+    Unreadable { path: PathBuf, source: io::Error },
+}
+
 /// Checks whether a folder can be used: it must be new or empty, except for a table that nobody has finished.
-pub fn check(path: &Path) -> Result<(), String> {
+pub fn check(path: &Path) -> Result<(), UnusableDirectory> {
     let is_begun = |entry: io::Result<fs::DirEntry>| entry.is_ok_and(|entry| entry.file_name() == NEW_TABLE);
     match fs::read_dir(path).map(|mut entries| entries.all(is_begun)) {
         Ok(true) => Ok(()),
-        Ok(false) => Err(format!("{} is not empty and may contain files from another batch", path.display())),
+        Ok(false) => Err(UnusableDirectory::NotEmpty(path.to_owned())),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        Err(error) => Err(format!("{}: {error}", path.display())),
+        Err(source) => Err(UnusableDirectory::Unreadable { path: path.to_owned(), source }),
     }
 }
 

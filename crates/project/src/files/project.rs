@@ -61,7 +61,7 @@ pub(crate) fn list(
         None => files.contains_key(place),
     };
     left_out.retain(|place| !is_added(place));
-    left_out.sort();
+    titan_collections::sort(&mut left_out);
     Ok(SharedFiles { files: files.into_values().collect(), left_out, git_problem })
 }
 

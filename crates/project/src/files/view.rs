@@ -225,7 +225,7 @@ fn newest<'v>(versions: &'v Versions, task: TaskId, path: &Key) -> Vec<&'v Versi
             if is_replaced { replaced.extend(version.content.blob()) } else { newest.push(version) }
         }
     }
-    newest.sort_by_key(|Version { content, location, .. }| {
+    titan_collections::sort_by_key(&mut newest, |Version { content, location, .. }| {
         let is_replaced = content.blob().is_some_and(|blob| replaced.contains(&blob));
         (content.is_unchanged(), *content == PlacedContent::Deleted, *location != Location::AtPath, is_replaced)
     });

@@ -183,7 +183,7 @@ impl Dependencies {
         let chosen = pythons.iter().filter(is_allowed).min_by_key(|python| !python.version.starts_with(&self.pinned));
         chosen.cloned().ok_or_else(|| {
             let mut found: Vec<String> = pythons.iter().map(super::version).collect();
-            found.sort();
+            titan_collections::sort(&mut found);
             found.dedup();
             let problem = match &self.requires_python {
                 Some(allowed) if !found.is_empty() => {
@@ -251,7 +251,7 @@ fn hash_files(root: &Path, mut pending: Vec<PathBuf>) -> Result<HashedFiles, Err
         }
     }
     let mut hashes: Vec<_> = hashes.into_values().collect();
-    hashes.sort();
+    titan_collections::sort(&mut hashes);
     let hash = BlobId(hashes.iter().fold(Sha256::new(), Digest::chain_update).finalize().into());
     Ok(HashedFiles { hash, has_directories })
 }

@@ -153,7 +153,7 @@ fn parse(context: &Context<'_>, resolved: &str) -> Result<Lock, Error> {
         packages.retain(|package| package.get("directory").is_none() && text(package, "name") != own_name.as_deref());
         packages.iter_mut().for_each(|package| has_local_files |= make_paths_absolute(package, directory));
     }
-    local_packages.sort();
+    titan_collections::sort(&mut local_packages);
     local_packages.dedup();
     let versions = lock["packages"].as_array().into_iter().flatten();
     let versions = versions.filter_map(|it| Some((text(it, "name")?.to_owned(), text(it, "version")?.to_owned())));

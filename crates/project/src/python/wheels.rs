@@ -47,6 +47,6 @@ pub(super) fn native_builds(site_packages: &Path) -> impl Iterator<Item = (Strin
 /// Returns the entries of a directory, sorted.
 pub(super) fn children(directory: &Path) -> Vec<PathBuf> {
     let mut paths: Vec<_> = fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path()).collect();
-    paths.sort();
+    titan_collections::sort(&mut paths);
     paths
 }

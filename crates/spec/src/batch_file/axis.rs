@@ -75,7 +75,7 @@ pub(super) fn read_axes(
     problems: &mut Problems,
 ) -> Vec<Axis> {
     let mut entries: Vec<_> = table.iter().collect();
-    entries.sort_by_key(|(name, _)| name.span().start);
+    titan_collections::sort_by_key(&mut entries, |(name, _)| name.span().start);
     let mut axes = Vec::new();
     for (name, value) in entries {
         let text = name.get_ref();
