@@ -35,7 +35,7 @@ pub fn existing() -> impl Iterator<Item = PathBuf> {
 pub fn subdirectory(name: &str) -> io::Result<PathBuf> {
     let executable = executable::path().unwrap_or_default();
     let mut caches = candidates();
-    caches.sort_by_key(|cache| executable.parent() != Some(cache));
+    titan_collections::sort_by_key(&mut caches, |cache| executable.parent() != Some(cache));
     let create = |cache: &PathBuf| {
         if !cache.starts_with("/run/user") {
             cache.parent().map_or(Ok(()), fs::create_dir_all)?;

@@ -55,7 +55,7 @@ fn prune(folder: &Path, own: &OsStr) {
             let _ = fs::remove_file(entry.path());
         }
     }
-    agents.sort();
+    titan_collections::sort(&mut agents);
     for (_, path) in agents.iter().skip(KEPT - 1) {
         let libraries = path.with_extension(bundle::EXTENSION);
         // A process that runs with these libraries holds a shared lock, and needs the files to start itself again.

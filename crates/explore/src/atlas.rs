@@ -174,7 +174,7 @@ impl Atlas {
             return;
         }
         let mut uses: Vec<u64> = self.kept.values().map(|kept| kept.used).collect();
-        uses.sort_unstable();
+        titan_collections::sort(&mut uses);
         let oldest = uses[uses.len() / 4];
         self.kept.retain(|_, kept| kept.used > oldest);
         self.bytes = self.kept.values().map(|kept| kept.tile.heights.bytes()).sum();

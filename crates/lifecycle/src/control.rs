@@ -1,6 +1,6 @@
 //! Sends changes to a running batch.
 
-use std::pin::pin;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,6 +22,9 @@ use crate::earlier;
 use crate::error::LifecycleError;
 use crate::frontend::Frontend;
 use crate::handle::BatchHandle;
+
+/// Boxed, so that the code that runs them is compiled once.
+type Requests<'a> = Box<dyn FnOnce(Client) -> Pin<Box<dyn Future<Output = Result<(), Error>> + 'a>> + 'a>;
 
 /// In these methods, `attempt` completes the message "cannot … batch k3f9". Each returns once the batch has logged the change.
 impl BatchHandle {
@@ -85,12 +88,21 @@ impl BatchHandle {
         attempt: &'static str,
         requests: impl AsyncFnOnce(Client) -> Result<T, Error>,
     ) -> Result<T, LifecycleError> {
+        let mut value = None;
+        self.run_requests(
+            attempt,
+            Box::new(|client| Box::pin(async { requests(client).await.map(|it| value = Some(it)) })),
+        )?;
+        Ok(value.expect("the requests have succeeded"))
+    }
+
+    fn run_requests(&self, attempt: &'static str, requests: Requests<'_>) -> Result<(), LifecycleError> {
         let failed =
             |source, ending| LifecycleError::Request { attempt, batch: self.stored.id.clone(), source, ending };
         let result = block_on(async {
             let mut endings = self.frontend.listen()?;
             let (client, interrupt) = self.interruptible_client();
-            let mut requests = pin!(requests(client));
+            let mut requests = requests(client);
             let ending = tokio::select! {
                 result = &mut requests => return result.map_err(|error| failed(error, None)),
                 ending = endings.next() => ending,

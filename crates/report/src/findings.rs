@@ -264,7 +264,7 @@ fn failures(story: &Story, directory: &Path) -> Vec<FailureKind> {
     });
     let kind = |((reason, is_cancelled), bad): ((&str, bool), Vec<&super::story::Bad>)| {
         let mut hosts: Vec<u32> = bad.iter().filter_map(|bad| bad.end.host).map(|host| host.0).collect();
-        hosts.sort_unstable();
+        titan_collections::sort(&mut hosts);
         hosts.dedup();
         FailureKind {
             reason: reason.to_owned(),

@@ -59,7 +59,7 @@ impl Lives {
     pub(super) fn began_ms(&self) -> Vec<u64> {
         let mut began: Vec<u64> =
             self.lives.iter().filter(|life| !life.is_download).map(|life| life.began_ms).collect();
-        began.sort_unstable();
+        titan_collections::sort(&mut began);
         began
     }
 
@@ -67,7 +67,7 @@ impl Lives {
     pub(super) fn paused_ms(&self) -> u64 {
         let began = self.began_ms();
         let mut events = [&self.events_ms[..], &began].concat();
-        events.sort_unstable();
+        titan_collections::sort(&mut events);
         let pause = |began: &u64| {
             let before = events.partition_point(|at| at < began).checked_sub(1);
             before.map_or(0, |before| began - events[before])

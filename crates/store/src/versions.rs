@@ -100,7 +100,7 @@ impl VersionStore {
     pub(crate) fn trim(&self) {
         let size = |path: &Path| fs::metadata(path).map_or(0, |metadata| metadata.len()).max(MIN_FILE_BYTES);
         let mut files: Vec<(u64, PathBuf)> = self.files().map(|path| (size(&path), path)).collect();
-        files.sort_unstable();
+        titan_collections::sort(&mut files);
         let mut total = 0;
         for (bytes, path) in files {
             total += bytes;

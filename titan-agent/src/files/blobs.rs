@@ -178,7 +178,7 @@ impl Store {
                 found.push((data.modified()?, data.len(), id));
             }
         }
-        found.sort();
+        titan_collections::sort(&mut found);
         let mut total: u64 = found.iter().map(|(_, bytes, _)| bytes).sum();
         for (used, bytes, id) in found {
             if total <= self.max_bytes {

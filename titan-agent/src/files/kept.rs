@@ -143,7 +143,9 @@ impl Usage {
         let mut directory = kept;
         directory.push(format!("{key:016x}"));
         others.retain(|batch| *batch != directory);
-        others.sort_by_cached_key(|batch| std::cmp::Reverse(fs::metadata(batch).and_then(|it| it.modified()).ok()));
+        titan_collections::sort_by_key(&mut others, |batch| {
+            std::cmp::Reverse(fs::metadata(batch).and_then(|it| it.modified()).ok())
+        });
         let others =
             others.into_iter().map(|batch| (size(&batch), batch)).map(|(bytes, batch)| (batch, bytes)).collect();
         Self { own_bytes: size(&directory), directory, max_bytes, others }

@@ -41,7 +41,7 @@ pub(crate) fn park(idle: Vec<(ProjectId, Workspace)>, max_bytes: u64) {
     }
     let aged = |copy: PathBuf| Some((cache::age(&fs::metadata(&copy).ok()?), copy));
     let mut copies: Vec<(Duration, PathBuf)> = cache::children(&directory).filter_map(aged).collect();
-    copies.sort();
+    titan_collections::sort(&mut copies);
     let mut total = 0_u64;
     for (age, copy) in copies {
         let bytes = name_of(&copy).split('-').nth(1).and_then(|bytes| bytes.parse().ok()).unwrap_or(u64::MAX);

@@ -180,7 +180,7 @@ impl Gpus {
         free.retain(|(_, name)| {
             used(name) + thousandths_each <= WHOLE_GPU && !(wish.skips_occupied && survey.occupied.contains_key(name))
         });
-        free.sort_by_key(|(_, name)| std::cmp::Reverse(used(name)));
+        titan_collections::sort_by_key(&mut free, |(_, name)| std::cmp::Reverse(used(name)));
         let (ids, devices): (Vec<&str>, Vec<String>) = free.get(..count)?.iter().cloned().unzip();
         devices.iter().for_each(|name| *held.entry(name.clone()).or_default() += thousandths_each);
         let variables = allowed.variables(&ids, wish.skips_occupied, variables);

@@ -196,7 +196,7 @@ fn stands_for_itself(text: &str) -> bool {
     }
     let mut alternatives: Vec<&str> = text.split('|').collect();
     let count = alternatives.len();
-    alternatives.sort_unstable();
+    titan_collections::sort(&mut alternatives);
     alternatives.dedup();
     let says_nothing = alternatives.len() < count || alternatives.contains(&"");
     says_nothing && !text.contains(|character| r"\([{*+?".contains(character))

@@ -99,7 +99,7 @@ fn store<'f>(
         |local: &'f Local| if let LocalKind::File { stamp } = local.kind { Some((local, stamp)) } else { None };
     let mut files: Vec<(&Local, Stamp)> = files.filter_map(stamped).collect();
     // Empty files come first of all: they cost nothing, and may be the logs of this very batch.
-    files.sort_by_cached_key(|(local, stamp)| (stamp.bytes > 0, !is_source(local), stamp.bytes));
+    titan_collections::sort_by_key(&mut files, |(local, stamp)| (stamp.bytes > 0, !is_source(local), stamp.bytes));
     let (mut data, mut offset, mut stored) = (BufWriter::new(make_file(path).map_err(cannot_store)?), 0, Stored::new());
     let fits_whole = files.iter().map(|(_, stamp)| stamp.bytes).sum::<u64>() <= MAX_STORED_BYTES;
     let mut data_bytes = 0;

@@ -89,7 +89,7 @@ pub fn changes(running: &[Job], wanted: &[Job]) -> Result<Vec<Change>, ChangeErr
         let after = |jobs: &[Job], job: &Job| -> Vec<String> {
             let mut names: Vec<String> =
                 job.after.iter().map(|after| jobs[after.job.0 as usize].name.clone()).collect();
-            names.sort_unstable();
+            titan_collections::sort(&mut names);
             names
         };
         let new = &wanted[place];

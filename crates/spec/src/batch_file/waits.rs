@@ -24,7 +24,7 @@ impl Waits {
     pub(super) fn of(entries: &[Entry], order: Option<&[usize]>) -> Self {
         let sorted = |entry: &Entry| {
             let mut after: Vec<usize> = entry.job.after.iter().map(|after| after.job.0 as usize).collect();
-            after.sort_unstable();
+            titan_collections::sort(&mut after);
             after
         };
         let mut places = vec![0; entries.len()];
