@@ -50,6 +50,35 @@ fn detach_and_failover_adopt_commands_before_they_read_values() {
 }
 
 #[test]
+fn a_leader_keeps_the_tiles_of_an_image_that_a_later_job_needs() {
+    let desk = Desk::new();
+    write_cluster(&desk, &["alpha"], 1);
+    desk.write(
+        "jobs.toml",
+        "[[job]]\nname = 'image'\nkernel = 'mandelbrot'\nparams = { size = '64x64', tiles = '2x2' }\noutputs = ['a.png']\n\
+         [[job]]\nname = 'copy'\nshell = 'cp a.png b.png'\ninputs = [{ job = 'image' }]\noutputs = ['b.png']",
+    );
+    // The last tile arrives after the other tile of its row has ended.
+    desk.run_faulty(&format!("block:3:{}", desk.gate().display()), "batch --detach --cluster c.toml jobs.toml")
+        .expect(0);
+    wait_for_counts(&desk, 3, 1);
+    desk.unblock();
+    desk.run("attach").expect(0);
+    assert_eq!(fs::read(desk.path("a.png")).unwrap(), fs::read(desk.path("b.png")).unwrap());
+}
+
+#[test]
+fn a_detached_batch_that_is_cancelled_before_any_result_counts_its_tasks() {
+    let desk = Desk::new();
+    write_cluster(&desk, &["alpha"], 1);
+    desk.write("jobs.toml", "[[job]]\nname = 'wait'\narray = { n = [1, 2, 3] }\nshell = 'sleep 600; echo {n}'");
+    let id = desk.run("batch --detach --cluster c.toml jobs.toml").expect(0).text();
+    desk.run(&format!("cancel {}", id.trim())).expect(0);
+    let tasks = &desk.run("status --json").expect(0).one_object()["tasks"];
+    assert_eq!((&tasks["total"], &tasks["cancelled"]), (&3.into(), &3.into()));
+}
+
+#[test]
 fn detach_amid_arriving_results_loses_and_repeats_nothing() {
     const TASKS: usize = 600;
     let (_permit, desk) = (Permit::exclusive(), Desk::new());

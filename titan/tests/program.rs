@@ -405,6 +405,16 @@ fn a_batch_without_workers_records_exit_code_3(directory: &Path) {
     assert_eq!(Batch::open_in(directory.join("batches"), &name).unwrap().status().unwrap().exit_code, Some(3));
     let error = blocked_batch(directory).start(&cluster).unwrap().wait().unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Hosts);
+    assert_eq!(blocked_batch(directory).start(&Cluster::default()).unwrap_err().kind(), ErrorKind::Hosts);
+
+    let count = || std::fs::read_dir(directory.join("batches")).unwrap().count();
+    let before = count();
+    assert_eq!(blocked_batch(directory).detach(&cluster).unwrap_err().kind(), ErrorKind::Hosts);
+    assert_eq!(count(), before, "a failed detach leaves no batch");
+
+    std::fs::write("go", "").unwrap();
+    let batch = Batch::open_in(directory.join("batches"), "jobs").unwrap().with_cluster(&Cluster::local());
+    assert_eq!(batch.retry_failed().unwrap().wait().unwrap().completed, 11);
 }
 
 fn batch_errors_have_a_kind_a_hint_and_a_source(directory: &Path) {

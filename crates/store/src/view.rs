@@ -258,7 +258,12 @@ impl History {
     }
 
     fn live(&self) -> Live {
-        let counts = self.past.counts();
+        let mut counts = self.past.counts();
+        // A detached batch that was cancelled without results is never downloaded, so only its end has the number of its tasks.
+        if let Some(PastEnd { verdict, is_final: true, .. }) = self.past.ended.filter(|_| counts.total == 0) {
+            counts.total = verdict.cancelled;
+            counts.cancelled = verdict.cancelled;
+        }
         let mut kinds: SortedMap<&str, Vec<TaskId>> = SortedMap::new();
         for end in self.failed.values() {
             kinds.entry(end.reason.as_deref().unwrap_or_default()).or_default().push(end.task);

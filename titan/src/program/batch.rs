@@ -5,11 +5,14 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
 
 use titan_config::Error;
+use titan_config::cluster::Cluster;
 use titan_control::client::Placement;
 use titan_engine::runtime::block_on;
 use titan_engine::sinks::deferred::NoReporter;
 use titan_lifecycle::{BatchHandle, OpenBatch, ResumeOptions, Resumption};
 use titan_project::fetch::Fetch;
+use titan_spec::batch::{Batch as BatchSpec, Choice};
+use titan_spec::hosts::HostSelection;
 use titan_store::ended::{self, EndMark};
 use titan_store::specification::Specification;
 
@@ -29,7 +32,7 @@ pub enum BatchState {
     Completed,
     /// The batch has finished with failures, which [`Batch::retry_failed`] runs again.
     Failed,
-    /// The batch was cancelled, and cannot be resumed.
+    /// The batch was cancelled, and runs no more tasks.
     Cancelled,
 }
 
@@ -58,6 +61,8 @@ pub struct BatchStatus {
 pub struct Batch {
     handle: BatchHandle,
     warnings: Arc<Warnings>,
+    /// Replaces the batch's hosts when it is resumed.
+    cluster: Option<Arc<Cluster>>,
 }
 
 impl Batch {
@@ -108,7 +113,16 @@ impl Batch {
         })
     }
 
-    /// Runs the remaining tasks of an interrupted batch, like `titan resume`. For a finished batch, the run has no tasks.
+    /// Makes [`Batch::resume`] and [`Batch::retry_failed`] use this cluster instead of the one that the batch started with.
+    #[must_use]
+    pub fn with_cluster(self, cluster: &Cluster) -> Self {
+        Self { cluster: Some(Arc::new(cluster.clone())), ..self }
+    }
+
+    /// Runs the remaining tasks of an interrupted batch, like `titan resume`. For a finished or cancelled batch, it only yields the
+    /// results that were not delivered yet.
+    ///
+    /// While no host is usable, the run waits for the cluster's `wait_for_hosts`, or else for its lease.
     ///
     /// # Errors
     /// Fails if the batch is running or detached, its directory is gone, or [`init`](crate::init) has not been called.
@@ -178,7 +192,7 @@ impl Batch {
     }
 
     pub(super) fn of(startable: &Startable) -> Self {
-        Self { handle: startable.open.handle.clone(), warnings: Arc::clone(&startable.warnings) }
+        Self { handle: startable.open.handle.clone(), warnings: Arc::clone(&startable.warnings), cluster: None }
     }
 
     pub(super) fn start_detached(startable: Startable) -> Result<Self, BatchError> {
@@ -213,11 +227,21 @@ impl Batch {
 
     fn find(batch_dir: Option<&Path>, name: &str) -> Result<Self, BatchError> {
         let warnings = Arc::new(Warnings::default());
-        Ok(Self { handle: BatchHandle::find(batch_dir, Some(name), warnings.clone()).map_err(BatchError)?, warnings })
+        Ok(Self {
+            handle: BatchHandle::find(batch_dir, Some(name), warnings.clone()).map_err(BatchError)?,
+            warnings,
+            cluster: None,
+        })
     }
 
     fn resume_with(&self, options: ResumeOptions) -> Result<Run, BatchError> {
-        let startable = match self.handle.resume(options, &|batch| check_ready(&batch.cluster)).map_err(BatchError)? {
+        let hosts = self.cluster.as_deref().map(|cluster| HostSelection {
+            source: None,
+            cluster: cluster.clone(),
+            choice: Choice::default(),
+        });
+        let check = |batch: &mut BatchSpec| check_ready(self.cluster.as_deref().unwrap_or(&batch.cluster));
+        let startable = match self.handle.resume(ResumeOptions { hosts, ..options }, &check).map_err(BatchError)? {
             Resumption::Open(open) => Some(self.startable(*open)),
             Resumption::Finished(_) => None,
         };

@@ -54,8 +54,13 @@ pub fn init() {
     IS_READY.store(true, Ordering::Relaxed);
 }
 
-/// Refuses to start copies of a program that wouldn't become agents.
+/// Refuses a cluster without hosts, and one on which copies of this program would not become agents.
 fn check_ready(cluster: &Cluster) -> Result<(), Error> {
+    if cluster.hosts.is_empty() {
+        return Err(
+            Error::of_hosts("the cluster has no hosts").with_remedy("for the local machine, use Cluster::local()")
+        );
+    }
     if IS_READY.load(Ordering::Relaxed) || cluster.hosts.iter().all(|host| host.agent.is_some()) {
         return Ok(());
     }

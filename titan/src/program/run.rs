@@ -15,7 +15,7 @@ use super::error::BatchError;
 use super::running::{RunResult, Running, Startable};
 use super::task_result::TaskResult;
 
-/// The final state of a task.
+/// How a task ended in a [`Run`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum TaskStatus {
@@ -23,11 +23,12 @@ pub enum TaskStatus {
     Completed,
     /// All attempts of the task failed.
     Failed,
-    /// The task was stopped or never started, for example because a job that it depends on failed.
+    /// The task was stopped or never started, for example because a job that it depends on failed. If the whole batch was interrupted,
+    /// the task runs when that is resumed.
     Cancelled,
 }
 
-/// A finished task of a command.
+/// A finished task of a command, or a replica of a service. A reused task has no output and no exit code.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct FinishedTask {
@@ -35,7 +36,7 @@ pub struct FinishedTask {
     pub job: String,
     /// The position of the task in its job, from 0.
     pub index: u32,
-    /// The final state of the task.
+    /// How the task ended.
     pub status: TaskStatus,
     /// The task's values, output and files.
     pub result: TaskResult,
@@ -79,7 +80,8 @@ impl Run {
     /// Discards the remaining results, and returns the status of the batch when this run has ended.
     ///
     /// # Errors
-    /// Fails like the iterator. Failed tasks are not an error: see [`BatchStatus::state`].
+    /// Fails like the iterator. Failed tasks are not an error: see [`BatchStatus::state`], which is still
+    /// `Running` if another process has detached the batch.
     pub fn wait(mut self) -> Result<BatchStatus, BatchError> {
         self.try_for_each(|task| task.map(drop))?;
         self.batch.status()

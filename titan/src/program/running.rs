@@ -92,7 +92,12 @@ impl Startable {
             let directory = &run.handle.stored.path;
             let presenter =
                 Silent { monitor: run.monitor(), hosts, warnings: &self.warnings, directory, reporter: None };
-            block_on(run.detach(&Placement::Default, &presenter, Endings::channel().1)).map(drop)
+            let detached = block_on(run.detach(&Placement::Default, &presenter, Endings::channel().1));
+            // The caller gets no ID with which it could resume the batch.
+            if !self.open.handle.is_on_hosts() {
+                self.open.directory.discard();
+            }
+            detached.map(drop)
         })
     }
 }

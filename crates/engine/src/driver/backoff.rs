@@ -1,5 +1,5 @@
 //! Decides when to relaunch a host's agent after a failure, and when to give up. A launch does not always contact the
-//! host: after a refused login, the ssh launcher waits much longer (`launch/access.rs`).
+//! host: after a refused login, the ssh launcher waits much longer (`ssh/access.rs` in `titan-launch`).
 
 use std::time::Duration;
 

@@ -79,8 +79,16 @@ impl Ready<'_> {
             outputs[task.job.0 as usize].as_mut().map_or(Ok(()), |sink| sink.commit(task).map(drop))?;
         }
         let deferred = |(outputs, job): (_, JobId)| {
-            let retryable = Retryable::new(self.jobs[job.0 as usize].tasks.for_driver(), job, &self.past);
-            Box::new(Deferred { outputs, committed: committer.committed.clone(), spool: spool.clone(), retryable }) as _
+            let ready = &self.jobs[job.0 as usize];
+            let retryable = Retryable::new(ready.tasks.for_driver(), job, &self.past);
+            Box::new(Deferred {
+                outputs,
+                committed: committer.committed.clone(),
+                spool: spool.clone(),
+                retryable,
+                group: ready.spec.group,
+                ended_in_group: Default::default(),
+            }) as _
         };
         Ok(outputs.into_iter().zip(self.job_ids()).map(deferred).collect())
     }

@@ -3,6 +3,7 @@
 use std::io;
 
 use kernels::SinkReport;
+use titan_collections::SortedMap;
 use titan_manager::TaskEnd;
 use titan_project::files::Committed;
 use titan_proto::id::TaskId;
@@ -18,6 +19,10 @@ pub(crate) struct Deferred {
     pub(crate) committed: Committed,
     pub(crate) spool: Spool,
     pub(crate) retryable: Retryable,
+    /// Number of tasks that write one output. Until all of them have ended, `outputs` may read the result of any.
+    pub(crate) group: u32,
+    /// Number of ended tasks in each unfinished group.
+    pub(crate) ended_in_group: SortedMap<u32, u32>,
 }
 
 impl JobSink for Deferred {
@@ -26,8 +31,19 @@ impl JobSink for Deferred {
     }
 
     fn ended(&mut self, end: TaskEnd, _at_ms: u64, _reporter: &mut dyn Reporter) -> io::Result<()> {
-        if end.has_result {
-            self.spool.remove(end.task);
+        if self.outputs.is_none() || self.group <= 1 {
+            if end.has_result {
+                self.spool.remove(end.task);
+            }
+            return Ok(());
+        }
+        let group = end.task.index / self.group;
+        let ended = self.ended_in_group.entry(group).or_default();
+        *ended += 1;
+        if *ended == self.group {
+            self.ended_in_group.remove(&group);
+            (group * self.group..(group + 1) * self.group)
+                .for_each(|index| self.spool.remove(TaskId { index, ..end.task }));
         }
         Ok(())
     }
@@ -42,7 +58,7 @@ impl JobSink for Deferred {
     }
 }
 
-/// The reporter that goes with [`Deferred`] sinks, which never call it.
+/// A reporter for a run whose results nobody takes.
 pub struct NoReporter;
 
 impl Reporter for NoReporter {
