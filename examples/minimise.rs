@@ -20,7 +20,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
 
     let cluster = Cluster::local(); // or Cluster::read("cluster.toml")?
     let mut tasks = Command::shell(command).start(&cluster)?;
-    let (mut minimum, mut step) = (f64::INFINITY, 1.0);
+    let mut minimum = f64::INFINITY;
+    let mut step = 1.0;
     tasks.add(best.clone());
     while step > SMALLEST_STEP {
         let mut is_better = false;
@@ -29,7 +30,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             let task = task?;
             let result = task.text().parse().map_err(|_| format!("expected a number, got {:?}", task.text()))?;
             if result < minimum {
-                (minimum, is_better) = (result, true);
+                minimum = result;
+                is_better = true;
                 best = task.values.iter().map(|value| value.to_string_lossy().parse()).collect::<Result<_, _>>()?;
             }
         }

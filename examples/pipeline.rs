@@ -35,7 +35,7 @@ fn dispatch(arguments: &[String]) -> Result<ExitCode, Error> {
                 _ => batch.resume()?,
             })
         }
-        _ => Err(Error::asked("usage: pipeline run|detach FILE [HOST...], or pipeline finish ID")),
+        _ => Err(Error::usage("usage: pipeline run|detach FILE [HOST...], or pipeline finish ID")),
     }
 }
 

@@ -18,7 +18,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let [command, low, high, hosts @ ..] = &args[..] else {
         return Err("usage: threshold COMMAND LOW HIGH [HOST...]".into());
     };
-    let (mut low, mut high): (u64, u64) = (low.parse()?, high.parse()?);
+    let mut low: u64 = low.parse()?;
+    let mut high: u64 = high.parse()?;
 
     let cluster = if hosts.is_empty() { Cluster::local() } else { Cluster::from_hosts(hosts)? };
     let mut tasks = Command::shell(command).start(&cluster)?;

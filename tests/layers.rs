@@ -215,7 +215,8 @@ fn comment_length(text: &str) -> Option<usize> {
     if !text.starts_with("/*") {
         return None;
     }
-    let (mut end, mut depth) = (2, 1);
+    let mut end = 2;
+    let mut depth = 1;
     while depth > 0 {
         match text.as_bytes().get(end..end + 2)? {
             b"/*" => (end, depth) = (end + 2, depth + 1),

@@ -72,7 +72,8 @@ pub const VIEWS: [View; 5] = [
 /// operations and an addition for each step, on independent vectors, without a test. Takes as long as `span`.
 pub fn limit(simd: Simd, threads: usize, span: Duration) -> f64 {
     let rate = || {
-        let (start, mut iterations) = (Instant::now(), 0);
+        let start = Instant::now();
+        let mut iterations = 0;
         while start.elapsed() < span {
             iterations += escape::bare_iterations(simd, STEPS_PER_LOOK);
         }
@@ -180,7 +181,8 @@ impl Picture {
     }
 
     fn timed(&self, encode: impl FnOnce(&mut Vec<u8>) -> io::Result<()>) -> io::Result<Encoded> {
-        let (start, mut file) = (Instant::now(), Vec::new());
+        let start = Instant::now();
+        let mut file = Vec::new();
         encode(&mut file)?;
         let rate = self.rgb.len() as f64 / start.elapsed().as_secs_f64();
         Ok(Encoded { bytes: file.len() as u64, rate })
@@ -201,7 +203,8 @@ mod tests {
     #[test]
     fn both_encoders_write_the_same_pixels() {
         let picture = Picture::of("titan", 64).unwrap();
-        let (ours, theirs) = (picture.encode().unwrap(), picture.encode_by_image().unwrap());
+        let ours = picture.encode().unwrap();
+        let theirs = picture.encode_by_image().unwrap();
         assert!(ours.bytes > 1000 && theirs.bytes > 1000);
         assert!(Picture::of("nowhere", 64).is_none());
     }

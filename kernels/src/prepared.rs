@@ -53,7 +53,8 @@ mod tests {
 
     #[test]
     fn one_task_makes_it_for_all_and_a_failure_is_tried_again() {
-        let (prepared, cancel) = (Prepared::default(), Cancel::default());
+        let prepared = Prepared::default();
+        let cancel = Cancel::default();
         assert_eq!(prepared.get(&cancel, || Err(ComputeError::Cancelled)), Err(ComputeError::Cancelled));
         let times = AtomicU32::new(0);
         let make = || Ok(times.fetch_add(1, Ordering::Relaxed));
@@ -66,7 +67,8 @@ mod tests {
 
     #[test]
     fn a_set_cancel_ends_the_wait() {
-        let (prepared, cancel) = (Prepared::<u32>::default(), Cancel::default());
+        let prepared = Prepared::<u32>::default();
+        let cancel = Cancel::default();
         let _making = prepared.0.lock().expect("nobody has it");
         cancel.set();
         assert_eq!(prepared.get(&cancel, || Ok(1)), Err(ComputeError::Cancelled));

@@ -20,7 +20,8 @@ const ROUNDS: usize = 11;
 
 fn main() -> io::Result<()> {
     let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR"))?;
-    let (values, cores) = (directory.path().join("values"), thread::available_parallelism()?.get());
+    let values = directory.path().join("values");
+    let cores = thread::available_parallelism()?.get();
     fs::write(&values, (0..TASKS).map(|value| format!("{value}\n")).collect::<String>())?;
     let others = env::args().skip(1).filter(|word| !word.starts_with('-')).map(PathBuf::from);
     let builds = [titan().to_path_buf()].into_iter().chain(others);
@@ -28,7 +29,8 @@ fn main() -> io::Result<()> {
     commands.push(Command::new("xargs"));
     commands.last_mut().expect("it was just added").args(["-n1", &format!("-P{cores}"), PROGRAM]);
 
-    let (mut rates, mut ratios) = (Vec::new(), vec![Vec::new(); commands.len()]);
+    let mut rates = Vec::new();
+    let mut ratios = vec![Vec::new(); commands.len()];
     for _ in 0..ROUNDS {
         let baseline = seconds(|| spawn_loop(cores))?;
         rates.push(f64::from(TASKS) / baseline);

@@ -210,7 +210,8 @@ impl World {
         }
         let capacity = Capacity { slots: SLOTS, cores: SLOTS, memory_bytes: 16 << 30, ..Capacity::default() };
         for number in 0..workers {
-            let (host, worker) = (HostId(number), WorkerId(number));
+            let host = HostId(number);
+            let worker = WorkerId(number);
             let capacity = capacity.clone();
             world.handle(Event::WorkerJoined { host, worker, capacity, is_alone: true, held: Vec::new() });
         }

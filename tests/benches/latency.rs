@@ -88,7 +88,8 @@ fn cancel(kernel: &str, options: &[(&str, &str)], after_ms: u64) -> Duration {
     let plan = kernel
         .plan(&Request { options, outputs: ["output".to_owned()].into(), slots: 1 })
         .expect("the options are valid");
-    let (compute, cancel) = (kernel.load(&plan.params()).expect("the kernel has made them"), Cancel::default());
+    let compute = kernel.load(&plan.params()).expect("the kernel has made them");
+    let cancel = Cancel::default();
     thread::scope(|scope| {
         let task = scope.spawn(|| compute.compute(0, &cancel));
         thread::sleep(Duration::from_millis(after_ms));

@@ -57,7 +57,8 @@ fn short_tasks(slurm: &Slurm) {
 
 /// Both commands print the machine's uptime from inside a new pod. Returns the difference in seconds.
 fn first_task(kubernetes: &Kubernetes) -> f64 {
-    let (desk, image) = (Desk::new(), Kubernetes::IMAGE);
+    let desk = Desk::new();
+    let image = Kubernetes::IMAGE;
     let uptime = |text: &str| text.split(' ').next().and_then(|it| it.parse::<f64>().ok()).expect("it is an uptime");
     let seconds = |run: &dyn Fn() -> String| {
         wait_until(PATIENCE, "no pod is left", || kubernetes.kubectl(&["get", "pods", "--output=name"]).is_empty());

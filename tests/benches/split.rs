@@ -54,7 +54,8 @@ fn main() -> io::Result<()> {
 
 fn over_ssh(input: &Path, runs: usize) -> io::Result<()> {
     let rig = Rig::new(1);
-    let (host, copy) = (&rig.hosts()[0], rig.laptop().work_dir().join("input"));
+    let host = &rig.hosts()[0];
+    let copy = rig.laptop().work_dir().join("input");
     fs::copy(input, &copy)?;
     let time = |script: String| run(rig.command("/usr/bin/time"), &script, &copy);
     for command in COMMANDS {
@@ -90,7 +91,8 @@ fn run(mut time: Command, script: &str, input: &Path) -> io::Result<Cost> {
     time.args(["-f", "%M", "sh", "-c", script]).arg(titan()).arg(input).stdin(Stdio::null()).stdout(Stdio::null());
     let started = Instant::now();
     let output = time.output()?;
-    let (seconds, stderr) = (started.elapsed().as_secs_f64(), String::from_utf8_lossy(&output.stderr));
+    let seconds = started.elapsed().as_secs_f64();
+    let stderr = String::from_utf8_lossy(&output.stderr);
     match stderr.lines().last().and_then(|line| line.parse::<f64>().ok()).filter(|_| output.status.success()) {
         Some(kibibytes) => Ok(Cost { seconds, megabytes: kibibytes * 1024.0 / 1e6 }),
         None => Err(io::Error::other(format!("{script}: {stderr}"))),
@@ -103,7 +105,8 @@ fn print_row(label: &str, runs: impl Iterator<Item = io::Result<[Cost; 2]>>) -> 
     let mut runs = runs.collect::<io::Result<Vec<_>>>()?;
     runs.sort_by(|one, other| ratio(one).total_cmp(&ratio(other)));
     let median @ [titan, baseline] = &runs[runs.len() / 2];
-    let (ratio, megabytes) = (ratio(median), titan.megabytes);
+    let ratio = ratio(median);
+    let megabytes = titan.megabytes;
     println!("| {label} | {:.2} s | {:.2} s | {ratio:.2} | {megabytes:.0} MB |", titan.seconds, baseline.seconds);
     Ok(())
 }

@@ -79,12 +79,15 @@ fn measure(rig: &Rig, project: &Path) -> io::Result<[f64; 9]> {
     // Neither tool pays for the other's writes, nor Titan for the upload of its agent.
     host.exec_as_worker("rm -rf copy .cache; sync");
     let _ = fs::remove_dir_all(rig.laptop().cache_dir().join("titan"));
-    let (rsync_first, rsync_unchanged) = (rsync()?.seconds, rsync()?.seconds);
+    let rsync_first = rsync()?.seconds;
+    let rsync_unchanged = rsync()?.seconds;
     host.exec_as_worker("rm -rf copy; sync");
     map("", 1)?;
-    let (first, agent) = (map("--sync", 1)?, agent_megabytes()?);
+    let first = map("--sync", 1)?;
+    let agent = agent_megabytes()?;
     host.exec_as_worker("sync");
-    let (unchanged, many) = (map("--sync", 1)?.seconds, map("--sync", 1 + MORE_TASKS)?.seconds);
+    let unchanged = map("--sync", 1)?.seconds;
+    let many = map("--sync", 1 + MORE_TASKS)?.seconds;
     let per_task_ms = (many - unchanged) * 1e3 / MORE_TASKS as f64;
     Ok([
         first.seconds,
@@ -100,7 +103,9 @@ fn measure(rig: &Rig, project: &Path) -> io::Result<[f64; 9]> {
 }
 
 fn run(command: &mut Command) -> io::Result<Cost> {
-    let (started, mut child, mut megabytes) = (Instant::now(), command.stdin(Stdio::null()).spawn()?, 0.0);
+    let started = Instant::now();
+    let mut child = command.stdin(Stdio::null()).spawn()?;
+    let mut megabytes = 0.0;
     loop {
         match child.try_wait()? {
             Some(status) if status.success() => {

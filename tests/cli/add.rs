@@ -116,7 +116,8 @@ fn a_detached_map_gets_the_input_files_of_added_values() {
     use titan_tests::budget::Permit;
     use titan_tests::test_env::hosts::{THREE_HOSTS, write_cluster};
 
-    let (_permit, desk) = (Permit::acquire(4), Desk::new());
+    let _permit = Permit::acquire(4);
+    let desk = Desk::new();
     write_cluster(&desk, &THREE_HOSTS, 1);
     desk.write("a", "first\n");
     let script = format!("{}; tr a-z A-Z <{{}} >{{}}.out", wait_for_go(&desk));

@@ -108,7 +108,8 @@ fn any_command_that_gives_a_shell_is_a_host() {
 fn the_whole_program_is_uploaded_if_the_agent_is_missing_or_from_other_sources() {
     let desk = Desk::new();
     desk.write("c.toml", "[[host]]\nname = \"box\"\ncommand = [\"sh\"]\n");
-    let (titan, mut agent) = (std::fs::read(program::titan()).unwrap(), std::fs::read(program::agent()).unwrap());
+    let titan = std::fs::read(program::titan()).unwrap();
+    let mut agent = std::fs::read(program::agent()).unwrap();
     program::write(&desk.path("titan"), &titan);
     let uploaded_bytes = || {
         let script = "rm -rf ~/.cache; ./titan map --cluster c.toml true ::: 1 && cat ~/.cache/titan/agent-* | wc -c";

@@ -30,10 +30,12 @@ struct Map {
 
 impl Map {
     fn start(mode: Mode, tasks: u32, script: impl Fn(&Desk) -> String) -> Self {
-        let (permit, desk) = (Permit::acquire(4), Desk::new());
+        let permit = Permit::acquire(4);
+        let desk = Desk::new();
         write_cluster(&desk, &[&THREE_HOSTS[..], &["delta"]].concat(), 1);
         let detach = if mode == Mode::Detached { "--detach" } else { "" };
-        let (script, hook) = (script(&desk), format!("cat >>{}", desk.path("summary").display()));
+        let script = script(&desk);
+        let hook = format!("cat >>{}", desk.path("summary").display());
         let line = format!(
             "exec $titan map {detach} -k --cluster c.toml -S alpha,beta,gamma --on-finish '{hook}' -s '{script}' ::: $(seq {tasks})"
         );
@@ -277,9 +279,11 @@ fn a_failing_finish_command_changes_neither_stdout_nor_the_exit_code() {
 
 #[test]
 fn a_slow_finish_command_outlasts_the_download() {
-    let (_permit, desk) = (Permit::acquire(3), Desk::new());
+    let _permit = Permit::acquire(3);
+    let desk = Desk::new();
     write_cluster(&desk, &THREE_HOSTS, 1);
-    let (downloaded, summary) = (desk.path("downloaded"), desk.path("summary"));
+    let downloaded = desk.path("downloaded");
+    let summary = desk.path("summary");
     let hook = format!("until test -e {}; do sleep 0.05; done; cat >{}", downloaded.display(), summary.display());
     desk.sh(&format!("$titan map --detach --cluster c.toml --on-finish '{hook}' echo ::: 1")).expect(0);
     assert_eq!(desk.run("attach").expect(0).text(), "1\n");

@@ -12,7 +12,8 @@ fn files_and_output_are_delivered_once_the_disk_has_space() {
     for (options, first, second) in
         [("", "test $? = 4", "resume"), ("--detach --cluster ../c.toml >&2", "$titan attach; test $? = 4", "attach")]
     {
-        let (_permit, desk) = (Permit::acquire(1), Desk::new());
+        let _permit = Permit::acquire(1);
+        let desk = Desk::new();
         write_cluster(&desk, &["alpha"], 2);
         let script = format!(
             "cd small; $titan map {options} -k -o o{{}} -s '{}; yes | head -c 400k > o{{}}' ::: 1 2 3 4
@@ -38,7 +39,8 @@ fn output_is_exact_after_the_disk_of_stdout_or_of_the_batch_was_full() {
             "attach",
         ),
     ] {
-        let (_permit, desk) = (Permit::acquire(1), Desk::new());
+        let _permit = Permit::acquire(1);
+        let desk = Desk::new();
         write_cluster(&desk, &["alpha"], 1);
         let script = format!(
             "out=out counts='100000 300000 5'; {first} > $out
@@ -53,7 +55,8 @@ fn output_is_exact_after_the_disk_of_stdout_or_of_the_batch_was_full() {
 
 #[test]
 fn attach_neither_recreates_a_moved_project_nor_fails_a_task_whose_path_is_taken() {
-    let (_permit, desk) = (Permit::acquire(1), Desk::new());
+    let _permit = Permit::acquire(1);
+    let desk = Desk::new();
     write_cluster(&desk, &["alpha"], 1);
     desk.sh("mkdir old; cd old; $titan map --detach --cluster ../c.toml -o {} touch {} ::: a b").expect(0);
     desk.sh("mv old new; cd new; $titan attach").expect(2).says("working directory").says("symlink");

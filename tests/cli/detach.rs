@@ -139,7 +139,8 @@ const HOSTS: &str = "[scheduler]\nheartbeat = \"500ms\"\n[[host]]\nname = \"a\"\
 
 #[test]
 fn what_hosts_have_done_can_be_read_before_it_is_home() {
-    let (_permit, desk) = (Permit::acquire(3), Desk::new());
+    let _permit = Permit::acquire(3);
+    let desk = Desk::new();
     desk.write("c.toml", HOSTS);
     let typed = "seq 4 | $titan map --detach --cluster c.toml -s 'echo out {}; test {} = 1 || until test -e go; do sleep 0.1; done'";
     let begun = desk.sh(&typed.replace("go;", &format!("{};", desk.path("go").display()))).expect(0);
@@ -173,7 +174,8 @@ fn what_hosts_have_done_can_be_read_before_it_is_home() {
 
 #[test]
 fn what_a_cancelled_batch_has_done_stays_on_its_hosts_until_it_is_brought_home() {
-    let (_permit, desk) = (Permit::acquire(3), Desk::new());
+    let _permit = Permit::acquire(3);
+    let desk = Desk::new();
     desk.write("c.toml", HOSTS);
     let line = "$titan map --detach --cluster c.toml -s 'echo out {}; test {} = 1 || sleep 600' ::: 1 2 3 4 5";
     let id = desk.sh(line).expect(0).text().trim().to_owned();
@@ -207,7 +209,8 @@ fn managers_local_means_the_local_machine_unless_a_host_has_that_name() {
 
 #[test]
 fn a_rejected_choice_of_managers_leaves_no_batch() {
-    let (_permit, desk) = (Permit::acquire(3), Desk::new());
+    let _permit = Permit::acquire(3);
+    let desk = Desk::new();
     desk.write("c.toml", HOSTS);
     for managers in ["5", "a,b,nobody"] {
         desk.run(&format!("map --detach --managers {managers} --cluster c.toml echo ::: 1")).expect(2);
@@ -218,7 +221,8 @@ fn a_rejected_choice_of_managers_leaves_no_batch() {
 
 #[test]
 fn missing_inputs_and_two_managers_cause_warnings() {
-    let (_permit, desk) = (Permit::acquire(3), Desk::new());
+    let _permit = Permit::acquire(3);
+    let desk = Desk::new();
     desk.write("c.toml", HOSTS);
     desk.write("present", "text");
     let detached = desk.run("map --detach --managers 2 --cluster c.toml -i {} cat {} ::: present absent").expect(0);
@@ -230,7 +234,8 @@ fn missing_inputs_and_two_managers_cause_warnings() {
 
 #[test]
 fn hosts_tell_whom_they_reach() {
-    let (_permit, desk) = (Permit::acquire(3), Desk::new());
+    let _permit = Permit::acquire(3);
+    let desk = Desk::new();
     desk.write("c.toml", HOSTS);
     let shown = desk.run("hosts --detach --cluster c.toml").expect(0).text();
     assert!(shown.ends_with("\na detached batch would be managed by a, b, c\n"), "{shown}");

@@ -15,7 +15,8 @@ fn diagnostics_go_to_stderr_and_only_on_request() {
 
 #[test]
 fn the_logs_of_all_manager_replicas_can_be_fetched() {
-    let (_permit, desk) = (Permit::acquire(3), Desk::new());
+    let _permit = Permit::acquire(3);
+    let desk = Desk::new();
     write_cluster(&desk, &THREE_HOSTS, 1);
     desk.sh(&format!("$titan map --detach --cluster c.toml -s '{}' ::: 1", task_script(&desk, 0))).expect(0);
     wait_for_counts(&desk, 0, 1);

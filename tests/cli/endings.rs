@@ -197,7 +197,8 @@ fn two_titans_with_one_output_leave_one_whole_picture() {
 
 #[test]
 fn a_closed_terminal_ends_titan() {
-    let (desk, terminal) = (Desk::new(), Terminal::open());
+    let desk = Desk::new();
+    let terminal = Terminal::open();
     let mut command = desk.command("setsid");
     command.args(["--ctty", "--wait"]).arg(titan()).args(SMALL.split(' ')).env(titan_agent::faults::VARIABLE, BLOCKED);
     let mut child = terminal.seat(&mut command).spawn().expect("util-linux is installed");

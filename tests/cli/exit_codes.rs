@@ -22,15 +22,18 @@ fn one_is_when_a_tile_failed_and_the_picture_shows_which() {
     let desk = Desk::new();
     let words = format!("{SMALL} --palette titan -o out.png --counts out.npy --tiles-dir tiles");
     desk.run(&words).expect(0);
-    let (whole, counts) = (read_png(&desk.path("out.png")), Counts::read(&desk.path("out.npy")));
+    let whole = read_png(&desk.path("out.png"));
+    let counts = Counts::read(&desk.path("out.npy"));
     std::fs::remove_dir_all(desk.path("tiles")).unwrap();
 
     let outcome = desk.run_faulty("panic:3", &format!("{words} --retries 0")).expect(1);
     outcome.says("titan: task 3 on localhost: ");
     outcome.says("told to panic at task 3 (attempt 1 of 1)");
     outcome.says("1 task FAILED on localhost: ");
-    let (broken, broken_counts) = (read_png(&desk.path("out.png")), Counts::read(&desk.path("out.npy")));
-    let (mut missing, mut colours) = (0, std::collections::BTreeSet::new());
+    let broken = read_png(&desk.path("out.png"));
+    let broken_counts = Counts::read(&desk.path("out.npy"));
+    let mut missing = 0;
+    let mut colours = std::collections::BTreeSet::new();
     for (x, y, pixel) in broken.enumerate_pixels() {
         if (48..64).contains(&x) && y < 16 {
             assert_eq!(broken_counts.at(x, y), MISSING);

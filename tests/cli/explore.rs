@@ -57,7 +57,8 @@ fn assert_same_as_command(desk: &Desk, browser: &mut Browser) -> RgbImage {
 #[test]
 fn the_map_follows_the_hand_and_shows_what_the_command_line_draws() {
     let Some(_permit) = browser::permit() else { return };
-    let (desk, middle) = (Desk::new(), [320.0, 200.0]);
+    let desk = Desk::new();
+    let middle = [320.0, 200.0];
     let nowhere = Nowhere::new(&desk);
     let (mut titan, address) = start(nowhere.command(&desk, titan()).args(["explore", "--no-open", "--stay", "0s"]));
     let mut browser = Browser::start(nowhere.command(&desk, Path::new("/bin/sh")), VIEWPORT);
@@ -226,7 +227,8 @@ impl Site {
 
     /// Sends a request, and returns the answer with its status as the exit code.
     fn ask(&self, request: &str) -> Outcome {
-        let (mut stream, mut stdout) = (self.connect(), Vec::new());
+        let mut stream = self.connect();
+        let mut stdout = Vec::new();
         stream.set_read_timeout(Some(PATIENCE)).unwrap();
         stream.write_all(request.as_bytes()).unwrap();
         stream.read_to_end(&mut stdout).unwrap();

@@ -18,7 +18,8 @@ const LONG_LIST: usize = 120_000;
 
 #[test]
 fn commands_from_a_long_list_keep_running_through_detach_and_failovers() {
-    let (_permit, desk) = (Permit::acquire(5), Desk::new());
+    let _permit = Permit::acquire(5);
+    let desk = Desk::new();
     write_cluster(&desk, &THREE_HOSTS, 1);
     desk.write("list", (1..=LONG_LIST).map(|value| format!("{value}\n")).collect::<String>());
     let running = start(&desk, &format!("$titan map --cluster c.toml -a list -s '{}'", task_script(&desk, 0)));
@@ -41,7 +42,8 @@ fn commands_from_a_long_list_keep_running_through_detach_and_failovers() {
 
 #[test]
 fn status_without_a_quorum_names_the_missing_hosts_and_keeps_the_counts() {
-    let (_permit, desk) = (Permit::acquire(3), Desk::new());
+    let _permit = Permit::acquire(3);
+    let desk = Desk::new();
     write_cluster(&desk, &THREE_HOSTS, 1);
     desk.sh(&format!("$titan map --detach -k --cluster c.toml -s '{}' ::: $(seq 9)", task_script(&desk, 3))).expect(0);
     wait_for_counts(&desk, 3, 3);
@@ -69,7 +71,8 @@ fn status_without_a_quorum_names_the_missing_hosts_and_keeps_the_counts() {
 
 #[test]
 fn a_failover_keeps_the_counts_of_hosts_and_raises_no_alarm_in_attach() {
-    let (_permit, desk) = (Permit::acquire(3), Desk::new());
+    let _permit = Permit::acquire(3);
+    let desk = Desk::new();
     write_cluster(&desk, &THREE_HOSTS, 1);
     desk.sh(&format!("$titan map --detach -k --cluster c.toml -s '{}' ::: $(seq 9)", task_script(&desk, 3))).expect(0);
     wait_for_counts(&desk, 3, 3);

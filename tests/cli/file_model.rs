@@ -18,7 +18,8 @@ fn desk() -> Desk {
 }
 
 fn desk_with_host_umask(umask: &str) -> Desk {
-    let (desk, login) = (desk(), format!("'sh', '-c', 'umask {umask}; exec sh \"$@\"', 'sh']"));
+    let desk = desk();
+    let login = format!("'sh', '-c', 'umask {umask}; exec sh \"$@\"', 'sh']");
     desk.write("c.toml", desk.text("c.toml").replace("'sh']", &login));
     desk
 }
@@ -245,7 +246,8 @@ fn the_mode_of_a_directory_above_an_output_follows_only_a_symlink_that_the_user_
 fn successors_get_a_private_directory_above_an_output() {
     for (defaults, inputs) in [("", "inputs = [{ job = 'a' }]"), ("", "inputs = ['p']"), ("sync = true", "")] {
         for detach in ["", "--detach && $titan attach"] {
-            let (desk, keys) = (desk(), format!("after = ['a']\noutputs = ['seen']\n{inputs}"));
+            let desk = desk();
+            let keys = format!("after = ['a']\noutputs = ['seen']\n{inputs}");
             desk.sh("mkdir p").expect(0);
             let jobs = [("a", "outputs = ['p/f']", "chmod 700 p; touch p/f"), ("b", &keys, "stat -c %a p > seen")];
             write_jobs(&desk, defaults, &jobs);
@@ -279,7 +281,8 @@ fn the_umask_of_a_host_is_not_taken_for_a_change_to_a_directory() {
 #[test]
 fn a_chmod_of_a_directory_above_an_output_gives_the_mode_of_a_local_run() {
     let set_up = "for m in 777 775 755 750 2770; do for c in o-rx go-w g-w go= u+w; do mkdir -m $m $m,$c; done; done";
-    let (script, modes) = ("chmod ${d#*,} $d; touch $d/f", "stat -c '%n %a' *,*");
+    let script = "chmod ${d#*,} $d; touch $d/f";
+    let modes = "stat -c '%n %a' *,*";
     let expected = Desk::new().sh(&format!("{set_up}; for d in *,*; do {script}; done; {modes}")).expect(0).text();
     for (umask, options) in [("022", ""), ("002", ""), ("022", "--sync"), ("022", "--detach")] {
         let desk = desk_with_host_umask(umask);
@@ -310,7 +313,8 @@ fn a_directory_mode_that_may_differ_from_a_local_run_is_reported() {
 
 #[test]
 fn a_chmod_that_looks_like_the_umask_of_the_host_is_reported() {
-    let (desk, map) = (desk_with_host_umask("022"), "umask 002; $titan map --cluster c.toml --sync");
+    let desk = desk_with_host_umask("022");
+    let map = "umask 002; $titan map --cluster c.toml --sync";
     desk.sh("umask 002; touch f").expect(0);
     desk.sh(&format!("{map} -- chmod g-w ::: f")).expect(0).says("may differ from a local run: f");
     desk.sh(&format!("{map} -s 'echo > new; mv new {{}}' ::: f")).expect(0).never_says("permissions");
@@ -343,7 +347,8 @@ fn a_detached_batch_has_files_above_the_project_and_behind_symlinks() {
 
 #[test]
 fn every_task_gets_the_local_modes_of_the_directories_above_a_shared_input() {
-    let (desk, script) = (desk(), "stat -c %a d d/e; chmod 500 d");
+    let desk = desk();
+    let script = "stat -c %a d d/e; chmod 500 d";
     desk.sh("mkdir -m 750 d; mkdir -m 775 d/e; touch d/e/f").expect(0);
     for options in ["--base d/e/f", "--base 'd/**/f'", "--base d/e", "--base d/e/f --detach"] {
         let mut outcome = map(&desk, options, script, "1 2");
@@ -384,12 +389,14 @@ fn there_is_a_warning_if_and_only_if_the_modes_differ_from_a_local_run() {
         "mkdir -m 555 new",
         "mkdir -m 750 new",
     ] {
-        let (script, modes) = (format!("(cd p; {script})"), "find p -exec stat -c '%n %a' {} +");
+        let script = format!("(cd p; {script})");
+        let modes = "find p -exec stat -c '%n %a' {} +";
         let expected = Desk::new().sh(&format!("{set_up}; {script}; {modes}; chmod -R u+w p")).expect(0).text();
         for options in ["--sync", "-i p -o p"] {
             let desk = desk();
             desk.sh(set_up).expect(0);
-            let (outcome, warning) = (map(&desk, options, &script, "1"), "may differ from a local run");
+            let outcome = map(&desk, options, &script, "1");
+            let warning = "may differ from a local run";
             let actual = desk.sh(modes).text();
             if expected.lines().all(|line| actual.lines().any(|it| it == line)) {
                 outcome.expect(0).never_says(warning);
@@ -402,7 +409,8 @@ fn there_is_a_warning_if_and_only_if_the_modes_differ_from_a_local_run() {
 
 #[test]
 fn an_output_that_loses_the_execute_permission_of_the_local_file_is_reported() {
-    let (desk, warning) = (desk(), "without the execute permission of the local files: x");
+    let desk = desk();
+    let warning = "without the execute permission of the local files: x";
     desk.sh("touch x; chmod 755 x").expect(0);
     let reader = ("b", "after = ['a']\ninputs = [{ job = 'a' }]", "cat x");
     write_jobs(&desk, "", &[("a", "outputs = ['x']", "echo > x"), reader]);
@@ -545,7 +553,8 @@ fn after_a_conflict_all_files_of_the_task_are_available_together() {
 
 #[test]
 fn tasks_that_all_build_the_project_get_a_hint_that_works() {
-    let (build, hint) = ("for n in 1 2 3 4 5 6; do echo {} > $n.o; done; touch out{}", "declare only the outputs");
+    let build = "for n in 1 2 3 4 5 6; do echo {} > $n.o; done; touch out{}";
+    let hint = "declare only the outputs";
     map(&desk(), "--sync", build, "1 2").expect(0).says("1 more file saved under another name").says(hint);
     map(&desk(), "--sync -o out{}", build, "1 2").expect(0).never_says("saved");
 }
@@ -782,7 +791,8 @@ fn files_of_an_earlier_run_among_the_outputs_are_reported() {
 
 #[test]
 fn reuse_repeats_the_warnings_about_old_files() {
-    let (desk, old) = (desk(), "files that this batch did not write: parts/old");
+    let desk = desk();
+    let old = "files that this batch did not write: parts/old";
     write_jobs(&desk, "", &[("split", "outputs = ['parts']", "mkdir parts; touch parts/new")]);
     desk.run("batch b.toml --local").expect(0).never_says("did not write");
     desk.run("batch b.toml --local --reuse").expect(0).says("1 reused").never_says("did not write");
@@ -1082,7 +1092,8 @@ fn a_mapped_write_on_tmpfs_is_kept_if_the_agent_is_killed() {
 #[test]
 fn a_mapped_edit_of_a_project_on_tmpfs_survives() {
     let Some((memory, write)) = mapped_write() else { return };
-    let (desk, project) = (desk(), memory.path().display());
+    let desk = desk();
+    let project = memory.path().display();
     for place in ["--local", "--cluster $OLDPWD/c.toml"] {
         for (options, task) in
             [("--sync", "echo"), ("--base t -o t", "echo"), ("-i t -o t", "echo"), ("-i t -o t", ":")]
@@ -1099,7 +1110,8 @@ fn a_mapped_edit_of_a_project_on_tmpfs_survives() {
 #[test]
 fn a_mapped_edit_of_a_large_input_on_tmpfs_does_not_pass_for_the_snapshot() {
     let Some((memory, write)) = mapped_write() else { return };
-    let (desk, project) = (desk(), memory.path().display());
+    let desk = desk();
+    let project = memory.path().display();
     fs::write(memory.path().join("t"), "a".repeat(33 << 20)).unwrap();
     let script = format!("head -c2 t; rm t; {write} {project}/t {{}} >&2");
     let ran = desk.sh(&format!("cd {project}; $titan map -j1 --sync -s '{script}' ::: 1 2"));
@@ -1111,7 +1123,8 @@ fn a_mapped_edit_of_a_large_input_on_tmpfs_does_not_pass_for_the_snapshot() {
 #[test]
 fn an_output_on_tmpfs_is_backed_up_since_a_mapped_edit_leaves_no_trace() {
     let Some((memory, write)) = mapped_write() else { return };
-    let (desk, project) = (desk(), memory.path().display());
+    let desk = desk();
+    let project = memory.path().display();
     for (directory, output) in [(project.to_string(), "t".to_owned()), (".".to_owned(), format!("{project}/./t"))] {
         fs::write(memory.path().join("t"), "aa").unwrap();
         let run =
@@ -1127,8 +1140,10 @@ fn an_output_on_tmpfs_is_backed_up_since_a_mapped_edit_leaves_no_trace() {
 #[test]
 fn a_mapped_edit_of_an_input_on_tmpfs_reaches_later_tasks() {
     let Some((memory, write)) = mapped_write() else { return };
-    let (desk, project) = (desk(), memory.path().display());
-    let (input, edit) = (format!("inputs = ['{project}/./t']"), format!("{write} {project}/t"));
+    let desk = desk();
+    let project = memory.path().display();
+    let input = format!("inputs = ['{project}/./t']");
+    let edit = format!("{write} {project}/t");
     fs::write(memory.path().join("t"), "aa").unwrap();
     write_jobs(&desk, "", &[("a", &input, &edit), ("b", &format!("{input}\nafter = ['a']"), "cp t $P/seen")]);
     desk.run("batch b.toml --cluster c.toml").expect(0);

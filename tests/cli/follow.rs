@@ -66,7 +66,8 @@ fn interrupt(mut attached: Running, desk: &Desk) {
 
 #[test]
 fn followers_continue_when_attach_exits() {
-    let (_permit, desk) = (Permit::acquire(2), Desk::new());
+    let _permit = Permit::acquire(2);
+    let desk = Desk::new();
     start_batch(&desk, "--detach").wait().expect(0);
     let attached = attach(&desk);
     let followers = Followers::start(&desk);
@@ -76,7 +77,8 @@ fn followers_continue_when_attach_exits() {
 
 #[test]
 fn output_that_attach_has_downloaded_stays_readable_while_the_batch_runs() {
-    let (_permit, desk) = (Permit::acquire(2), Desk::new());
+    let _permit = Permit::acquire(2);
+    let desk = Desk::new();
     write_cluster(&desk, &["alpha"], 1);
     let script = format!("echo {{}}; test {{}} = one || {}", desk.blocking_script());
     desk.sh(&format!("$titan map --detach --cluster c.toml -s '{script}' ::: one two")).expect(0);
@@ -91,7 +93,8 @@ fn output_that_attach_has_downloaded_stays_readable_while_the_batch_runs() {
 
 #[test]
 fn followers_continue_when_attach_starts() {
-    let (_permit, desk) = (Permit::acquire(2), Desk::new());
+    let _permit = Permit::acquire(2);
+    let desk = Desk::new();
     start_batch(&desk, "--detach").wait().expect(0);
     let followers = Followers::start(&desk);
     let attached = attach(&desk);
@@ -101,7 +104,8 @@ fn followers_continue_when_attach_starts() {
 
 #[test]
 fn followers_continue_while_detach_takes_the_batch_over() {
-    let (_permit, desk) = (Permit::acquire(2), Desk::new());
+    let _permit = Permit::acquire(2);
+    let desk = Desk::new();
     let manager = start_batch(&desk, "");
     let followers = Followers::start(&desk);
     desk.run("detach").expect(0);
@@ -111,7 +115,8 @@ fn followers_continue_while_detach_takes_the_batch_over() {
 
 #[test]
 fn status_does_not_warn_while_attach_removes_a_finished_batch_from_its_hosts() {
-    let (_permit, desk) = (Permit::acquire(1), Desk::new());
+    let _permit = Permit::acquire(1);
+    let desk = Desk::new();
     start_batch(&desk, "--detach").wait().expect(0);
     let hosts_file = newest(&desk).join("deputies.json");
     let hosts = fs::read(&hosts_file).unwrap();
@@ -130,7 +135,8 @@ fn status_does_not_warn_while_attach_removes_a_finished_batch_from_its_hosts() {
 #[test]
 fn the_event_log_is_the_same_at_every_point_of_a_download() {
     for options in ["", "-o {}"] {
-        let (_permit, desk) = (Permit::acquire(1), Desk::new());
+        let _permit = Permit::acquire(1);
+        let desk = Desk::new();
         write_cluster(&desk, &["alpha"], 1);
         desk.sh(&format!("$titan map --detach --cluster c.toml {options} -s 'echo {{}} | tee {{}}' ::: a b")).expect(0);
         desk.run("status -f").expect(0);
@@ -140,8 +146,10 @@ fn the_event_log_is_the_same_at_every_point_of_a_download() {
             events.sort();
             events
         };
-        let (expected, batch) = (events(), newest(&desk));
-        let (journal_file, hosts_file) = (batch.join("journal"), batch.join("deputies.json"));
+        let expected = events();
+        let batch = newest(&desk);
+        let journal_file = batch.join("journal");
+        let hosts_file = batch.join("deputies.json");
         let count_entries = |journal: &[u8]| {
             let mut count = 0;
             let _ = journal::read(journal, |_, _| count += 1);
@@ -156,7 +164,8 @@ fn the_event_log_is_the_same_at_every_point_of_a_download() {
         assert_eq!(events(), expected);
         fs::write(&hosts_file, hosts).unwrap();
 
-        let (journal, mut wrong) = (fs::read(&journal_file).unwrap(), Vec::new());
+        let journal = fs::read(&journal_file).unwrap();
+        let mut wrong = Vec::new();
         for written in (0..=journal.len()).map(|length| &journal[..length]) {
             if count_entries(written) > entries {
                 entries = count_entries(written);

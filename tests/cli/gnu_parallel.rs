@@ -89,8 +89,10 @@ fn both_print_the_same() {
     }
     for block in blocks().into_iter().filter(|block| block.kind != "titan") {
         let [theirs, ours] = &block.lines[..] else { panic!("a block of two lines: {:?}", block.lines) };
-        let (expected, found) = (run(theirs), run(ours));
-        let (expected, found) = (expected.text(), found.text());
+        let expected = run(theirs);
+        let found = run(ours);
+        let expected = expected.text();
+        let found = found.text();
         assert!(!expected.is_empty(), "nothing to compare: {theirs}");
         if block.kind == "same" {
             assert_eq!(found, expected, "\n{theirs}\n{ours}");

@@ -28,7 +28,8 @@ fn late_values(desk: &Desk) -> String {
 
 #[test]
 fn resume_adopts_commands_before_it_reads_values() {
-    let (_permit, desk) = (Permit::acquire(3), Desk::new());
+    let _permit = Permit::acquire(3);
+    let desk = Desk::new();
     kill(start_blocked(&desk, &THREE_HOSTS, "", 3));
     let mut resumed = Running::start(desk.titan("resume -v").env(VARIABLE, late_values(&desk)));
     resumed.wait_for_times(3, " is still running on ");
@@ -38,7 +39,8 @@ fn resume_adopts_commands_before_it_reads_values() {
 
 #[test]
 fn detach_and_failover_adopt_commands_before_they_read_values() {
-    let (_permit, desk) = (Permit::acquire(3), Desk::new());
+    let _permit = Permit::acquire(3);
+    let desk = Desk::new();
     let running = start_blocked(&desk, &THREE_HOSTS, "", 3);
     desk.run_faulty(&late_values(&desk), "detach").expect(0);
     running.wait().expect(1);
@@ -81,7 +83,8 @@ fn a_detached_batch_that_is_cancelled_before_any_result_counts_its_tasks() {
 #[test]
 fn detach_amid_arriving_results_loses_and_repeats_nothing() {
     const TASKS: usize = 600;
-    let (_permit, desk) = (Permit::exclusive(), Desk::new());
+    let _permit = Permit::exclusive();
+    let desk = Desk::new();
     write_cluster(&desk, &THREE_HOSTS, 1);
     let last_blocks = format!("test {{}} != {TASKS} || {}", desk.blocking_script());
     let script =
@@ -97,7 +100,8 @@ fn detach_amid_arriving_results_loses_and_repeats_nothing() {
 
 #[test]
 fn detach_sends_the_inputs_of_tasks_that_have_not_started() {
-    let (_permit, desk) = (Permit::acquire(1), Desk::new());
+    let _permit = Permit::acquire(1);
+    let desk = Desk::new();
     desk.write("c.toml", "[[host]]\ncommand = ['sh']\nslots = 1\n");
     desk.sh("mkdir in; for n in $(seq 9); do echo $n >in/$n; done").expect(0);
     let script = format!("echo {{}} >>{}; {}; cat {{}}", desk.path("begun").display(), desk.blocking_script());
@@ -113,7 +117,8 @@ fn detach_sends_the_inputs_of_tasks_that_have_not_started() {
 
 #[test]
 fn a_detach_that_fails_leaves_the_batch_running() {
-    let (_permit, desk) = (Permit::acquire(2), Desk::new());
+    let _permit = Permit::acquire(2);
+    let desk = Desk::new();
     let running = start_blocked(&desk, &["alpha", "beta"], "", 6);
     // The first request is invalid as typed. The second fails only when the hosts have been prepared.
     desk.run("detach --managers alpha,beta,nobody").expect(2);
@@ -136,7 +141,8 @@ fn start_waiting_detach(desk: &Desk, tasks: usize) -> (Running, Running) {
 
 #[test]
 fn detach_waits_for_local_tasks_and_does_not_repeat_them() {
-    let (_permit, desk) = (Permit::acquire(4), Desk::new());
+    let _permit = Permit::acquire(4);
+    let desk = Desk::new();
     let (running, detach) = start_waiting_detach(&desk, 12);
     unblock_only(&desk, "local");
     detach.wait().expect(0);
@@ -148,7 +154,8 @@ fn detach_waits_for_local_tasks_and_does_not_repeat_them() {
 
 #[test]
 fn a_detach_that_is_killed_while_it_waits_leaves_the_batch_running_on_all_hosts() {
-    let (_permit, desk) = (Permit::acquire(4), Desk::new());
+    let _permit = Permit::acquire(4);
+    let desk = Desk::new();
     let (running, detach) = start_waiting_detach(&desk, 20);
     kill(detach);
     // The other hosts stay blocked, so only the local machine can start a fifth task.
@@ -164,9 +171,11 @@ fn a_detach_that_is_killed_while_it_waits_leaves_the_batch_running_on_all_hosts(
 
 #[test]
 fn detach_is_refused_while_a_pipe_is_open_and_the_batch_continues() {
-    let (_permit, desk) = (Permit::acquire(3), Desk::new());
+    let _permit = Permit::acquire(3);
+    let desk = Desk::new();
     write_cluster(&desk, &THREE_HOSTS, 1);
-    let (values, script) = (format!("seq 3; {}; seq 4 6", desk.blocking_script()), task_script(&desk, 0));
+    let values = format!("seq 3; {}; seq 4 6", desk.blocking_script());
+    let script = task_script(&desk, 0);
     let line = format!("{{ {values}; }} | $titan map -k --cluster c.toml -s '{script}'");
     let running = Running::start(&mut desk.line(&line));
     wait_for_starts(&desk, 1);

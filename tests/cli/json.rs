@@ -131,7 +131,8 @@ fn titan_bench_measures_the_hosts_that_are_named_and_no_others() {
 
 #[test]
 fn every_event_is_as_the_document_says() {
-    let (contract, desk) = (Contract::read(), Desk::new());
+    let contract = Contract::read();
+    let desk = Desk::new();
     let mut seen = BTreeSet::new();
     let mut check = |outcome: &Outcome| {
         for line in outcome.stderr.lines().filter(|line| line.starts_with('{')) {
@@ -217,7 +218,8 @@ fn the_document_describes_what_there_is_and_nothing_else() {
 
 #[test]
 fn the_examples_of_the_document_are_as_its_tables_say() {
-    let (contract, text) = (Contract::read(), include_str!("../../docs/reference/json.md"));
+    let contract = Contract::read();
+    let text = include_str!("../../docs/reference/json.md");
     let examples = text.split("```json\n").skip(1).map(|rest| rest.split("```").next().unwrap());
     let mut count = 0;
     for example in examples {
@@ -246,7 +248,8 @@ fn every_task_of_a_map_is_as_the_document_says() {
 
 #[test]
 fn what_is_told_of_batches_is_as_the_document_says() {
-    let (contract, desk) = (Contract::read(), Desk::new());
+    let contract = Contract::read();
+    let desk = Desk::new();
     let check = |words: &str| {
         let objects = desk.run(words).expect(0).json();
         objects.iter().for_each(|object| contract.check(object));
@@ -289,7 +292,8 @@ fn what_is_told_of_batches_is_as_the_document_says() {
 
 #[test]
 fn what_is_told_of_services_is_as_the_document_says() {
-    let (contract, desk) = (Contract::read(), Desk::new());
+    let contract = Contract::read();
+    let desk = Desk::new();
     desk.write("b.toml", "[[service]]\nname = \"db\"\nshell = \"echo up; exec sleep 1000\"\nports = [\"sql\"]\nready = { shell = \"true\" }\n");
     let mut running = titan_tests::test_env::Running::start(&mut desk.titan("batch b.toml --progress json"));
     running.wait_for("\"type\":\"service\"");

@@ -27,7 +27,8 @@ enum Change {
 fn for_each_change(case: impl Fn(&Desk, Change)) {
     for change in [Change::Resume, Change::Failover] {
         println!("{change:?}");
-        let (_permit, desk) = (Permit::acquire(3), Desk::new());
+        let _permit = Permit::acquire(3);
+        let desk = Desk::new();
         write_cluster(&desk, &THREE_HOSTS, 1);
         case(&desk, change);
         desk.wait_until_tidy();
@@ -88,7 +89,8 @@ fn tasks_finish_after_halt_soon() {
 
 #[test]
 fn a_command_with_outputs_is_not_repeated_while_its_host_reconnects() {
-    let (_permit, desk) = (Permit::acquire(2), Desk::new());
+    let _permit = Permit::acquire(2);
+    let desk = Desk::new();
     let login = format!("while test -e {}; do sleep 0.05; done; exec sh", desk.path("slow-login").display());
     let hosts = format!(
         "[[host]]\nname = 'fast'\ncommand = ['sh']\nslots = 1\nenv = {{ HOST_NAME = 'fast' }}\n\
@@ -129,7 +131,8 @@ fn a_service_that_is_shutting_down_delivers_its_outputs() {
 #[test]
 fn a_failed_service_stays_failed() {
     for_each_change(|desk, change| {
-        let (log, block) = (desk.path("begun"), desk.blocking_script());
+        let log = desk.path("begun");
+        let block = desk.blocking_script();
         let file = format!(
             "[[service]]\nname = 'db'\nshell = 'echo db >>{}; exit 1'\nrestart = {{ max = 0 }}\n\
              [[job]]\nname = 'other'\nshell = '''{block}'''\n",
@@ -195,7 +198,8 @@ fn warnings_about_a_task_that_finished_without_a_manager_are_shown() {
 
 #[test]
 fn attach_shows_the_warnings_and_failed_attempts_from_before_it_started() {
-    let (_permit, desk) = (Permit::acquire(3), Desk::new());
+    let _permit = Permit::acquire(3);
+    let desk = Desk::new();
     write_cluster(&desk, &THREE_HOSTS, 1);
     let script = format!("sleep 1000 & ! mkdir {} 2>/dev/null", desk.path("failed-once").display());
     desk.sh(&format!("$titan map --detach --cluster c.toml --retries 2 -s '{script}' ::: 1")).expect(0);

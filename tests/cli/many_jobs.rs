@@ -53,7 +53,8 @@ fn more_jobs_than_descriptors_run_each_after_its_own() {
     let mut text = String::new();
     for number in 0..200 {
         job(&mut text, &format!("make{number}"), &format!("echo {number} > {number}.made"), &[]);
-        let (name, line) = (format!("use{number}"), format!("cat {number}.made"));
+        let name = format!("use{number}");
+        let line = format!("cat {number}.made");
         job(&mut text, &name, &line, &[&format!("make{number}")]);
     }
     desk.write("b.toml", text);

@@ -101,7 +101,8 @@ fn an_object_holds_a_part_of_what_is_too_long_and_says_so() {
 
 #[test]
 fn a_person_who_is_to_type_values_is_told() {
-    let (desk, mut terminal) = (Desk::new(), Terminal::open());
+    let desk = Desk::new();
+    let mut terminal = Terminal::open();
     let mut command = desk.titan("map echo");
     command.stdin(terminal.stream()).stdout(terminal.stream()).stderr(terminal.stream());
     let mut child = command.spawn().unwrap();

@@ -150,8 +150,10 @@ fn a_dry_run_lists_the_tiles_and_does_nothing() {
             .map(|digits| digits.parse().unwrap())
             .collect();
         assert_eq!(numbers[0] as usize, number, "{line}");
-        let (width, height) = (numbers[3], numbers[4]);
-        let (left, top) = (numbers[5], numbers[6]);
+        let width = numbers[3];
+        let height = numbers[4];
+        let left = numbers[5];
+        let top = numbers[6];
         assert!(left + width <= 50 && top + height <= 40, "{line}");
         pixels += width * height;
     }
@@ -182,7 +184,8 @@ fn wait(mut child: Child, terminal: &Terminal) {
 
 #[test]
 fn bars_appear_on_a_terminal_and_are_gone_at_the_end() {
-    let (desk, terminal) = (Desk::new(), Terminal::open());
+    let desk = Desk::new();
+    let terminal = Terminal::open();
     let child = on(&terminal, &desk, &desk.block("0.."), &format!("{SMALL} -j 2 -o out.png"));
     wait_until(PATIENCE, "the bars appear", || {
         let seen = terminal.seen();
@@ -199,7 +202,8 @@ fn bars_appear_on_a_terminal_and_are_gone_at_the_end() {
 
 #[test]
 fn the_picture_grows_above_the_bars_and_stays_where_there_are_colours() {
-    let (desk, terminal) = (Desk::new(), Terminal::open());
+    let desk = Desk::new();
+    let terminal = Terminal::open();
     let mut command = desk.titan(&format!("{SMALL} -j 2 -o out.png"));
     command.env(titan_agent::faults::VARIABLE, desk.block("2..")).env("COLORTERM", "truecolor");
     let child = terminal.seat(&mut command).spawn().expect("titan starts");
@@ -213,7 +217,8 @@ fn the_picture_grows_above_the_bars_and_stays_where_there_are_colours() {
 
 #[test]
 fn bars_are_gone_before_json_is_written_to_the_same_terminal() {
-    let (desk, terminal) = (Desk::new(), Terminal::open());
+    let desk = Desk::new();
+    let terminal = Terminal::open();
     let child = on(&terminal, &desk, &desk.block("0.."), &format!("{SMALL} -j 2 --json -q --progress bar"));
     wait_until(PATIENCE, "the bars appear", || terminal.seen().contains("2 running"));
     desk.unblock();
@@ -228,7 +233,8 @@ fn bars_are_gone_before_json_is_written_to_the_same_terminal() {
 
 #[test]
 fn what_is_said_amid_bars_stays() {
-    let (desk, terminal) = (Desk::new(), Terminal::open());
+    let desk = Desk::new();
+    let terminal = Terminal::open();
     let child = on(&terminal, &desk, &desk.block("0.."), &format!("{SMALL} -j 1 -v"));
     wait_until(PATIENCE, "the bars appear", || terminal.seen().contains("1 running"));
     desk.unblock();
@@ -243,7 +249,8 @@ fn what_is_said_amid_bars_stays() {
 
 #[test]
 fn no_bars_appear_in_the_first_half_second() {
-    let (desk, terminal) = (Desk::new(), Terminal::open());
+    let desk = Desk::new();
+    let terminal = Terminal::open();
     let start = Instant::now();
     let child = on(&terminal, &desk, &desk.block("0.."), SMALL);
     wait_until(PATIENCE, "the bars appear", || terminal.received().contains("running"));
@@ -255,7 +262,8 @@ fn no_bars_appear_in_the_first_half_second() {
 #[test]
 fn quiet_and_progress_none_show_no_bars_on_a_terminal() {
     for noise in ["-q", "--progress none", "--progress plain"] {
-        let (desk, terminal) = (Desk::new(), Terminal::open());
+        let desk = Desk::new();
+        let terminal = Terminal::open();
         wait(on(&terminal, &desk, "slow:350", &format!("{SMALL} -j 2 {noise}")), &terminal);
         assert!(!terminal.received().contains("running"), "{noise}: {:?}", terminal.received());
     }

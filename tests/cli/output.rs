@@ -25,7 +25,8 @@ struct Stalled {
 impl Stalled {
     fn start(desk: &Desk, command: &str) -> Self {
         let (mut reader, writer) = io::pipe().unwrap();
-        let (running, mut printed) = (Running::start_with_stdout(&mut line(desk, command), writer), vec![0; 5_001]);
+        let running = Running::start_with_stdout(&mut line(desk, command), writer);
+        let mut printed = vec![0; 5_001];
         reader.read_exact(&mut printed).unwrap_or_else(|_| panic!("{command}: {}", running.stderr()));
         Self { running, reader, printed }
     }
@@ -118,17 +119,20 @@ fn ordered_output_does_not_skip_an_interrupted_task() {
 
 #[test]
 fn after_a_kill_at_most_one_write_is_repeated_and_resume_warns() {
-    let (desk, expected) = (Desk::new(), numbers(200_000));
+    let desk = Desk::new();
+    let expected = numbers(200_000);
     let mut stalled = Stalled::start(&desk, "$titan map seq ::: 200000");
     (&stalled.reader).take(500_000).read_to_end(&mut stalled.printed).unwrap();
-    let (first, rest) = (stalled.stop(Signal::KILL), desk.run("resume").expect(0).says(WARNING).text());
+    let first = stalled.stop(Signal::KILL);
+    let rest = desk.run("resume").expect(0).says(WARNING).text();
     assert!(expected.starts_with(&first) && expected.ends_with(&rest));
     assert!((expected.len()..=expected.len() + (64 << 10)).contains(&(first.len() + rest.len())));
 }
 
 #[test]
 fn output_continues_across_a_detach_and_a_stopped_attach() {
-    let (_permit, desk) = (Permit::acquire(1), Desk::new());
+    let _permit = Permit::acquire(1);
+    let desk = Desk::new();
     write_cluster(&desk, &["alpha"], 2);
     let script = format!("seq 90000; {}", task_script(&desk, 1));
     let stalled = Stalled::start(&desk, &format!("$titan map -k --cluster c.toml -s '{script}' ::: 1 2"));
@@ -157,7 +161,8 @@ fn attach_starts_again_if_its_earlier_output_was_overwritten() {
 
 #[test]
 fn the_lines_of_a_running_attempt_are_printed_once_across_a_detach_and_a_failover() {
-    let (_permit, desk) = (Permit::acquire(3), Desk::new());
+    let _permit = Permit::acquire(3);
+    let desk = Desk::new();
     write_cluster(&desk, &THREE_HOSTS, 1);
     let script = format!("seq 50000; {}; echo 50001", desk.blocking_script());
     let stalled = Stalled::start(&desk, &format!("$titan map --line-buffer --cluster c.toml -n0 -s '{script}' ::: 1"));
@@ -240,7 +245,8 @@ fn ordered_output_larger_than_the_state_disk_waits_for_a_retry_of_the_first_task
 
 #[test]
 fn a_download_waits_for_the_reader_of_attach() {
-    let (_permit, desk) = (Permit::acquire(1), Desk::new());
+    let _permit = Permit::acquire(1);
+    let desk = Desk::new();
     write_cluster(&desk, &["alpha"], 2);
     desk.sh("$titan map --detach --cluster c.toml -n0 head -c 4M /dev/zero ::: $(seq 12)").expect(0);
     let stalled = Stalled::start(&desk, "$titan attach");
@@ -254,7 +260,8 @@ fn a_download_waits_for_the_reader_of_attach() {
 
 #[test]
 fn an_image_on_stdout_continues_after_a_stopped_attach() {
-    let (_permit, desk) = (Permit::acquire(1), Desk::new());
+    let _permit = Permit::acquire(1);
+    let desk = Desk::new();
     write_cluster(&desk, &["alpha"], 1);
     let render = "run mandelbrot --size 2048x2048 --tiles 1x8 -o -";
     desk.run_faulty(&desk.block("7"), &format!("{render} --detach --cluster c.toml")).expect(0);
@@ -279,7 +286,8 @@ fn an_image_on_stdout_continues_in_the_file_that_has_its_beginning_and_is_whole_
         ("$titan resume | cat >other", "other", ""),
         ("$titan detach mandelbrot && $titan attach >>out", "out", "first"),
     ] {
-        let (_permit, desk) = (Permit::acquire(1), Desk::new());
+        let _permit = Permit::acquire(1);
+        let desk = Desk::new();
         write_cluster(&desk, &["alpha"], 1);
         desk.write("out", "first");
         desk.write("other", "second");
@@ -338,7 +346,8 @@ fn continuing_a_job_log_takes_over_the_results_that_waited_for_their_turn() {
         (":", "--detach", "2\n3\n4\n", 1),
         ("rm log", "", "1\n2\n3\n4\n", 2),
     ] {
-        let (_permit, desk) = (Permit::acquire(1), Desk::new());
+        let _permit = Permit::acquire(1);
+        let desk = Desk::new();
         write_cluster(&desk, &["alpha"], 3);
         unblock_only(&desk, "3");
         let arguments = format!("-k --cluster c.toml --resume --joblog log -s '{}' ::: 1 2 3", task_script(&desk, 1));

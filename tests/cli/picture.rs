@@ -81,7 +81,8 @@ fn the_bytes_are_the_same_however_the_work_is_shared_out() {
     let desk = Desk::new();
     let look = "--view seahorse --size 150x110 --iterations 400";
     draw(&desk, look);
-    let (picture, counts) = (desk.read("out.png"), desk.read("out.npy"));
+    let picture = desk.read("out.png");
+    let counts = desk.read("out.npy");
     for sharing in [
         "--tiles 1x1",
         "--tiles 150x1",
@@ -110,7 +111,8 @@ fn tile_files_are_the_parts_of_the_picture() {
     for row in 0..3u32 {
         for column in 0..4u32 {
             let tile = read_png(&desk.path(&format!("tiles/tile-{row}-{column}.png")));
-            let (left, top) = (column * 101 / 4, row * 67 / 3);
+            let left = column * 101 / 4;
+            let top = row * 67 / 3;
             for (x, y, pixel) in tile.enumerate_pixels() {
                 assert_eq!(pixel, picture.get_pixel(left + x, top + y), "tile {row} {column} at {x},{y}");
             }
@@ -149,7 +151,8 @@ fn an_existing_picture_is_replaced_and_only_when_the_new_one_is_whole() {
 #[test]
 fn a_place_that_another_program_has_saved_is_drawn() {
     let desk = Desk::new();
-    let (re, im) = ("-1.94027658588345321091739528551861158285", "-0.00015063432290237573328275931307447270");
+    let re = "-1.94027658588345321091739528551861158285";
+    let im = "-0.00015063432290237573328275931307447270";
     let text = format!(
         "\u{feff}Re: {re}\r\nIm: {im}\r\nZoom: 4.0E30\r\nIterations: 9450\r\nreal: 1\r\nimag: 1\r\nImagPointsUp: 1"
     );

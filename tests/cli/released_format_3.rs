@@ -20,7 +20,8 @@ struct Fixture {
 
 impl Fixture {
     fn open(name: &str) -> Self {
-        let (desk, stored) = (Desk::new(), Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/format-3").join(name));
+        let desk = Desk::new();
+        let stored = Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/format-3").join(name);
         copy(&stored.join("batches"), &desk.batches());
         if stored.join("work").exists() {
             copy(&stored.join("work"), &desk.path(""));

@@ -18,7 +18,8 @@ pub(super) fn relocate(specification: &Path, origin: &str, directory: &Path) -> 
     let bytes = fs::read(specification).unwrap();
     let start = bytes.windows(9).position(|window| window == b"{\"secret\"" || window == b"{\"format\"").unwrap();
     let json = str::from_utf8(&bytes[start..]).unwrap().replace(origin, directory.to_str().unwrap());
-    let (length, crc) = ((json.len() as u64).to_le_bytes(), crc32fast::hash(json.as_bytes()).to_le_bytes());
+    let length = (json.len() as u64).to_le_bytes();
+    let crc = crc32fast::hash(json.as_bytes()).to_le_bytes();
     fs::write(specification, [&bytes[..start - 12], &length, &crc, json.as_bytes()].concat()).unwrap();
     serde_json::from_str(&json).unwrap()
 }

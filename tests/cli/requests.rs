@@ -39,7 +39,8 @@ fn assert_cancelled(desk: &Desk) {
 
 #[test]
 fn cancel_without_a_viewer_stops_the_hosts_and_keeps_their_results() {
-    let (_permit, desk) = (Permit::acquire(3), Desk::new());
+    let _permit = Permit::acquire(3);
+    let desk = Desk::new();
     start_batch(&desk);
     cancel(&desk);
     assert_cancelled(&desk);
@@ -47,7 +48,8 @@ fn cancel_without_a_viewer_stops_the_hosts_and_keeps_their_results() {
 
 #[test]
 fn cancel_with_a_viewer_stops_the_hosts_and_keeps_their_results() {
-    let (_permit, desk) = (Permit::acquire(3), Desk::new());
+    let _permit = Permit::acquire(3);
+    let desk = Desk::new();
     start_batch(&desk);
     let viewer = attach(&desk);
     wait_until(PATIENCE, "the viewer shows the results", || viewer.stdout() == COMPLETED_OUTPUT.as_bytes());
@@ -58,7 +60,8 @@ fn cancel_with_a_viewer_stops_the_hosts_and_keeps_their_results() {
 
 #[test]
 fn downloading_a_batch_does_not_change_when_it_ended() {
-    let (_permit, desk) = (Permit::acquire(3), Desk::new());
+    let _permit = Permit::acquire(3);
+    let desk = Desk::new();
     start_batch(&desk);
     cancel(&desk);
     let ended = || desk.run("status --json").expect(0).one_object()["ended"].as_str().unwrap().to_owned();

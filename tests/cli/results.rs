@@ -143,7 +143,8 @@ fn files_that_could_not_get_their_places_get_them_when_that_is_tried_again() {
 fn move_to(specification: &Path, folder: &Path) {
     const MAGIC_BYTES: usize = 8;
     let mut bytes = fs::read(specification).unwrap();
-    let (before, now) = (b"/tmp/stored-batch-abcdef", folder.to_str().unwrap().as_bytes());
+    let before = b"/tmp/stored-batch-abcdef";
+    let now = folder.to_str().unwrap().as_bytes();
     let at = bytes.windows(before.len()).position(|part| part == before).unwrap();
     bytes[at..at + now.len()].copy_from_slice(now);
     // The file has two parts, each after its length and its CRC. The folder is in the second.

@@ -60,7 +60,8 @@ fn wait_until_updated(desk: &Desk) {
 
 #[test]
 fn an_update_takes_effect_while_a_viewer_is_attached() {
-    let (_permit, desk) = (Permit::acquire(3), Desk::new());
+    let _permit = Permit::acquire(3);
+    let desk = Desk::new();
     let batch = start_service(&desk);
     let mut viewer = attach(&desk);
     assert_eq!(deploy(&desk, "new", "true"), batch);
@@ -73,7 +74,8 @@ fn an_update_takes_effect_while_a_viewer_is_attached() {
 
 #[test]
 fn a_new_leader_finishes_an_update() {
-    let (_permit, desk) = (Permit::acquire(3), Desk::new());
+    let _permit = Permit::acquire(3);
+    let desk = Desk::new();
     let batch = start_service(&desk);
     deploy(&desk, "new", &desk.blocking_script());
     wait_until(PATIENCE, "the first replica is replaced", || alive(&desk, "new") == 1);
@@ -86,7 +88,8 @@ fn a_new_leader_finishes_an_update() {
 
 #[test]
 fn an_update_stops_at_the_first_replica_that_fails() {
-    let (_permit, desk) = (Permit::acquire(3), Desk::new());
+    let _permit = Permit::acquire(3);
+    let desk = Desk::new();
     let batch = start_service(&desk);
     deploy(&desk, "broken", "exit 1");
     wait_until(PATIENCE, "the new version has been tried", || !started(&desk, "broken").is_empty());

@@ -223,7 +223,8 @@ fn a_name_that_becomes_free_again_makes_no_second_agent() {
 #[test]
 fn a_batch_that_somebody_else_has_put_among_ours_removes_nothing() {
     let Some(user) = OtherUser::become_one(54_405) else { return };
-    let (shared, thesis) = (user.desk.path("shared"), user.desk.path("thesis"));
+    let shared = user.desk.path("shared");
+    let thesis = user.desk.path("thesis");
     fs::create_dir(&shared).unwrap();
     fs::set_permissions(&shared, fs::Permissions::from_mode(0o1777)).unwrap();
     fs::write(&thesis, "years of work").unwrap();

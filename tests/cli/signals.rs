@@ -57,7 +57,8 @@ fn titan_ends_by_the_signal_that_it_was_sent_when_it_has_cleaned_up() {
 
 #[test]
 fn ctrl_c_ends_titan_its_agents_and_the_script_around_it() {
-    let (desk, mut terminal) = (Desk::new(), Terminal::open());
+    let desk = Desk::new();
+    let mut terminal = Terminal::open();
     desk.write("steps.sh", "$titan map -v sleep ::: 100\necho the next step\n");
     let mut bash = desk.command("setsid");
     let mut bash = terminal.seat(bash.args(["--ctty", "--wait", "bash", "steps.sh"])).spawn().expect("it is installed");

@@ -55,7 +55,8 @@ fn has_explanation(text: &str, host: &str) -> bool {
 
 #[test]
 fn status_and_attach_explain_why_tasks_wait_for_a_lease() {
-    let (_permit, desk) = (Permit::acquire(3), Desk::new());
+    let _permit = Permit::acquire(3);
+    let desk = Desk::new();
     write_cluster(&desk, &THREE_HOSTS, 2);
     desk.sh(&format!("$titan map --detach -k {OPTIONS} -s '{}' ::: $(seq 12)", script(&desk, "{}"))).expect(0);
     wait_for_counts(&desk, 11, 1);
@@ -80,7 +81,8 @@ fn status_and_attach_explain_why_tasks_wait_for_a_lease() {
 
 #[test]
 fn a_synced_command_without_outputs_waits_for_the_lease() {
-    let (_permit, desk) = (Permit::acquire(3), Desk::new());
+    let _permit = Permit::acquire(3);
+    let desk = Desk::new();
     write_cluster(&desk, &THREE_HOSTS, 1);
     let running = start(&desk, &format!("$titan map --sync {OPTIONS} -s '{}' ::: 1", script(&desk, "{}")));
     let (agent, host) = freeze_agent(&desk);
@@ -93,7 +95,8 @@ fn a_synced_command_without_outputs_waits_for_the_lease() {
 
 #[test]
 fn halt_now_does_not_wait_for_the_lease() {
-    let (_permit, desk) = (Permit::acquire(2), Desk::new());
+    let _permit = Permit::acquire(2);
+    let desk = Desk::new();
     write_cluster(&desk, &THREE_HOSTS[..2], 1);
     let script = format!(
         "test {{}} = 2 || {}; echo {{}} >>{}; {}; false",
@@ -124,21 +127,24 @@ fn assert_rerun_before_lease_expires(desk: &Desk, line: &str) {
 
 #[test]
 fn an_idempotent_command_is_rerun_without_waiting_for_the_lease() {
-    let (_permit, desk) = (Permit::acquire(3), Desk::new());
+    let _permit = Permit::acquire(3);
+    let desk = Desk::new();
     let line = format!("$titan map --idempotent {OPTIONS} -s '{}' ::: 1", script(&desk, "{}"));
     assert_rerun_before_lease_expires(&desk, &line);
 }
 
 #[test]
 fn an_idempotent_job_is_rerun_without_waiting_for_the_lease() {
-    let (_permit, desk) = (Permit::acquire(3), Desk::new());
+    let _permit = Permit::acquire(3);
+    let desk = Desk::new();
     desk.write("b.toml", format!("[[job]]\nname = 'job'\nidempotent = true\nshell = '{}'\n", script(&desk, "1")));
     assert_rerun_before_lease_expires(&desk, &format!("$titan batch {OPTIONS} b.toml"));
 }
 
 #[test]
 fn a_replica_on_a_silent_host_is_replaced_without_waiting_for_the_lease() {
-    let (_permit, desk) = (Permit::acquire(3), Desk::new());
+    let _permit = Permit::acquire(3);
+    let desk = Desk::new();
     write_cluster(&desk, &THREE_HOSTS, 1);
     let shell = format!("{}; exec sleep 1000", record_agent(&desk));
     desk.write("web.toml", format!("[[service]]\nname = 'web'\nreplicas = 2\nshell = '{shell}'\n"));

@@ -231,7 +231,8 @@ fn desk_with_pipeline() -> Desk {
 
 #[test]
 fn a_detached_batch_file_splits_a_file_among_its_hosts() {
-    let (_permit, desk) = (Permit::acquire(4), desk_with_pipeline());
+    let _permit = Permit::acquire(4);
+    let desk = desk_with_pipeline();
     write_cluster(&desk, &THREE_HOSTS, 1);
     desk.run("batch --detach --cluster c.toml b.toml").expect(0);
     desk.run("attach").expect(0);

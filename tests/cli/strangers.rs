@@ -102,7 +102,8 @@ fn what_speaks_another_protocol_is_named() {
 
 #[test]
 fn an_agent_of_another_version_or_build_is_refused_with_the_side_to_update() {
-    let (desk, version) = (Desk::new(), titan_proto::PROTOCOL_VERSION);
+    let desk = Desk::new();
+    let version = titan_proto::PROTOCOL_VERSION;
     let refused = |hello: Vec<u8>, said: &str| {
         desk.write("hello", hello);
         assert_given_up(&desk, &cluster_with_agent("cat hello\nexec sleep 5\n"), said)
@@ -129,12 +130,14 @@ fn an_endless_stream_is_given_up_with_what_it_is() {
 #[test]
 fn endless_streams_fill_no_memory() {
     let desk = Desk::new();
-    let (hello, out) = (good_hello(), "exec yes >&2\n");
+    let hello = good_hello();
+    let out = "exec yes >&2\n";
     desk.write("hello", hello);
     for file in [cluster(out), cluster_with_agent(out)] {
         desk.write("c.toml", short_timeout(&file));
         let mut running = Running::start(&mut desk.titan(SMALL));
-        let (status, mut peak_kib) = (format!("/proc/{}/status", running.pid()), 0);
+        let status = format!("/proc/{}/status", running.pid());
+        let mut peak_kib = 0;
         let ended = holds_within(PATIENCE, || {
             let text = fs::read_to_string(&status).unwrap_or_default();
             let peak = text.lines().find_map(|line| line.strip_prefix("VmHWM:")?.trim().strip_suffix(" kB"));

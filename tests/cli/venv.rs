@@ -49,7 +49,8 @@ fn project() -> Option<Desk> {
 }
 
 fn project_with_setuptools() -> Option<Desk> {
-    let (desk, wheel) = (project()?, setuptools_wheel()?);
+    let desk = project()?;
+    let wheel = setuptools_wheel()?;
     desk.sh(&format!("cp {} ../wheels", wheel.display())).expect(0);
     Some(desk)
 }
@@ -331,7 +332,8 @@ fn a_git_dependency_has_the_commit_in_poetry_lock() {
         let git = "git init -q && git add . && git -c user.name=a -c user.email=a commit -qm a && git rev-parse HEAD";
         desk.sh(&format!("cd ../cloned && {git}")).expect(0).text()
     };
-    let (locked, url) = (commit("locked"), format!("file://{}", desk.path("../cloned").display()));
+    let locked = commit("locked");
+    let url = format!("file://{}", desk.path("../cloned").display());
     commit("newer");
     desk.write(
         "pyproject.toml",

@@ -68,7 +68,8 @@ pub(crate) fn run(
     order: impl Fn(u32) -> u32,
     is_missing: impl Fn(u32) -> bool,
 ) -> (Files, SinkReport) {
-    let (compute, memory) = (loaded(kernel, plan), Memory::default());
+    let compute = loaded(kernel, plan);
+    let memory = Memory::default();
     let mut results = Computed(vec![None; plan.tasks() as usize]);
     let mut sink = plan.sink(Box::new(memory.clone())).unwrap();
     for task in (0..plan.tasks()).map(order) {

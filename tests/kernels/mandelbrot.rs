@@ -81,8 +81,10 @@ fn several_points_of_a_pixel_are_averaged_as_light() {
     let (fine, report) = in_order(plan(&options("120x90", "1"), &["output", "counts"]).as_ref());
     let (files, averaged) = in_order(plan(&options("40x30", "9"), &["output", "counts"]).as_ref());
     assert_eq!((report.totals[1], averaged.totals[0]), (averaged.totals[1], ("pixels", 40 * 30)));
-    let (fine_picture, picture) = (decoded(file(&fine, "output")), decoded(file(&files, "output")));
-    let (fine_counts, counts) = (counts(file(&fine, "counts"), 120, 90), counts(file(&files, "counts"), 40, 30));
+    let fine_picture = decoded(file(&fine, "output"));
+    let picture = decoded(file(&files, "output"));
+    let fine_counts = counts(file(&fine, "counts"), 120, 90);
+    let counts = counts(file(&files, "counts"), 40, 30);
     let light = |value: u8| (f64::from(value) / 255.0).powf(2.2);
     for (x, y, pixel) in picture.enumerate_pixels() {
         let points = || (0..9).map(|i| (x * 3 + i % 3, y * 3 + i / 3));
@@ -149,7 +151,8 @@ fn a_missing_tile_is_striped_in_the_picture_and_marked_in_the_counts() {
     let (whole, _) = in_order(plan.as_ref());
     let (files, report) = run(plan.as_ref(), |task| 5 - task, |task| task == 4);
     let is_missing = |x: u32, y: u32| (50..100).contains(&x) && y >= 85;
-    let (whole_picture, picture) = (decoded(file(&whole, "output")), decoded(file(&files, "output")));
+    let whole_picture = decoded(file(&whole, "output"));
+    let picture = decoded(file(&files, "output"));
     let whole_counts = counts(file(&whole, "counts"), 150, 170);
     let counts = counts(file(&files, "counts"), 150, 170);
     for (x, y, pixel) in picture.enumerate_pixels() {

@@ -62,7 +62,8 @@ fn mean_and_spread_are_those_of_the_members() {
     let members: Vec<Vec<f64>> =
         (0..7).map(|member| floats(&compute.compute(member, &Cancel::default()).unwrap())).collect();
     let files = in_order(plan.as_ref());
-    let (mean, spread) = (array(&files, "mean.npy"), array(&files, "spread.npy"));
+    let mean = array(&files, "mean.npy");
+    let spread = array(&files, "spread.npy");
     for cell in 0..GRID.0 * GRID.1 {
         let values: Vec<f64> = members.iter().map(|member| member[cell]).collect();
         let expected = values.iter().sum::<f64>() / 7.0;

@@ -75,7 +75,8 @@ impl Pool {
     /// Makes a pool of at most `slots` threads. The listener is told when a computation ends.
     pub(crate) fn new(slots: u32, listener: Arc<dyn Listener>) -> Self {
         let crew = Crew::new(slots, |number| format!("slot-{number}"), STACK_BYTES);
-        let (jobs, running) = (SortedMap::new(), SortedMap::new());
+        let jobs = SortedMap::new();
+        let running = SortedMap::new();
         Self { crew, unended: Arc::default(), listener, jobs, runs: VecDeque::new(), running }
     }
 
@@ -162,7 +163,8 @@ fn load(name: &str, params: &[u8]) -> Result<Arc<dyn Compute>, LoadError> {
 }
 
 fn compute(kernel: &dyn Compute, task: u32, running: &Running) -> Computed {
-    let (started, cancel) = (Instant::now(), &running.cancel);
+    let started = Instant::now();
+    let cancel = &running.cancel;
     if running.timeout_ms > 0 {
         running.begun.get_or_init(Stopwatch::start);
     }

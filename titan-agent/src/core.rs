@@ -406,7 +406,8 @@ impl Agent {
         let finished = |outcome| ToManager::Finished { attempt, outcome, process: None };
         let (result, outcome, follows) = match end {
             Computed::Completed { result, crc, compute } => {
-                let (bytes, compute_us) = (result.len() as u64, (compute.as_micros() as u64).max(1));
+                let bytes = result.len() as u64;
+                let compute_us = (compute.as_micros() as u64).max(1);
                 (result, finished(Outcome::Completed(ResultSummary { bytes, crc, compute_us })), true)
             }
             Computed::Failed { reason } => (Bytes::new(), finished(Outcome::failed(reason)), false),

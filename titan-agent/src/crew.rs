@@ -87,7 +87,8 @@ impl Crew {
     /// Makes a crew of at most `max_threads` threads with these names and stacks. Each thread is made when it is needed.
     pub(crate) fn new(max_threads: u32, name: fn(u32) -> String, stack_bytes: usize) -> Self {
         let state = State { max_threads: max_threads as usize, ..State::default() };
-        let (state, changed) = (Mutex::new(state), Condvar::new());
+        let state = Mutex::new(state);
+        let changed = Condvar::new();
         Self { shared: Arc::new(Shared { name, stack_bytes, state, changed }) }
     }
 

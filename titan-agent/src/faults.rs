@@ -76,7 +76,8 @@ pub fn checkpoint() {
 
 fn parse(text: &str) -> Option<Fault> {
     let mut fields = text.splitn(3, ':');
-    let (kind, subject) = (fields.next()?, fields.next()?);
+    let kind = fields.next()?;
+    let subject = fields.next()?;
     // The empty path never exists.
     let file = PathBuf::from(fields.next().unwrap_or_default());
     Some(match kind {

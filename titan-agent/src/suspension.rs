@@ -30,7 +30,8 @@ impl Gaps {
 
 /// Must be called several times a second.
 pub(crate) fn tick() {
-    let (mut gaps, now) = (lock(&GAPS), Instant::now());
+    let mut gaps = lock(&GAPS);
+    let now = Instant::now();
     gaps.total_at(now);
     gaps.last_seen = Some(now);
 }

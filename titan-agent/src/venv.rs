@@ -130,7 +130,8 @@ impl Installer {
 
     pub(crate) fn finish(&mut self) -> io::Result<()> {
         let Build { path, site_packages, links, unpacker, _lock: lock } = self.build.take().ok_or_else(not_open)?;
-        let (staging, is_cached) = (path.join(STAGING), path.join(COMPLETE).exists());
+        let staging = path.join(STAGING);
+        let is_cached = path.join(COMPLETE).exists();
         let finish = || {
             unpacker?.finish()?;
             let scripts: Vec<_> = cache::children(&staging.join("bin")).filter(|script| script.is_file()).collect();
@@ -156,7 +157,8 @@ impl Installer {
     /// Runs a script after the host's setup, and returns its output.
     fn run(&self, script: &str, arguments: &[&Path]) -> io::Result<String> {
         // These are files and not pipes, which a background process of the setup would keep open.
-        let (mut text, mut output) = (anonymous_file()?, anonymous_file()?);
+        let mut text = anonymous_file()?;
+        let mut output = anonymous_file()?;
         let setup = self.setup.as_deref().unwrap_or(":");
         io::Write::write_all(&mut text, &[setup.as_bytes(), SETUP_CHECK, script.as_bytes()].concat())?;
         text.rewind()?;
@@ -232,7 +234,8 @@ fn parse_python(line: &str) -> Option<Python> {
     let mut fields = line.strip_prefix("titan-python ")?.splitn(6, ' ');
     let mut number = || fields.next()?.parse().ok();
     let version = [number()?, number()?, number()?];
-    let (machine, glibc_minor) = (fields.next()?.to_owned(), fields.next()?.parse().ok());
+    let machine = fields.next()?.to_owned();
+    let glibc_minor = fields.next()?.parse().ok();
     Some(Python { version, machine, glibc_minor, executable: fields.next()?.to_owned() })
 }
 

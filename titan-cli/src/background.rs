@@ -169,7 +169,9 @@ pub(crate) fn start(is_quiet: bool) -> Result<u8, Failure> {
 
 /// Lists what can be done about a batch in the background.
 fn ways_to(batch: &Stored) -> String {
-    let (attach, status, cancel) = (batch.command("attach"), batch.command("status"), batch.command("cancel"));
+    let attach = batch.command("attach");
+    let status = batch.command("status");
+    let cancel = batch.command("cancel");
     match titan_store::lock::holder(&batch.path) {
         None => format!("titan: batch {} has already finished; get its output and exit code with: {attach}", batch.id),
         Some(_) => format!(
@@ -227,7 +229,8 @@ impl Front {
     /// Waits until a host works on the batch or is queued for it, and all values from a pipe are read. Shows messages meanwhile.
     async fn begun(&mut self, stdout: ChildStdout) -> Result<Begun, Failure> {
         let mut reading = tokio::task::spawn_blocking(move || {
-            let (mut path, mut stdout) = (Vec::new(), BufReader::new(stdout));
+            let mut path = Vec::new();
+            let mut stdout = BufReader::new(stdout);
             stdout.read_until(0, &mut path)?;
             rustix::io::ioctl_fionbio(stdout.get_ref(), true)?;
             Ok((path, Messages(stdout)))
@@ -241,7 +244,9 @@ impl Front {
         if path.pop() != Some(0) {
             return self.ended(messages).await;
         }
-        let (path, since, mut is_told) = (PathBuf::from(OsString::from_vec(path)), Instant::now(), false);
+        let path = PathBuf::from(OsString::from_vec(path));
+        let since = Instant::now();
+        let mut is_told = false;
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         // A batch that cannot start leaves no directory.
         let Ok(batch) = Store::at(path.parent().unwrap_or(&path)).named(&name) else {
@@ -306,7 +311,8 @@ pub(crate) fn leave_terminal(batch: &Path, has_printed: bool) -> Result<(), Erro
         }
         Live::forget(batch);
         let open = |name| OpenOptions::new().append(true).create(true).mode(0o600).open(batch.join(name));
-        let (printed, said) = (open(PRINTED)?, open(SAID)?);
+        let printed = open(PRINTED)?;
+        let said = open(SAID)?;
         // Fails if this process leads a session already, which is as good.
         let _ = rustix::process::setsid();
         if io::stdin().is_terminal() {
@@ -328,5 +334,5 @@ pub(crate) fn code(status: ExitStatus) -> u8 {
 }
 
 fn cannot(error: &io::Error) -> Error {
-    Error::here(format!("cannot run titan in the background: {error}"))
+    Error::local(format!("cannot run titan in the background: {error}"))
 }

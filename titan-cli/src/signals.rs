@@ -25,7 +25,7 @@ impl Signals {
         if let Some(has_defaults) = HAS_DEFAULT_ACTIONS.get() {
             has_defaults.store(false, Ordering::SeqCst);
         }
-        signals.map(Self).map_err(Error::here)
+        signals.map(Self).map_err(Error::local)
     }
 
     /// Waits for the next signal, or for a panic of one of titan's threads.

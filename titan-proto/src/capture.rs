@@ -86,7 +86,8 @@ mod tests {
     use super::*;
 
     fn split(pieces: &[&[u8]]) -> Result<(Vec<u8>, Vec<u8>), NoRecord> {
-        let (mut out, mut err) = (Vec::new(), Vec::new());
+        let mut out = Vec::new();
+        let mut err = Vec::new();
         let mut splitter = Splitter::default();
         for piece in pieces {
             splitter.push(piece, |channel, bytes| match channel {

@@ -140,7 +140,8 @@ pub fn relative_target(place: &[u8], target: &[u8]) -> Vec<u8> {
 
 /// Converts nanoseconds since the Unix epoch. A time that the system cannot represent becomes the epoch.
 pub fn time_of(nanoseconds: i64) -> SystemTime {
-    let (epoch, offset) = (SystemTime::UNIX_EPOCH, Duration::from_nanos(nanoseconds.unsigned_abs()));
+    let epoch = SystemTime::UNIX_EPOCH;
+    let offset = Duration::from_nanos(nanoseconds.unsigned_abs());
     if nanoseconds < 0 { epoch.checked_sub(offset) } else { epoch.checked_add(offset) }.unwrap_or(epoch)
 }
 

@@ -125,7 +125,8 @@ impl Decoder {
             return Ok(Some(Received::Goodbye));
         }
         let mut rest = bytes;
-        let (length, checksum) = (rest.get_u32_le() as usize, rest.get_u32_le());
+        let length = rest.get_u32_le() as usize;
+        let checksum = rest.get_u32_le();
         if !(HEADER_BYTES..=HEADER_BYTES + MAX_PAYLOAD_BYTES).contains(&length) {
             return Err(FrameError::Length { length });
         }
@@ -134,7 +135,8 @@ impl Decoder {
             return Err(FrameError::Checksum);
         }
         let kind = FrameKind::from_byte(body.get_u8())?;
-        let (sequence, acknowledged) = (body.get_u64_le(), body.get_u64_le());
+        let sequence = body.get_u64_le();
+        let acknowledged = body.get_u64_le();
         self.buffer.advance(PREFIX_BYTES + HEADER_BYTES);
         let payload = self.buffer.split_to(length - HEADER_BYTES).freeze();
         Ok(Some(Received::Frame(Frame { kind, sequence, acknowledged, payload })))

@@ -140,7 +140,8 @@ fn older(manager: u16, agent: u16) -> &'static str {
 impl Hello {
     /// The Hello as it goes over the connection.
     pub fn encode(&self) -> Vec<u8> {
-        let (body, role) = (self.body(), self.role as u16);
+        let body = self.body();
+        let role = self.role as u16;
         let length = (body.len() as u32).to_le_bytes();
         [&MAGIC[..], &self.version.to_le_bytes(), &role.to_le_bytes(), &length, body.as_bytes()].concat()
     }
@@ -194,7 +195,8 @@ impl Hello {
     /// # Errors
     /// Their versions or builds differ. The error's text says what is to be updated or built.
     pub fn check(&self, build: &str) -> Result<(), HandshakeError> {
-        let (own, other) = ((PROTOCOL_VERSION, build), (self.version, &self.build[..]));
+        let own = (PROTOCOL_VERSION, build);
+        let other = (self.version, &self.build[..]);
         let (manager, agent) = match self.role {
             Role::Agent => (own, other),
             Role::Manager => (other, own),

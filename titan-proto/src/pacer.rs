@@ -129,7 +129,9 @@ mod tests {
         let mut pacer = Pacer::new(now);
         let mut link_free = now;
         let mut acknowledgements: VecDeque<(Timestamp, u64)> = VecDeque::new();
-        let (mut sequence, mut longest, mut used) = (0, Duration::ZERO, 0);
+        let mut sequence = 0;
+        let mut longest = Duration::ZERO;
+        let mut used = 0;
         let end = now + span;
         let half = now + span / 2;
         while now < end {

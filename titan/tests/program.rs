@@ -233,7 +233,8 @@ fn old_and_new_names(folder: &Path) {
 
 fn parts_of_kernels(folder: &Path) {
     let kernel = Kernel::new("mandelbrot").option("size", "64x36").option("tiles", "1x4").option("iterations", 100);
-    let (params, parts) = (kernel.params().unwrap(), kernel.batch_dir(folder).start(&Cluster::local()).unwrap());
+    let params = kernel.params().unwrap();
+    let parts = kernel.batch_dir(folder).start(&Cluster::local()).unwrap();
     let numbers = [3, 1, 99].map(|part| parts.add(&params, part));
     let results: BTreeMap<u32, Part> =
         (0..3).map(|_| parts.next().unwrap().unwrap()).map(|it| (it.number, it)).collect();

@@ -57,7 +57,8 @@ impl Figure {
             titan_collections::sort_by(&mut numbers, f64::total_cmp);
             numbers
         };
-        let (measured, bound_value) = (median(&sorted(|run| run.0)), median(&sorted(|run| run.1)));
+        let measured = median(&sorted(|run| run.0));
+        let bound_value = median(&sorted(|run| run.1));
         Ok(Self { section, subject, measured, bound_value, ratios: sorted(|run| run.0 / run.1) })
     }
 

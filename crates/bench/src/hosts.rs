@@ -61,7 +61,8 @@ pub(crate) fn measure(bench: &mut Bench, place: &Targets) -> io::Result<()> {
 
 /// Measures the time from the start of the command to the first byte of its first task, when the host already has the agent.
 fn start(bench: &mut Bench, site: &Site<'_>) -> io::Result<()> {
-    let (name, bound) = ("time to first task, agent cached", site.named("ssh HOST true"));
+    let name = "time to first task, agent cached";
+    let bound = site.named("ssh HOST true");
     let target = Target::AtMost(1.3, 1.1);
     bench.add(Subject::new(name, "ms", bound, target), |runner| {
         let theirs = runner.drain(&mut site.ssh(site.first(), "true"))?.seconds;
@@ -100,7 +101,8 @@ fn streams(bench: &mut Bench, site: &Site<'_>) -> io::Result<()> {
     let bytes = site.bytes_for(STREAM_SPAN);
     let source = format!("head -c {bytes} /dev/zero");
     for (how, options) in [("", &[][..]), (", --line-buffer", &["--line-buffer"])] {
-        let (name, bound) = (format!("task output download{how}"), site.named("ssh HOST cat"));
+        let name = format!("task output download{how}");
+        let bound = site.named("ssh HOST cat");
         let target = Target::AtLeast(0.8, 0.95);
         bench.add(Subject::new(name, "MB/s", bound, target), |runner| {
             let theirs = runner.drain(&mut site.ssh(site.first(), &source))?.seconds;
@@ -127,7 +129,8 @@ fn blobs(bench: &mut Bench, site: &Site<'_>) -> io::Result<()> {
     let bytes = site.bytes_for(STREAM_SPAN);
     let all = site.hosts.len() as f64;
     let name = format!("file upload to {} host(s)", site.hosts.len());
-    let (bound, target) = ("ssh HOST 'cat > f' to all hosts concurrently", Target::AtLeast(0.8, 0.95));
+    let bound = "ssh HOST 'cat > f' to all hosts concurrently";
+    let target = Target::AtLeast(0.8, 0.95);
     let mut peaks = Vec::new();
     bench.add(Subject::new(name, "MB/s", bound, target), |runner| {
         let file = new_file(runner.folder(), bytes)?;
@@ -146,7 +149,8 @@ fn blobs(bench: &mut Bench, site: &Site<'_>) -> io::Result<()> {
         peaks.push(ours.peak_bytes as f64 / 1e6);
         Ok((all * bytes as f64 / ours.seconds / 1e6, all * bytes as f64 / theirs / 1e6))
     })?;
-    let (name, bound) = ("peak titan memory during upload", "titan --version".to_owned());
+    let name = "peak titan memory during upload";
+    let bound = "titan --version".to_owned();
     let mut peaks = peaks.into_iter();
     bench.add(Subject::new(name, "MB", bound, Target::Told), |runner| {
         let idle = runner.drain(Command::new(runner.titan_file()).arg("--version"))?.peak_bytes as f64 / 1e6;
@@ -158,7 +162,8 @@ fn blobs(bench: &mut Bench, site: &Site<'_>) -> io::Result<()> {
 fn cancels(bench: &mut Bench, site: &Site<'_>) -> io::Result<()> {
     let round_trip = site.round_trip_ms(&bench.runner)?;
     for (what, flow) in [("upload", Flow::FileThere), ("download", Flow::OutputHere)] {
-        let (name, bound) = (format!("cancel latency during {what}"), "round trip + 100 ms");
+        let name = format!("cancel latency during {what}");
+        let bound = "round trip + 100 ms";
         let target = Target::AtMost(1.0, 0.5);
         bench.add(Subject::new(name, "ms", bound, target), |runner| {
             Ok((site.cancel(runner, flow)? * 1e3, round_trip + CANCEL_MS))

@@ -94,7 +94,8 @@ impl Bench {
 
     /// Returns a function that ends the programs and removes the files of the measurement, for a process that ends early.
     pub fn clearer(&self) -> impl FnOnce() + Send + use<> {
-        let (folder, lasting) = (self.runner.folder().to_owned(), self.runner.lasting());
+        let folder = self.runner.folder().to_owned();
+        let lasting = self.runner.lasting();
         move || {
             lasting.end();
             let _ = fs::remove_dir_all(&folder);

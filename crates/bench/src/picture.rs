@@ -52,7 +52,8 @@ fn encoding(bench: &mut Bench, view: &str) -> io::Result<()> {
     let bound = "image crate";
     let mut bytes = (0.0, 0.0);
     bench.add(Subject::new(format!("PNG encoding, view {view}, one core"), "MB/s", bound, Target::Told), |_| {
-        let (ours, theirs) = (picture.encode()?, picture.encode_by_image()?);
+        let ours = picture.encode()?;
+        let theirs = picture.encode_by_image()?;
         bytes = (ours.bytes as f64 / 1e6, theirs.bytes as f64 / 1e6);
         Ok((ours.rate / 1e6, theirs.rate / 1e6))
     })?;

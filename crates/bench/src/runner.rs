@@ -219,14 +219,16 @@ impl Runner {
         let start = Instant::now();
         let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
         let memory = memory::watch(&child);
-        let (mut stdout, mut stderr) = (child.stdout.take().expect("it is piped"), child.stderr.take());
+        let mut stdout = child.stdout.take().expect("it is piped");
+        let mut stderr = child.stderr.take();
         // Stderr needs a thread of its own, since both streams may be long.
         let listener = thread::spawn(move || {
             let mut said = Vec::new();
             stderr.as_mut().map(|stream| stream.read_to_end(&mut said));
             said
         });
-        let (mut buffer, mut first) = (vec![0; READ_BYTES], None);
+        let mut buffer = vec![0; READ_BYTES];
+        let mut first = None;
         while stdout.read(&mut buffer)? > 0 {
             first.get_or_insert_with(|| start.elapsed());
         }

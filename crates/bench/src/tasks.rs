@@ -117,7 +117,8 @@ fn against(
 
 /// Runs `tasks` processes, one at a time on each core, and returns how many ran per second.
 fn bare(tasks: u32) -> io::Result<f64> {
-    let (begun, start) = (AtomicU32::new(0), Instant::now());
+    let begun = AtomicU32::new(0);
+    let start = Instant::now();
     let work = || -> io::Result<()> {
         while begun.fetch_add(1, Ordering::Relaxed) < tasks {
             Command::new("true")

@@ -222,7 +222,8 @@ impl<K: Ord, V> SortedMap<K, V> {
         } else if start.chunk == end.chunk {
             Iter::new(&self.chunks[start.chunk][start.offset..end.offset], &[], &[])
         } else {
-            let (front, back) = (&self.chunks[start.chunk][start.offset..], &self.chunks[end.chunk][..end.offset]);
+            let front = &self.chunks[start.chunk][start.offset..];
+            let back = &self.chunks[end.chunk][..end.offset];
             Iter::new(front, &self.chunks[start.chunk + 1..end.chunk], back)
         }
     }

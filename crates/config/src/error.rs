@@ -38,23 +38,46 @@ impl ErrorKind {
 
 impl Error {
     /// Creates an error of kind [`ErrorKind::Usage`].
-    pub fn asked(problem: impl fmt::Display) -> Self {
+    pub fn usage(problem: impl fmt::Display) -> Self {
         Self { kind: ErrorKind::Usage, problem: problem.to_string(), remedy: None }
     }
 
     /// Creates an error of kind [`ErrorKind::Local`].
-    pub fn here(problem: impl fmt::Display) -> Self {
+    pub fn local(problem: impl fmt::Display) -> Self {
         Self { kind: ErrorKind::Local, problem: problem.to_string(), remedy: None }
     }
 
     /// Creates an error of kind [`ErrorKind::Hosts`].
-    pub fn of_hosts(problem: impl fmt::Display) -> Self {
+    pub fn hosts(problem: impl fmt::Display) -> Self {
         Self { kind: ErrorKind::Hosts, problem: problem.to_string(), remedy: None }
     }
 
     /// Adds a hint on how to fix the problem.
-    pub fn with_remedy(self, remedy: impl fmt::Display) -> Self {
-        Self { remedy: Some(remedy.to_string()), ..self }
+    pub fn with_hint(self, hint: impl fmt::Display) -> Self {
+        Self { remedy: Some(hint.to_string()), ..self }
+    }
+}
+
+/// Aliases that released programs use.
+impl Error {
+    /// Alias of [`Error::usage`].
+    pub fn asked(problem: impl fmt::Display) -> Self {
+        Self::usage(problem)
+    }
+
+    /// Alias of [`Error::local`].
+    pub fn here(problem: impl fmt::Display) -> Self {
+        Self::local(problem)
+    }
+
+    /// Alias of [`Error::hosts`].
+    pub fn of_hosts(problem: impl fmt::Display) -> Self {
+        Self::hosts(problem)
+    }
+
+    /// Alias of [`Error::with_hint`].
+    pub fn with_remedy(self, hint: impl fmt::Display) -> Self {
+        self.with_hint(hint)
     }
 }
 
@@ -90,7 +113,7 @@ impl<E: Diagnostic> From<E> for Error {
 
 impl From<io::Error> for Error {
     fn from(error: io::Error) -> Self {
-        if error.kind() == io::ErrorKind::InvalidInput { Self::asked(error) } else { Self::here(error) }
+        if error.kind() == io::ErrorKind::InvalidInput { Self::usage(error) } else { Self::local(error) }
     }
 }
 

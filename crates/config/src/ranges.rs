@@ -24,7 +24,8 @@ pub fn split(list: &str) -> impl Iterator<Item = &str> {
 
 /// Expands the ranges in a host. Brackets that contain a colon are an IPv6 address.
 pub fn expand(host: &str, max_hosts: usize) -> Result<Vec<String>, RangeError> {
-    let (mut hosts, mut rest) = (vec![String::new()], host);
+    let mut hosts = vec![String::new()];
+    let mut rest = host;
     while let Some((before, after)) = rest.split_once('[') {
         let (inside, after) = after.split_once(']').ok_or(RangeError::Unclosed)?;
         let parts =

@@ -88,7 +88,8 @@ mod tests {
         let mut log = BoundedLog(directory.path().to_owned());
         let lines: Vec<Vec<u8>> = (0..=u8::MAX).map(|number| vec![number; LINE_BYTES]).collect();
         lines.iter().for_each(|line| log.write_all(line).unwrap());
-        let (kept, limit) = (read(directory.path()), MAX_FILE_BYTES as usize);
+        let kept = read(directory.path());
+        let limit = MAX_FILE_BYTES as usize;
         assert!((limit..=2 * (limit + LINE_BYTES)).contains(&kept.len()), "{}", kept.len());
         assert!(lines.concat().ends_with(&kept));
     }

@@ -99,7 +99,8 @@ mod tests {
 
     #[test]
     fn records_decode_to_what_was_encoded() {
-        let (attempt, offset) = (AttemptId { epoch: Epoch(3), number: 1 << 20 }, u64::MAX);
+        let attempt = AttemptId { epoch: Epoch(3), number: 1 << 20 };
+        let offset = u64::MAX;
         let output = encode_output(attempt, offset);
         assert!(Record::is_output(&output));
         assert_eq!(Record::decode(&output).unwrap(), Record::Output { attempt, offset });

@@ -107,7 +107,8 @@ impl Source {
 
     /// Lists everything below a directory.
     pub(crate) fn below(directory: &Path, destination: &Path) -> io::Result<Vec<Self>> {
-        let (mut sources, mut directories) = (Vec::new(), vec![directory.to_owned()]);
+        let mut sources = Vec::new();
+        let mut directories = vec![directory.to_owned()];
         while let Some(next) = directories.pop() {
             for entry in fs::read_dir(&next).map_err(|error| named(&next, &error))? {
                 let path = entry?.path();
@@ -153,7 +154,8 @@ pub(crate) async fn receive(
     from: &mut (impl AsyncRead + Unpin + ?Sized),
     directory: &Path,
 ) -> io::Result<io::Result<()>> {
-    let (mut stored, mut buffer) = (make_folders(directory), vec![0; PIECE_BYTES]);
+    let mut stored = make_folders(directory);
+    let mut buffer = vec![0; PIECE_BYTES];
     let mut directories = Vec::new();
     while let Some(header) = wire::receive::<Option<Header>>(from, STALL_TIMEOUT).await? {
         let mut file = stored.and_then(|()| create(directory, &header));
@@ -211,7 +213,8 @@ fn finish_directories(root: &Path, headers: &[Header]) -> io::Result<()> {
 /// Gives `to` a hard link to each file below `from`, replacing any other file of that name. Returns the paths that changed.
 pub(crate) fn link_tree(from: &Path, to: &Path) -> io::Result<Vec<PathBuf>> {
     let inode = |path: &Path| fs::symlink_metadata(path).map(|metadata| (metadata.dev(), metadata.ino())).ok();
-    let (mut changed, temporary) = (Vec::new(), to.join(".link"));
+    let mut changed = Vec::new();
+    let temporary = to.join(".link");
     let mut directories = Vec::new();
     make_folders(to)?;
     for Source { header, path } in Source::below(from, to)? {

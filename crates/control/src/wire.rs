@@ -117,7 +117,8 @@ mod tests {
     #[tokio::test]
     async fn long_data_arrives_in_pieces() {
         for length in [0, PIECE_BYTES, PIECE_BYTES + 1] {
-            let (data, mut bytes): (Vec<u8>, _) = ((0..=250).cycle().take(length).collect(), Vec::new());
+            let data: Vec<u8> = (0..=250).cycle().take(length).collect();
+            let mut bytes = Vec::new();
             send_long(&mut bytes, &data).await.unwrap();
             let mut unread = &bytes[..];
             assert!(receive_long(&mut unread).await.unwrap() == data && unread.is_empty(), "{length}");

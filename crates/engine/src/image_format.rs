@@ -73,7 +73,8 @@ impl Format {
 
     /// Replaces the contents of a PNG file with the same image in this format. Any other file is left as it is.
     pub(crate) fn convert(&self, path: &Path) -> io::Result<()> {
-        let (mut file, mut signature) = (File::options().read(true).write(true).open(path)?, Vec::new());
+        let mut file = File::options().read(true).write(true).open(path)?;
+        let mut signature = Vec::new();
         (&file).take(8).read_to_end(&mut signature)?;
         if signature != kernels::picture::png::SIGNATURE {
             return Ok(());
@@ -96,7 +97,8 @@ impl Format {
         } else if pixels > *max_pixels {
             Some(format!("{name} allows at most {max_pixels} pixels, but the image is {width}x{height}"))
         } else if pixels * self.bytes_per_pixel > memory_bytes {
-            let (needed, available) = (human_size(pixels * self.bytes_per_pixel), human_size(memory_bytes));
+            let needed = human_size(pixels * self.bytes_per_pixel);
+            let available = human_size(memory_bytes);
             Some(format!("a {width}x{height} {name} image needs {needed} of memory, but this machine has {available}"))
         } else {
             None
@@ -150,7 +152,7 @@ fn encode_tiff(Pixels { width, height, rgb }: &Pixels, file: &mut BufWriter<File
 /// The format is not supported, or the image is too large for it or for this machine's memory.
 pub fn check(plan: &dyn Plan, output: &str, path: &Path) -> Result<(), Error> {
     let refuse = |reason: &str, hint: &str| {
-        Err(Error::asked(format!("--{output} {}: {reason}", path.display())).with_remedy(hint))
+        Err(Error::usage(format!("--{output} {}: {reason}", path.display())).with_hint(hint))
     };
     let use_png = format!("use {}", path.with_extension("png").display());
     match (Format::of(path), plan.image_size(output)) {

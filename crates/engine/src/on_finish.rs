@@ -30,8 +30,8 @@ async fn run_within(limit: Duration, command: &str, directory: &Path, summary: &
     let mut shell = Command::new("sh");
     shell.args(["-c", command]).current_dir(directory).stdin(Stdio::piped()).stdout(stdout).process_group(0);
     let mut child = shell.spawn()?;
-    let (mut stdin, group) =
-        (child.stdin.take().expect("it is piped"), child.id().and_then(|id| Pid::from_raw(id as i32)));
+    let mut stdin = child.stdin.take().expect("it is piped");
+    let group = child.id().and_then(|id| Pid::from_raw(id as i32));
     let exited = async {
         // The command need not read its input.
         let _ = stdin.write_all(format!("{summary}\n").as_bytes()).await;

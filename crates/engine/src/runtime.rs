@@ -34,7 +34,7 @@ pub fn block_on<T, E: From<Error>>(future: impl Future<Output = Result<T, E>>) -
 fn run(future: Pin<Box<dyn Future<Output = ()> + '_>>) -> Result<(), Error> {
     let runtime = start().map_err(|error| {
         let hint = "stop some of your processes, or raise the process limit (ulimit -u)";
-        Error::here(format!("cannot start threads: {error}")).with_remedy(hint)
+        Error::local(format!("cannot start threads: {error}")).with_hint(hint)
     })?;
     let outcome = panic::catch_unwind(AssertUnwindSafe(|| runtime.block_on(future)));
     if outcome.is_err() {

@@ -218,7 +218,8 @@ mod tests {
 
     #[test]
     fn a_tile_is_computed_once_and_serves_every_lower_limit() {
-        let (mut atlas, inside) = (Atlas::default(), want(8, 500));
+        let mut atlas = Atlas::default();
+        let inside = want(8, 500);
         atlas.want(1, [inside.clone()]);
         atlas.begun(1, atlas.next(u64::MAX).unwrap());
         assert!(atlas.next(u64::MAX).is_none(), "it is under way");

@@ -71,7 +71,8 @@ impl Door {
 
     /// Answers whoever comes, on threads of their own, until titan ends.
     pub(super) fn serve(self, site: Arc<Site>) -> io::Result<()> {
-        let (silent, answered) = (Arc::new(Silent::default()), Arc::new(AtomicUsize::new(0)));
+        let silent = Arc::new(Silent::default());
+        let answered = Arc::new(AtomicUsize::new(0));
         let accept = move || {
             loop {
                 let Ok((stream, _)) = self.listener.accept() else {
@@ -80,7 +81,9 @@ impl Door {
                 };
                 let stream = Arc::new(stream);
                 silent.add(&stream);
-                let (site, silent, answered) = (Arc::clone(&site), Arc::clone(&silent), Arc::clone(&answered));
+                let site = Arc::clone(&site);
+                let silent = Arc::clone(&silent);
+                let answered = Arc::clone(&answered);
                 let hear = move || hear(&stream, &silent, &answered, &site);
                 // Without a thread the connection is closed, and the browser tries it again.
                 let _ = thread::Builder::new().name("page".to_owned()).spawn(hear);

@@ -46,7 +46,8 @@ impl Hosts {
         self.lock().open += 1;
         let told = Self::tell_on(studio, stream);
         let mut pages = self.lock();
-        (pages.open, pages.left) = (pages.open - 1, Some(Instant::now()));
+        pages.open -= 1;
+        pages.left = Some(Instant::now());
         told
     }
 

@@ -51,7 +51,8 @@ const HEADERS: &str = "Connection: close\r\nCache-Control: no-store\r\nReferrer-
 /// Reads a request. The error is the answer to it.
 pub(super) fn read(stream: &mut TcpStream) -> Result<Request, Answer> {
     let end = Instant::now() + REQUEST_SPAN;
-    let (mut bytes, mut piece) = (Vec::new(), [0; 4096]);
+    let mut bytes = Vec::new();
+    let mut piece = [0; 4096];
     loop {
         let left = end.saturating_duration_since(Instant::now());
         let read = if left.is_zero() {
@@ -71,7 +72,8 @@ pub(super) fn read(stream: &mut TcpStream) -> Result<Request, Answer> {
 
 /// Reads a request from the bytes that have come so far. None: more must come.
 fn parse(bytes: &[u8]) -> Result<Option<Request>, Answer> {
-    let (mut headers, bad) = ([httparse::EMPTY_HEADER; MOST_HEADERS], Answer::refusal("400 Bad Request"));
+    let mut headers = [httparse::EMPTY_HEADER; MOST_HEADERS];
+    let bad = Answer::refusal("400 Bad Request");
     let mut head = httparse::Request::new(&mut headers);
     let start = match head.parse(bytes) {
         Ok(httparse::Status::Complete(start)) if start <= MOST_HEAD_BYTES => start,

@@ -65,7 +65,7 @@ impl Explorer {
     /// Starts the server. `host_arguments` select the same hosts for `titan run`, which saves images and videos.
     pub fn start(cluster: Cluster, host_arguments: Vec<String>, startup: Startup) -> Result<Self, Error> {
         let studio = Arc::new(Studio::start(&with_haste(cluster))?);
-        let cannot_serve = |error| Error::here(format!("cannot start the web server: {error}"));
+        let cannot_serve = |error| Error::local(format!("cannot start the web server: {error}"));
         let tiles = studio.begin()?;
         let door = Door::open().map_err(cannot_serve)?;
         let site = Arc::new(Site::new(Arc::clone(&studio), host_arguments, startup).map_err(cannot_serve)?);

@@ -20,7 +20,8 @@ const PERIODS: u32 = 100;
 
 /// Returns the minibrot's location, or null if there is none. Fails if the page disconnects first.
 pub(super) fn find(view: &View, stream: &TcpStream) -> io::Result<Value> {
-    let (cancel, (sender, result)) = (Cancel::default(), mpsc::channel());
+    let cancel = Cancel::default();
+    let (sender, result) = mpsc::channel();
     let found = thread::scope(|scope| {
         let cancel = &cancel;
         scope.spawn(move || sender.send(Minibrot::near(&view.center, &view.sheet.width, view.iterations, cancel)));

@@ -173,7 +173,8 @@ fn wait(mut child: Child, stream: &TcpStream) -> io::Result<Option<(Answer, Stri
 
 fn send(path: &Path, stream: &mut TcpStream) -> io::Result<()> {
     let kind = if path.extension().is_some_and(|end| end == "png") { "image/png" } else { "video/mp4" };
-    let (mut file, mut piece) = (File::open(path)?, vec![0; PIECE_BYTES]);
+    let mut file = File::open(path)?;
+    let mut piece = vec![0; PIECE_BYTES];
     http::begin(stream, Answer { status: "200 OK", kind })?;
     loop {
         match file.read(&mut piece)? {
@@ -233,7 +234,8 @@ mod tests {
         let folder = |pid: u32| parent.path().join(format!("{FOLDER}{pid}"));
         let mut ended = Command::new("true").spawn().unwrap();
         ended.wait().unwrap();
-        let (living, other) = (folder(std::os::unix::process::parent_id()), parent.path().join("titan-explore-notes"));
+        let living = folder(std::os::unix::process::parent_id());
+        let other = parent.path().join("titan-explore-notes");
         for left in [&folder(ended.id()), &folder(std::process::id()), &living, &other] {
             fs::create_dir(left).unwrap();
         }

@@ -52,7 +52,8 @@ pub(super) fn show(
     stream: &mut TcpStream,
 ) -> io::Result<()> {
     http::begin(stream, Answer::STREAM)?;
-    let (mut hasher, is_deep) = (DefaultHasher::new(), sheet(view, view.iterations).is_deep());
+    let mut hasher = DefaultHasher::new();
+    let is_deep = sheet(view, view.iterations).is_deep();
     view.sheet.hash(&mut hasher);
     let show = Show {
         view,
@@ -108,7 +109,8 @@ impl Show<'_> {
     }
 
     fn wait_for_all(&mut self, grain: Grain) -> Result<Vec<Tile>, Over> {
-        let (keys, limit) = (self.keys(grain).collect::<Vec<_>>(), self.limit);
+        let keys = self.keys(grain).collect::<Vec<_>>();
+        let limit = self.limit;
         loop {
             match self.seat.wait(|atlas| keys.iter().map(|key| atlas.get(*key, limit)).collect())? {
                 Some(all) => return Ok(all),
@@ -124,7 +126,8 @@ impl Show<'_> {
         let mut limit = if self.is_auto { suiting_limit(&counts, self.limit) } else { self.limit };
         if self.is_auto && counts.is_empty() && self.limit == MOST_ITERATIONS {
             // The view is inside the set, which a low limit shows faster.
-            (limit, self.is_auto) = (self.view.iterations, false);
+            limit = self.view.iterations;
+            self.is_auto = false;
         }
         if limit != self.limit {
             self.limit = limit;

@@ -61,7 +61,8 @@ impl Startup {
             let iterations = scene.params.iterations.min(MOST_ITERATIONS);
             location = json!({ "center": scene.center, "width": scene.width, "iterations": iterations });
         }
-        let (mut palettes, mut listed) = (SortedMap::new(), Vec::new());
+        let mut palettes = SortedMap::new();
+        let mut listed = Vec::new();
         for name in PALETTE_NAMES.iter().copied().chain(chosen.iter().map(String::as_str)) {
             if palettes.contains_key(name) {
                 continue;
@@ -92,9 +93,9 @@ fn request<const N: usize>(options: [(&str, Option<String>); N]) -> Request {
 fn read(option: &str, value: &str) -> Result<String, Error> {
     let spec = Mandelbrot.options().iter().find(|spec| spec.name == option).expect("the kernel has this option");
     named_file::text_or_name(spec, value, Anchor { folder: Path::new(""), home: None })
-        .map_err(|problem| Error::asked(format!("--{option} {value}: {problem}")))
+        .map_err(|problem| Error::usage(format!("--{option} {value}: {problem}")))
 }
 
 fn refusal(error: OptionError) -> Error {
-    Error { remedy: error.hint.clone(), ..Error::asked(error) }
+    Error { remedy: error.hint.clone(), ..Error::usage(error) }
 }

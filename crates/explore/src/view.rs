@@ -101,7 +101,8 @@ impl View {
     /// Returns the tiles of a grain that are seen, those in the middle first.
     pub(super) fn tiles(&self, Grain { pixels, .. }: Grain) -> Vec<(u32, u32)> {
         let range = |at: u32, size: u32| at / pixels..(at + size).div_ceil(pixels);
-        let (columns, rows) = (range(self.at.0, self.size.0), range(self.at.1, self.size.1));
+        let columns = range(self.at.0, self.size.0);
+        let rows = range(self.at.1, self.size.1);
         let mut tiles: Vec<(u32, u32)> =
             rows.flat_map(|row| columns.clone().map(move |column| (column, row))).collect();
         let away = |tile: u32, at: u32, size: u32| (tile * pixels + pixels / 2).abs_diff(at + size / 2);

@@ -163,7 +163,8 @@ impl Installation {
     }
 
     fn find(&self, target: &Target, executable: Executable) -> Result<Option<Binary>, LaunchError> {
-        let (agent, program) = (format!("titan-agent-{}", target.name), format!("titan-{}", target.name));
+        let agent = format!("titan-agent-{}", target.name);
+        let program = format!("titan-{}", target.name);
         if executable == Executable::Agent {
             let native = self.own_image(target).into_iter().flat_map(|_| self.files("titan-agent"));
             let mut candidates = native.chain(self.files(&agent));
@@ -361,7 +362,8 @@ mod tests {
         let path = directory.path().join("titan-agent");
         let mut bytes = fs::read(&path).unwrap();
         // One section header, which starts where the file ends.
-        (bytes[40], bytes[60]) = (bytes.len() as u8, 1);
+        bytes[40] = bytes.len() as u8;
+        bytes[60] = 1;
         fs::write(&path, &bytes).unwrap();
         assert!(read_binary(&path).unwrap_err().reason.contains("the file is truncated"));
         assert_eq!(chosen(&installation, OWN), ["titan", "titan"]);

@@ -46,7 +46,8 @@ pub(crate) async fn start_agent(
 ) -> Result<Link, LaunchError> {
     let binaries = launching.binaries.for_host(requirements.agent.as_deref(), executable_for(rendezvous));
     let (shell, binaries) = tokio::join!(shell, binaries);
-    let (mut shell, binaries) = (shell?, binaries?);
+    let mut shell = shell?;
+    let binaries = binaries?;
     let marker = marker();
     let Requirements { env, workdir, .. } = requirements;
     let locale = launching.locale.as_ref().map(|locale| (surroundings::LOCALE.to_owned(), locale.lines_for(env)));
@@ -88,7 +89,8 @@ async fn converse(
     requirements: &Requirements,
 ) -> Result<u64, Stop> {
     say(shell, text.as_bytes()).await;
-    let (mut upload, mut earlier_bytes) = (None, 0);
+    let mut upload = None;
+    let mut earlier_bytes = 0;
     loop {
         let line = lines.next(&mut shell.reader).await?;
         shell.is_there();

@@ -179,7 +179,8 @@ pub(super) fn is_of_the_way(log: &str) -> bool {
 /// Explains why ssh couldn't log in. `log` has ssh's own messages. `beside` has what came beside them: a host's banner,
 /// and the messages of the program that makes the way. `typed` is what a person types after `ssh`.
 pub(super) fn explain(typed: &str, log: &str, beside: &str) -> LaunchError {
-    let (own, theirs) = (Complaint::of(log), Complaint::of(beside));
+    let own = Complaint::of(log);
+    let theirs = Complaint::of(beside);
     let found = match own {
         // Such a message says only that something else has ended the connection.
         Some((Complaint { kind: LaunchErrorKind::Busy, .. }, _)) => theirs.or(own),

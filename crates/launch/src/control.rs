@@ -75,7 +75,7 @@ impl ControlDirectory {
             }
         }
         let hint = "set control_directory in [ssh] to a short, writable path";
-        Err(Error::here(format!("cannot create a directory for ssh control sockets: {problem}")).with_remedy(hint))
+        Err(Error::local(format!("cannot create a directory for ssh control sockets: {problem}")).with_hint(hint))
     }
 
     /// Makes the folder, which isn't there yet, for this user alone, and starts its guard.

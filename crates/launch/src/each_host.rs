@@ -28,9 +28,11 @@ where
 {
     let mut acts: JoinSet<(usize, String, Result<T, LaunchError>)> = JoinSet::new();
     for (number, host) in cluster.hosts.iter().cloned().enumerate() {
-        let (launching, act) = (Arc::clone(launching), act.clone());
+        let launching = Arc::clone(launching);
+        let act = act.clone();
         acts.spawn(async move {
-            let (name, span) = (host.name.clone(), launching.ssh.start_timeout);
+            let name = host.name.clone();
+            let span = launching.ssh.start_timeout;
             let result = until_let_in(span, || act(host.clone(), Arc::clone(&launching))).await;
             (number, name, result)
         });

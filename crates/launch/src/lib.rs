@@ -125,7 +125,8 @@ impl Launching {
     /// Makes the launchers use, and find, the allocations of a batch.
     #[must_use]
     pub fn for_batch(self, directory: &BatchDir) -> Self {
-        let (batch, token) = (directory.id().to_string(), token(directory.secret()));
+        let batch = directory.id().to_string();
+        let token = token(directory.secret());
         Self { batch, token, directory: Some(directory.path().to_owned()), ..self }
     }
 

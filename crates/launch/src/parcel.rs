@@ -164,7 +164,8 @@ impl Upload {
     /// Compresses the rest after `fast_span`, unless the returned sender is dropped before. Once begun, it is done for
     /// all hosts.
     fn compress_soon(&self) -> oneshot::Sender<()> {
-        let (parcel, fast_span) = (self.parcel.clone(), self.fast_span);
+        let parcel = self.parcel.clone();
+        let fast_span = self.fast_span;
         let (is_wanted, gone) = oneshot::channel();
         tokio::spawn(boxed(async move {
             parcel.cksum().await;
@@ -216,7 +217,8 @@ mod tests {
     async fn sent(bytes: &[u8], packing: Packing, fast_span: Duration) -> (Vec<u8>, Vec<String>) {
         let mut upload = Parcel::new(bytes.to_vec()).upload(packing);
         upload.fast_span = fast_span;
-        let (mut arrived, mut packings) = (Vec::new(), Vec::new());
+        let mut arrived = Vec::new();
+        let mut packings = Vec::new();
         loop {
             let mut piece = Vec::new();
             upload.next(&mut piece).await.unwrap();

@@ -144,7 +144,8 @@ impl Deadline {
 
     /// Runs a future until the deadline.
     pub async fn run<F: Future>(&self, future: F) -> Result<F::Output, Elapsed> {
-        let (mut future, mut until) = (pin!(future), self.extended());
+        let mut future = pin!(future);
+        let mut until = self.extended();
         loop {
             let before = self.extended();
             let result = timeout_at(until, &mut future).await;

@@ -85,7 +85,7 @@ impl BatchHandle {
         let stopped = async {
             timeout(STOP_TIMEOUT, client.wait_for_end()).await.unwrap_or_else(|_| {
                 let problem = "the request is recorded, but the batch has not stopped yet";
-                Err(Error::here(problem).with_remedy(format!("check its state: {}", self.stored.command("status"))))
+                Err(Error::local(problem).with_hint(format!("check its state: {}", self.stored.command("status"))))
             })
         };
         let report_wait = async {

@@ -33,7 +33,7 @@ impl BatchHandle {
         self.request(attempt, async |client| match client.request(&action.into(), &Inputs::default()).await? {
             Delivery::NoManager if is_retry => {
                 let problem = if self.has_finished() { "it has finished" } else { "it is not running" };
-                Err(Error::asked(problem).with_remedy(format!("run: {}", self.stored.way_on(" --retry-failed"))))
+                Err(Error::usage(problem).with_hint(format!("run: {}", self.stored.way_on(" --retry-failed"))))
             }
             delivery => self.require_manager(delivery),
         })
@@ -68,14 +68,14 @@ impl BatchHandle {
         }
         let changes = changes(&current.jobs, &batch.jobs).map_err(|problem| {
             let stored = &running.stored;
-            Error::asked(format!("cannot update the services running in batch {}: {problem}", stored.id))
-                .with_remedy(format!("cancel the batch, then start it again: {}", stored.command("cancel")))
+            Error::usage(format!("cannot update the services running in batch {}: {problem}", stored.id))
+                .with_hint(format!("cancel the batch, then start it again: {}", stored.command("cancel")))
         })?;
         let update = Request::UpdateServices(changes);
         running.request(ATTEMPT, async |client| match client.request(&update, &inputs::of_services(batch)).await {
             Ok(Delivery::Committed) => Ok(()),
             Ok(Delivery::NoManager) => {
-                Err(Error::here("they have stopped").with_remedy("run the command again to start them"))
+                Err(Error::local("they have stopped").with_hint("run the command again to start them"))
             }
             Err(error) => Err(Error { problem: printable(&error.problem), ..error }),
         })?;
@@ -110,7 +110,7 @@ impl BatchHandle {
             interrupt.send_replace(true);
             // A request in progress fails at once. Anything else is preparation.
             let result = timeout(Duration::ZERO, requests).await;
-            let result = result.unwrap_or_else(|_| Err(Error::here("interrupted; the request was withdrawn")));
+            let result = result.unwrap_or_else(|_| Err(Error::local("interrupted; the request was withdrawn")));
             result.map_err(|error| failed(error, Some(ending)))
         });
         self.frontend.stop_listening();
@@ -124,11 +124,10 @@ impl BatchHandle {
     fn require_manager(&self, delivery: Delivery) -> Result<(), Error> {
         match delivery {
             Delivery::Committed => Ok(()),
-            Delivery::NoManager if self.has_finished() => Err(Error::asked("it has finished")
-                .with_remedy(format!("show its result with: {}", self.stored.command("status")))),
+            Delivery::NoManager if self.has_finished() => Err(Error::usage("it has finished")
+                .with_hint(format!("show its result with: {}", self.stored.command("status")))),
             Delivery::NoManager => {
-                Err(Error::asked("it is not running")
-                    .with_remedy(format!("resume it first: {}", self.stored.way_on(""))))
+                Err(Error::usage("it is not running").with_hint(format!("resume it first: {}", self.stored.way_on(""))))
             }
         }
     }
@@ -142,8 +141,8 @@ async fn input_files(client: &Client, batch: &Batch, job: &Job, values: &[Values
     let first = client.count_tasks().await? as u32;
     let inputs = inputs::of_added(batch, job, values, first).map_err(Error::from)?;
     let Some(path) = inputs.missing.first() else { return Ok(inputs) };
-    let error = Error::asked(format!("input '{}' does not exist", printable(&path.to_string_lossy())));
-    Err(error.with_remedy("paths are relative to the directory in which the map was started"))
+    let error = Error::usage(format!("input '{}' does not exist", printable(&path.to_string_lossy())));
+    Err(error.with_hint("paths are relative to the directory in which the map was started"))
 }
 
 /// Sends the values in as many requests as they need.
@@ -164,7 +163,7 @@ async fn send_values(client: &Client, values: &[Values], mut files: Inputs) -> R
             }
             Ok(Delivery::Committed) => return Ok(Delivery::Committed),
             Ok(Delivery::NoManager) if sent == 0 => return Ok(Delivery::NoManager),
-            Ok(Delivery::NoManager) => Error::asked("it has stopped"),
+            Ok(Delivery::NoManager) => Error::usage("it has stopped"),
             Err(error) => error,
         };
         let progress = if sent > 0 { format!(" (after adding the first {sent} tasks)") } else { String::new() };

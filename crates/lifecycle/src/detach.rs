@@ -27,7 +27,7 @@ impl Run<'_> {
         mut endings: Endings,
     ) -> Result<Detached, LifecycleError> {
         if !self.ready.batch().cluster.hosts.iter().any(can_run_detached) {
-            return Err(Error::asked("cannot detach the batch: all of its hosts depend on the local machine").into());
+            return Err(Error::usage("cannot detach the batch: all of its hosts depend on the local machine").into());
         }
         self.install_venv(presenter, &mut endings).await?;
         let Self { handle, mode, ready, .. } = self;

@@ -116,7 +116,8 @@ impl Worker {
 
     /// Returns true if everything that is asked for beside a slot is free at the moment.
     pub(crate) fn has_free(&self, request: &Request) -> bool {
-        let (used, capacity) = (&self.used, &self.capacity);
+        let used = &self.used;
+        let capacity = &self.capacity;
         let has_cores = request.cpus == 0 || used.cores.saturating_add(request.cpus) <= capacity.most_cores();
         let has = |name: &str, number: u32| number == 0 || used.of(name).saturating_add(number) <= capacity.of(name);
         has_cores

@@ -66,7 +66,8 @@ pub(crate) struct AllBlocked(libc::sigset_t);
 
 impl AllBlocked {
     pub(crate) fn new() -> Self {
-        let (mut all, mut before) = (MaybeUninit::uninit(), MaybeUninit::zeroed());
+        let mut all = MaybeUninit::uninit();
+        let mut before = MaybeUninit::zeroed();
         #[expect(unsafe_code, reason = "neither std nor rustix sets a thread's signal mask")]
         // SAFETY: both pointers are valid for a signal set, and each call initializes one.
         unsafe {

@@ -111,7 +111,8 @@ fn the_machine_reports_plausible_values() {
 fn files_can_be_copied_synced_and_found_after_a_rename() {
     let directory = tempfile::tempdir().unwrap();
     let [before, after] = ["before", "after"].map(|name| directory.path().canonicalize().unwrap().join(name));
-    let (mut source, mut target) = (fs::anonymous_file().unwrap(), File::create(&before).unwrap());
+    let mut source = fs::anonymous_file().unwrap();
+    let mut target = File::create(&before).unwrap();
     source.write_all(b"content").and_then(|()| source.rewind()).unwrap();
     fs::copy(&mut source, &mut target).and_then(|()| fs::sync(&target)).unwrap();
     std::fs::rename(before, &after).unwrap();

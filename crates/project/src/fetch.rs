@@ -92,7 +92,8 @@ impl Fetch<'_> {
         let mut outcome = FetchOutcome { problems: self.missing(&leftovers, &found), ..FetchOutcome::default() };
         for (task, mut sources) in std::mem::take(&mut found.tasks) {
             let directory = self.destination.join(file_label(self.batch.id.as_str(), &leftovers.jobs, task));
-            let (record, mut fetched) = (self.record_of(&directory), String::new());
+            let record = self.record_of(&directory);
+            let mut fetched = String::new();
             if directory.symlink_metadata().is_ok() {
                 // A directory that an earlier download has created gets the attempts that it lacks.
                 let Ok(earlier) = fs::read_to_string(&record) else {
@@ -101,7 +102,8 @@ impl Fetch<'_> {
                 };
                 sources.attempts.retain(|attempt, _| !earlier.lines().any(|line| line == attempt.to_string()));
                 sources.undelivered.take_if(|_| earlier.lines().any(|line| line == OUTPUTS));
-                (sources.checkpoint, fetched) = (None, earlier);
+                sources.checkpoint = None;
+                fetched = earlier;
                 if sources.attempts.is_empty() && sources.undelivered.is_none() {
                     outcome.existing.push(directory);
                     continue;
@@ -212,8 +214,8 @@ impl Fetch<'_> {
     ) -> io::Result<Vec<FetchedTask>> {
         let mut fetched = Vec::new();
         let mut receive = async |(attempt, index): (AttemptId, usize), unpacker: &mut Unpacker| {
-            let ((name, helper), request) =
-                (&mut hosts[index], Request::SendKept { key: kept_key(self.secret), task, attempt });
+            let (name, helper) = &mut hosts[index];
+            let request = Request::SendKept { key: kept_key(self.secret), task, attempt };
             receive_archive(helper, &request, unpacker)
                 .await
                 .map_err(|error| io::Error::other(format!("{name}: {error}")))?

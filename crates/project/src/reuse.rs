@@ -112,8 +112,10 @@ impl Reuse {
                 known.entry(identity).or_insert(files);
             });
         }
-        let (root, taken) = (root.to_owned(), SortedMap::new());
-        let (run, is_resumed) = (SortedSet::new(), false);
+        let root = root.to_owned();
+        let taken = SortedMap::new();
+        let run = SortedSet::new();
+        let is_resumed = false;
         Self(Some(Arc::new(Mutex::new(Inner {
             root,
             known,
@@ -200,7 +202,8 @@ impl Inner {
         blob: BlobId,
         path: PathBuf,
     ) -> Option<ReusedFile> {
-        let (content, now) = (hash_of(&path).ok()?, listing::attributes(&path.metadata().ok()?));
+        let content = hash_of(&path).ok()?;
+        let now = listing::attributes(&path.metadata().ok()?);
         let of_tasks = self.attributes.get(&file.path).map_or(&[][..], Vec::as_slice);
         let mut attributes = attributes.filter(|_| !path.is_symlink()).unwrap_or(now);
         attributes.mode &= !*UMASK | now.mode;

@@ -23,7 +23,8 @@ fn config() -> Config {
 
 /// Returns the payloads of a valid log, and its committed headers.
 fn payloads() -> (Vec<Vec<u8>>, Vec<Vec<u8>>) {
-    let (mut changes, mut headers) = (vec![Change::Owner(Owner::of(&config()))], Vec::new());
+    let mut changes = vec![Change::Owner(Owner::of(&config()))];
+    let mut headers = Vec::new();
     for index in 1..=draw::below(6) as u64 {
         let header = draw::bytes(30);
         let body = Part::External { offset: 0, length: 4, crc: crc32fast::hash(b"data") };
@@ -37,7 +38,8 @@ fn payloads() -> (Vec<Vec<u8>>, Vec<Vec<u8>>) {
 
 /// Returns a file in which some frames were synced before the next was written.
 fn file(payloads: &[Vec<u8>]) -> Vec<u8> {
-    let (mut file, mut synced) = (FORMAT.header().to_vec(), 0);
+    let mut file = FORMAT.header().to_vec();
+    let mut synced = 0;
     for payload in payloads.iter().filter(|payload| payload.len() <= FORMAT.max_payload_bytes) {
         FORMAT.encode(file.len() as u64, synced, payload, &mut file);
         synced = if draw::one_in(2) { file.len() as u64 } else { synced };

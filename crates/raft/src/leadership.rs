@@ -116,8 +116,9 @@ impl Leadership {
 
     /// Starts a leadership whose first record will follow `last_index`.
     pub(crate) fn new(shared: &Shared, last_index: u64) -> Self {
-        let (environment, inbox, proposed) =
-            (shared.environment.clone(), shared.inbox.clone(), shared.proposed.clone());
+        let environment = shared.environment.clone();
+        let inbox = shared.inbox.clone();
+        let proposed = shared.proposed.clone();
         let term = Signal::new(Term { last_index, ..Term::default() });
         Self(Arc::new(Inner { environment, inbox, proposed, term, committed: watch::Sender::new(Ok(0)) }))
     }
@@ -125,7 +126,8 @@ impl Leadership {
     /// Takes about `max_bytes` of queued records. If some remain, the storage task runs again.
     pub(crate) fn take_records(&self, max_bytes: usize) -> Vec<Record> {
         let mut term = self.0.term.lock();
-        let (mut records, mut bytes) = (Vec::new(), 0);
+        let mut records = Vec::new();
+        let mut bytes = 0;
         while let Some(record) = term.queued.pop_front_if(|_| bytes < max_bytes) {
             bytes += OVERHEAD_BYTES + record.bytes();
             records.push(record);

@@ -118,7 +118,8 @@ fn set_connected(shared: &Shared, peer: &Peer, lane: Lane, status: io::Result<()
         has_changed = state.unreachable != unreachable;
         state.unreachable = unreachable;
     });
-    let (replica, peer) = (shared.config.id, peer.id);
+    let replica = shared.config.id;
+    let peer = peer.id;
     match status {
         Ok(()) if has_changed => tracing::info!(replica, peer, "connected to a peer"),
         Err(error) if has_changed => tracing::info!(replica, peer, %error, "lost a peer"),

@@ -137,7 +137,8 @@ impl Node {
 
     fn receive(&mut self, from: ReplicaId, message: Message) {
         let raft = &mut self.raw.raft;
-        let (last_index, is_current) = (raft.raft_log.last_index(), message.term == raft.term);
+        let last_index = raft.raft_log.last_index();
+        let is_current = message.term == raft.term;
         match message.body {
             // raft-rs panics on these. They come only from a faulty peer, or if this replica has lost its files.
             Body::Heartbeat { commit, .. } if message.term >= raft.term && commit > last_index => return,
@@ -196,7 +197,8 @@ impl Node {
 
     /// Returns true if there is no leader to wait for: the group is new, or has a single replica.
     fn should_campaign_early(&self) -> bool {
-        let (raft, config) = (&self.raw.raft, &self.shared.config);
+        let raft = &self.raw.raft;
+        let config = &self.shared.config;
         let is_new = raft.raft_log.last_index() == 0 && [INVALID_ID, raft.id].contains(&raft.vote);
         // A candidate is waiting for votes to be synced, and starting over would discard them.
         let is_waiting = raft.leader_id != INVALID_ID || raft.state == StateRole::Candidate;
@@ -205,7 +207,8 @@ impl Node {
 
     /// Brings `self.leader` in line with the role in raft-rs.
     fn track_role(&mut self) -> Result<(), Arc<io::Error>> {
-        let (term, is_leader) = (self.raw.raft.term, self.raw.raft.state == StateRole::Leader);
+        let term = self.raw.raft.term;
+        let is_leader = self.raw.raft.state == StateRole::Leader;
         if let Some(Leader { term: old_term, leadership: Some(leadership), .. }) =
             self.leader.take_if(|leader| !is_leader || leader.term != term)
         {
@@ -286,11 +289,13 @@ impl Node {
         self.publish_commit();
         let Shared { config, environment, unclaimed, .. } = &*self.shared;
         let raft = &self.raw.raft;
-        let (term, leader) = (raft.term, (raft.leader_id != INVALID_ID).then_some(raft.leader_id as ReplicaId));
+        let term = raft.term;
+        let leader = (raft.leader_id != INVALID_ID).then_some(raft.leader_id as ReplicaId);
         let mut previous = (term, leader);
         self.shared.publish(|state| {
             previous = (state.term, state.leader);
-            (state.term, state.leader) = (term, leader);
+            state.term = term;
+            state.leader = leader;
         });
         match leader {
             _ if previous == (term, leader) => {}

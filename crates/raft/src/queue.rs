@@ -31,7 +31,8 @@ pub(crate) struct Inbox {
 
 impl Inbox {
     pub(crate) fn push(&mut self, from: ReplicaId, message: Message) {
-        let (lane, weight_bytes) = (message.lane(), message.weight_bytes());
+        let lane = message.lane();
+        let weight_bytes = message.weight_bytes();
         if self.lane_bytes[lane as usize] + weight_bytes <= capacity_bytes(lane) {
             self.lane_bytes[lane as usize] += weight_bytes;
             self.messages.push((from, message));

@@ -95,7 +95,10 @@ impl Replica {
     fn publish(&self, error: Option<String>) {
         let (term, committed) = self.shared.log.term_and_committed();
         self.shared.publish(|state| {
-            (state.term, state.leader, state.committed, state.error) = (term, None, committed, error);
+            state.term = term;
+            state.leader = None;
+            state.committed = committed;
+            state.error = error;
         });
     }
 }

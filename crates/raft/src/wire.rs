@@ -175,7 +175,9 @@ impl Message {
         let mut message = eraftpb::Message { from: from.into(), to: to.into(), term: self.term, ..Default::default() };
         message.msg_type = match self.body {
             Body::Append { previous, commit, entries } => {
-                (message.index, message.log_term, message.commit) = (previous.index, previous.term, commit);
+                message.index = previous.index;
+                message.log_term = previous.term;
+                message.commit = commit;
                 let convert = |(Entry { term, header, body }, index)| eraftpb::Entry {
                     index,
                     term,
@@ -187,15 +189,19 @@ impl Message {
                 MessageType::MsgAppend
             }
             Body::AppendResponse { index, commit, conflict } => {
-                (message.index, message.commit) = (index, commit);
+                message.index = index;
+                message.commit = commit;
                 if let Some(conflict) = conflict {
-                    (message.reject, message.reject_hint, message.log_term) = (true, conflict.index, conflict.term);
+                    message.reject = true;
+                    message.reject_hint = conflict.index;
+                    message.log_term = conflict.term;
                 }
                 MessageType::MsgAppendResponse
             }
             Body::Heartbeat { commit, sent_ns } => {
                 // raft-rs copies the context into its response.
-                (message.commit, message.context) = (commit, Bytes::copy_from_slice(&sent_ns.to_le_bytes()));
+                message.commit = commit;
+                message.context = Bytes::copy_from_slice(&sent_ns.to_le_bytes());
                 MessageType::MsgHeartbeat
             }
             Body::HeartbeatResponse { commit, .. } => {
@@ -203,15 +209,19 @@ impl Message {
                 MessageType::MsgHeartbeatResponse
             }
             Body::Vote { is_pre_vote, is_handover, last, commit } => {
-                (message.index, message.log_term) = (last.index, last.term);
-                (message.commit, message.commit_term) = (commit.index, commit.term);
+                message.index = last.index;
+                message.log_term = last.term;
+                message.commit = commit.index;
+                message.commit_term = commit.term;
                 if is_handover {
                     message.context = Bytes::from_static(HANDOVER);
                 }
                 if is_pre_vote { MessageType::MsgRequestPreVote } else { MessageType::MsgRequestVote }
             }
             Body::VoteResponse { is_pre_vote, is_granted, commit } => {
-                (message.reject, message.commit, message.commit_term) = (!is_granted, commit.index, commit.term);
+                message.reject = !is_granted;
+                message.commit = commit.index;
+                message.commit_term = commit.term;
                 if is_pre_vote { MessageType::MsgRequestPreVoteResponse } else { MessageType::MsgRequestVoteResponse }
             }
             Body::Handover => MessageType::MsgTimeoutNow,

@@ -74,7 +74,8 @@ mod tests {
 
     #[test]
     fn what_lasts_ends_with_the_titan_that_noted_it() {
-        let (mut chronicle, host) = (Chronicle::default(), HostId(1));
+        let mut chronicle = Chronicle::default();
+        let host = HostId(1);
         let waits = vec!["b waits for a".to_owned()];
         chronicle.add(Aside::Waits(waits.clone()), 10);
         chronicle.add(Aside::Away(host), 20);

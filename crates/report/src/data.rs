@@ -14,13 +14,15 @@ const PIECES: usize = 500;
 
 /// Returns the data of the page. The names of its fields are those that `page.js` uses.
 pub(super) fn data(story: &Story, findings: &Findings) -> Value {
-    let (first, chronicle) = (story.first_ms(), &story.chronicle);
+    let first = story.first_ms();
+    let chronicle = &story.chronicle;
     let since = |at_ms: u64| at_ms.saturating_sub(first);
     let span = since(story.last_ms).max(1);
     let is_summed = story.attempts.len() > MAX_DRAWN;
     let bar = |(attempt, lane): (&Attempt, &usize)| {
         let Attempt { host, task, start_ms, .. } = *attempt;
-        let (begun, label) = (since(start_ms), story.label(task));
+        let begun = since(start_ms);
+        let label = story.label(task);
         json!([host, lane, task.job.0, number_of(attempt.outcome), begun, attempt.span_ms(), label])
     };
     let bars = story.attempts.iter().zip(&findings.lanes).filter(|_| !is_summed).map(bar);
@@ -70,7 +72,8 @@ fn summed(story: &Story, span: u64, is_each: bool) -> (Vec<f64>, Vec<Value>) {
         let [from, to] = [attempt.start_ms, attempt.end_ms].map(|at| at.saturating_sub(first) as f64);
         let places = (from / piece) as usize..=((to / piece) as usize).min(PIECES - 1);
         for place in places {
-            let (start, end) = (place as f64 * piece, (place + 1) as f64 * piece);
+            let start = place as f64 * piece;
+            let end = (place + 1) as f64 * piece;
             let share = (to.min(end) - from.max(start)).max(0.0) / piece;
             running[place] += share;
             if is_each {

@@ -348,8 +348,9 @@ mod tests {
             Entry::Manager { record: Record::Ended { end, summary: None }, at_ms: end_ms }
         };
         let slots = aside(Aside::Slots { host: HOST, slots: 2 }, 1_000);
-        let (first, second, service) =
-            (ended(1, 2, (1_000, 3_000)), ended(2, 3, (3_000, 5_000)), ended(0, 1, (1_000, 5_000)));
+        let first = ended(1, 2, (1_000, 3_000));
+        let second = ended(2, 3, (3_000, 5_000));
+        let service = ended(0, 1, (1_000, 5_000));
         let mut story = story([slots, first, second, service]);
         story.services.insert(JobId(0));
         story.attempts.sort_unstable_by_key(|attempt| (attempt.start_ms, attempt.end_ms));

@@ -67,7 +67,7 @@ pub fn check(Printing { report, metrics, .. }: &Printing, folder: &Path) -> Resu
             Ok(()) => continue,
             Err(error) => error.to_string(),
         };
-        return Err(Error::here(problem));
+        return Err(Error::local(problem));
     }
     Ok(())
 }
@@ -84,7 +84,7 @@ pub fn at_end(batch: &Batch, directory: &BatchDir, exit_code: u8) -> Result<(), 
     let figures = metrics.as_ref().map_or(Ok(()), |file| {
         let end = metrics::End { exit_code, at_ms: now_ms() };
         let written = Metrics::of(&stored, batch.folder.join(file)).write(&view.live, Some(end));
-        written.map_err(|error| Error::here(format!("cannot write {error}")))
+        written.map_err(|error| Error::local(format!("cannot write {error}")))
     });
     if let Some(file) = report {
         // A batch in the legacy format was converted when it was opened.
@@ -98,5 +98,5 @@ pub fn at_end(batch: &Batch, directory: &BatchDir, exit_code: u8) -> Result<(), 
 /// Writes the page of a batch into a file, whole or not at all. The reader of a pipe has that long to take more of it.
 pub fn write(batch: &Stored, page: &str, file: &Path, patience: Duration) -> Result<(), Error> {
     let written = write_whole(file, batch.id.as_str(), page.as_bytes(), patience);
-    written.map_err(|error| Error::here(format!("cannot write {error}")))
+    written.map_err(|error| Error::local(format!("cannot write {error}")))
 }

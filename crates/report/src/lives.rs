@@ -38,7 +38,8 @@ impl Lives {
     /// Records that the replicated log was downloaded up to a position. A manager resets that to 0 when it starts
     /// locally.
     pub(super) fn bring(&mut self, until: u64) {
-        (self.is_downloading, self.is_local_again) = (until > 0, until == 0);
+        self.is_downloading = until > 0;
+        self.is_local_again = until == 0;
         if let Some(local) = self.lives.iter_mut().rev().find(|life| !life.is_of_hosts) {
             local.is_download |= local.may_be_download && until > 0;
         }

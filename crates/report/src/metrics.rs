@@ -36,7 +36,8 @@ pub(crate) struct End {
 impl Metrics {
     pub fn of(batch: &Stored, file: PathBuf) -> Self {
         let heading = batch.heading.clone().unwrap_or_default();
-        let (name, began_ms) = (heading.name, heading.began_ms);
+        let name = heading.name;
+        let began_ms = heading.began_ms;
         Self { file, batch: batch.id.to_string(), name, began_ms, before: Live::default(), next: None }
     }
 
@@ -144,9 +145,11 @@ impl Figures {
     /// Adds what is only known while titan runs.
     fn add_present(&mut self, workers: &[LiveWorker]) {
         let is_up = |worker: &LiveWorker| HostState::of_word(&worker.state).0 == HostState::Healthy;
-        let (name, help) = ("titan_host_up", "Whether the host is healthy (1) or not (0).");
+        let name = "titan_host_up";
+        let help = "Whether the host is healthy (1) or not (0).";
         self.add_of_hosts(name, "gauge", help, workers, |worker| f64::from(u8::from(is_up(worker))));
-        let (name, help) = ("titan_host_tasks_running", "Number of tasks running on the host.");
+        let name = "titan_host_tasks_running";
+        let help = "Number of tasks running on the host.";
         self.add_of_hosts(name, "gauge", help, workers, |worker| worker.running.len() as f64);
     }
 
@@ -176,7 +179,8 @@ mod tests {
     use super::*;
 
     fn figures(before: Live) -> Metrics {
-        let (batch, name) = ("k3f9".to_owned(), "night\nly".to_owned());
+        let batch = "k3f9".to_owned();
+        let name = "night\nly".to_owned();
         Metrics { file: "x".into(), batch, name, began_ms: 1_500, before, next: None }
     }
 

@@ -72,7 +72,8 @@ fn state(view: &View, story: &Story) -> String {
         lives => format!(" across {lives} runs"),
     };
     let cancelled = if live.cancelled > 0 { format!(", {} CANCELLED", live.cancelled) } else { String::new() };
-    let (completed, failed) = (live.completed, live.failed);
+    let completed = live.completed;
+    let failed = live.failed;
     format!(
         "{at}: {completed} of {total} tasks COMPLETED, {failed} FAILED{cancelled}. Started {begun}; elapsed time {span}{lives}."
     )

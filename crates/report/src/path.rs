@@ -29,7 +29,8 @@ pub(super) fn decisive(story: &Story) -> Vec<Step> {
     let mut by_end: Vec<&Attempt> = story.attempts.iter().filter(counts).collect();
     by_end.sort_unstable_by_key(|attempt| attempt.end_ms);
     let Some(last) = by_end.last() else { return Vec::new() };
-    let (mut steps, mut now): (Vec<Step>, _) = (Vec::new(), **last);
+    let mut steps: Vec<Step> = Vec::new();
+    let mut now = **last;
     for _ in 0..MAX_TASKS {
         let before = &by_end[..by_end.partition_point(|attempt| attempt.end_ms <= now.start_ms + SLACK_MS / 10)];
         let waits_for = |job: JobId| waited_for(story, now.task.job).contains(&job);
@@ -44,7 +45,8 @@ pub(super) fn decisive(story: &Story) -> Vec<Step> {
                 if (step.attempt.task.job, step.attempt.host) == (now.task.job, now.host)
                     && step.idle_ms < SLACK_MS =>
             {
-                (step.tasks, step.idle_ms) = (step.tasks + 1, idle_ms);
+                step.tasks += 1;
+                step.idle_ms = idle_ms;
                 step.span_ms = step.attempt.end_ms - now.start_ms;
             }
             _ => steps.push(Step { attempt: now, tasks: 1, span_ms: now.span_ms(), idle_ms }),

@@ -115,7 +115,8 @@ impl Story {
             BatchState::Running => story.add_running(&view.live.workers),
             _ => Live::left_running(directory, &story.hosts).into_iter().for_each(|entry| story.add(entry)),
         }
-        (story.began_ms, story.paused_ms) = (story.lives.began_ms(), story.lives.paused_ms());
+        story.began_ms = story.lives.began_ms();
+        story.paused_ms = story.lives.paused_ms();
         story.last_ms = story.last_ms.max(story.first_ms());
         let left = std::mem::take(&mut story.left);
         story.attempts.extend(left.into_values());
@@ -140,7 +141,8 @@ impl Story {
         self.traffics.add(&entry);
         match entry {
             Entry::Began { hosts, jobs, boot, retries_failed, at_ms, .. } => {
-                (self.hosts, self.jobs) = (hosts, jobs);
+                self.hosts = hosts;
+                self.jobs = jobs;
                 self.chronicle.close(self.last_ms);
                 self.lives.begin(&boot, at_ms);
                 if retries_failed {
@@ -174,7 +176,9 @@ impl Story {
             }
             Entry::Aside { aside: Aside::LeftRunning { task, attempt, host, ran_ms }, at_ms } => {
                 self.pass(at_ms);
-                let (host, start_ms, outcome) = (host.0, at_ms.saturating_sub(ran_ms), Outcome::Stopped);
+                let host = host.0;
+                let start_ms = at_ms.saturating_sub(ran_ms);
+                let outcome = Outcome::Stopped;
                 self.left.insert(attempt, Attempt { task, host, start_ms, end_ms: at_ms, outcome, memory_bytes: 0 });
             }
             Entry::Aside { aside, at_ms } => self.chronicle.add(aside, at_ms),
@@ -243,7 +247,9 @@ impl Story {
         let memory_bytes = end.process.map_or(0, |ProcessEnd { max_rss_bytes, .. }| max_rss_bytes);
         match (end.state, end.host) {
             (Lifecycle::Completed, Some(host)) => {
-                let (task, host, outcome) = (end.task, host.0, Outcome::Completed);
+                let task = end.task;
+                let host = host.0;
+                let outcome = Outcome::Completed;
                 self.attempts.push(Attempt { task, host, start_ms, end_ms: at_ms, outcome, memory_bytes });
             }
             (Lifecycle::Failed, _) => {
@@ -275,7 +281,8 @@ impl Story {
                 if let Some(attempt) = AttemptId::parse(attempt) {
                     self.left.remove(&attempt);
                 }
-                let (task, host) = (TaskId { job: JobId(*job), index: *task }, host as u32);
+                let task = TaskId { job: JobId(*job), index: *task };
+                let host = host as u32;
                 let start_ms = self.last_ms.saturating_sub((seconds * 1e3) as u64);
                 running.insert((task, host), start_ms);
             }
@@ -346,7 +353,8 @@ impl Story {
         // Values of variables may be passwords.
         let env = job.env.iter().map(|variable| format!("{}=… ", String::from_utf8_lossy(&variable.name)));
         let folder = pattern::shell::for_paste(&[batch.folder.to_string_lossy().into_owned().into_bytes()]);
-        let (folder, line) = (String::from_utf8_lossy(&folder).into_owned(), pattern::shell::for_paste(&words));
+        let folder = String::from_utf8_lossy(&folder).into_owned();
+        let line = pattern::shell::for_paste(&words);
         Some(format!("cd {folder} && {}{}", env.collect::<String>(), String::from_utf8_lossy(&line)))
     }
 
@@ -373,12 +381,15 @@ pub(super) mod tests {
     }
 
     pub(crate) fn in_vain(number: u32, ran_ms: u64, why: Why, at_ms: u64) -> Entry {
-        let (task, attempt) = (TaskId { job: JobId(0), index: number }, attempt(number));
+        let task = TaskId { job: JobId(0), index: number };
+        let attempt = attempt(number);
         aside(Aside::InVain { task, attempt, host: HOST, ran_ms, why }, at_ms)
     }
 
     pub(crate) fn failed(number: u32, at_ms: u64) -> Entry {
-        let (task, attempt, reason) = (TaskId { job: JobId(0), index: number }, attempt(number), String::new());
+        let task = TaskId { job: JobId(0), index: number };
+        let attempt = attempt(number);
+        let reason = String::new();
         Entry::Manager { record: Record::AttemptFailed { task, attempt, host: HOST, reason, is_its_own: true }, at_ms }
     }
 
@@ -392,7 +403,8 @@ pub(super) mod tests {
 
     #[test]
     fn tries_that_failed_begin_when_they_began_wherever_that_is_noted() {
-        let (early, late) = (in_vain(1, 300, Why::Failed, 2_000), in_vain(2, 400, Why::Failed, 3_000));
+        let early = in_vain(1, 300, Why::Failed, 2_000);
+        let late = in_vain(2, 400, Why::Failed, 3_000);
         let story = story([early, failed(1, 2_000), failed(2, 3_000), late, failed(3, 5_000)]);
         let spans: Vec<(u64, u64)> = story.attempts.iter().map(|attempt| (attempt.start_ms, attempt.end_ms)).collect();
         assert_eq!(spans, [(1_700, 2_000), (2_600, 3_000), (5_000, 5_000)], "of the last one nothing is known");

@@ -60,7 +60,8 @@ impl TaskOrder {
     /// Returns the jobs with tasks that precede those of `job`.
     pub fn ancestors(&self, job: JobId) -> &SortedMap<JobId, Extent> {
         self.jobs[job.0 as usize].1.get_or_init(|| {
-            let (mut ancestors, mut pending) = (SortedMap::new(), vec![(job, Extent::SameNumber)]);
+            let mut ancestors = SortedMap::new();
+            let mut pending = vec![(job, Extent::SameNumber)];
             while let Some((next, extent)) = pending.pop() {
                 for dependency in &self.node(next).after {
                     let extent = if dependency.each { extent } else { Extent::All };
@@ -77,13 +78,15 @@ impl TaskOrder {
 
     /// Returns the tasks of `job` that precede or follow `task`. A job depends only on jobs with lower IDs.
     pub fn related(&self, task: TaskId, job: JobId) -> Option<RangeInclusive<TaskId>> {
-        let (earlier, later) = (job.min(task.job), job.max(task.job));
+        let earlier = job.min(task.job);
+        let later = job.max(task.job);
         let is_direct = |after: &Dependency| after.job == earlier && !after.each && !self.node(earlier).is_service;
         let extent = match &self.jobs.get(later.0 as usize)?.0.after[..] {
             [only] if is_direct(only) => Extent::All,
             _ => *self.ancestors(later).get(&earlier)?,
         };
-        let (number, group) = (task.index / self.node(task.job).group, self.node(job).group);
+        let number = task.index / self.node(task.job).group;
+        let group = self.node(job).group;
         let (first, last) = match extent {
             Extent::SameNumber => (number * group, number * group + (group - 1)),
             Extent::All => (0, u32::MAX),

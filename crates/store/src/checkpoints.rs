@@ -106,7 +106,8 @@ mod tests {
     fn only_a_complete_checkpoint_of_the_newest_attempt_replaces_the_stored_one() {
         let batch = tempfile::tempdir().unwrap();
         make_folders(&batch.path().join(SPOOL)).unwrap();
-        let (checkpoints, task) = (Checkpoints::new(batch.path()), TaskId { job: JobId(0), index: 0 });
+        let checkpoints = Checkpoints::new(batch.path());
+        let task = TaskId { job: JobId(0), index: 0 };
         let save = |number, arrived: &str, sent: &str| {
             let attempt = AttemptId { epoch: Epoch(1), number };
             let mut incoming = checkpoints.receive(attempt);

@@ -145,7 +145,8 @@ impl Cursors {
     pub fn open(batch: &Path, is_needed: &dyn Fn(ResultId) -> bool) -> io::Result<(Self, bool)> {
         let mut file = CursorFile::open(batch, RESULTS)?;
         let (slots, was_killed) = file.load()?;
-        let (mut used, mut free) = (SortedMap::new(), Vec::new());
+        let mut used = SortedMap::new();
+        let mut free = Vec::new();
         for (index, slot) in (1..).zip(slots) {
             if let Some(slot @ [.., ended_at_ms, stdout, stderr]) = slot {
                 let id = result_of(slot);
@@ -182,8 +183,8 @@ impl Cursors {
         if let Some(cursor) = self.get(id) {
             return Ok(cursor);
         }
-        let (index, cursor) =
-            (self.free.pop().unwrap_or(self.used.len() + 1), Cursor { printed_bytes: [0; 2], ended_at_ms });
+        let index = self.free.pop().unwrap_or(self.used.len() + 1);
+        let cursor = Cursor { printed_bytes: [0; 2], ended_at_ms };
         self.file.reserve(index)?;
         self.used.insert(id, (index, cursor));
         Ok(cursor)

@@ -148,7 +148,7 @@ impl BatchDir {
     ) -> Result<Opened, Error> {
         let cannot = |problem: &dyn std::fmt::Display| {
             let problem = format!("cannot resume batch {id}: {problem}");
-            Error::here(problem).with_remedy(format!("the batch's remaining files are in {}", path.display()))
+            Error::local(problem).with_hint(format!("the batch's remaining files are in {}", path.display()))
         };
         check_ours(path).map_err(|problem| cannot(&problem))?;
         let lock = match take_lock(path).map_err(|error| cannot(&error))? {
@@ -156,7 +156,7 @@ impl BatchDir {
             Err(holder) => {
                 let problem = format!("batch {id} is already being run by {holder}");
                 let hint = format!("monitor it with: titan status {id}; cancel it with: titan cancel {id}");
-                return Err(Error::asked(problem).with_remedy(hint));
+                return Err(Error::usage(problem).with_hint(hint));
             }
         };
         mailbox::create(path).map_err(|error| cannot(&error))?;
@@ -410,7 +410,9 @@ mod tests {
     use titan_config::ErrorKind;
 
     fn begin(batch: &BatchDir, epoch: u32) {
-        let (epoch, plan, boot) = (Epoch(epoch), BlobId([0; 32]), Boot::Unknown);
+        let epoch = Epoch(epoch);
+        let plan = BlobId([0; 32]);
+        let boot = Boot::Unknown;
         let began =
             Entry::Began { epoch, boot, hosts: Vec::new(), jobs: Vec::new(), plan, retries_failed: false, at_ms: 0 };
         tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(batch.begin(began)).unwrap();
@@ -438,7 +440,8 @@ mod tests {
     #[test]
     fn a_batch_that_was_begun_can_be_gone_on_with_by_one_titan_at_a_time() {
         let folder = tempfile::tempdir().unwrap();
-        let (store, batch) = (Store::at(folder.path()), any_batch(folder.path()));
+        let store = Store::at(folder.path());
+        let batch = any_batch(folder.path());
         begin(&batch, 1);
         let id = batch.id().clone();
         let stored = store.named(id.as_str()).unwrap();
@@ -455,7 +458,8 @@ mod tests {
     #[test]
     fn of_a_batch_that_is_over_stays_what_it_has_come_to() {
         let folder = tempfile::tempdir().unwrap();
-        let (store, batch) = (Store::at(folder.path()), any_batch(folder.path()));
+        let store = Store::at(folder.path());
+        let batch = any_batch(folder.path());
         begin(&batch, 1);
         let verdict = Verdict { end: End::Done, completed: 1, failed: 0, cancelled: 0 };
         batch
@@ -477,7 +481,8 @@ mod tests {
     #[test]
     fn a_journal_that_is_damaged_is_told_and_left_as_it_is() {
         let folder = tempfile::tempdir().unwrap();
-        let (store, batch) = (Store::at(folder.path()), any_batch(folder.path()));
+        let store = Store::at(folder.path());
+        let batch = any_batch(folder.path());
         begin(&batch, 1);
         begin(&batch, 2);
         let stored = store.named(batch.id().as_str()).unwrap();
@@ -495,7 +500,8 @@ mod tests {
     /// Opens a batch again whose result isn't what was kept. Returns whether the batch goes on without it.
     fn goes_on_without(process: Option<ProcessEnd>) -> bool {
         let folder = tempfile::tempdir().unwrap();
-        let (store, batch) = (Store::at(folder.path()), any_batch(folder.path()));
+        let store = Store::at(folder.path());
+        let batch = any_batch(folder.path());
         begin(&batch, 1);
         let task = TaskId { job: JobId(0), index: 3 };
         let end = TaskEnd {

@@ -33,7 +33,9 @@ pub fn digest(file: &File) -> io::Result<(BlobId, u64)> {
 
 pub fn digest_of(mut file: impl Read, expected_bytes: u64) -> io::Result<(BlobId, u64)> {
     let buffer_bytes = expected_bytes.clamp(1 << 10, READ_BYTES as u64);
-    let (mut hash, mut bytes, mut buffer) = (Sha256::new(), 0, vec![0; buffer_bytes as usize]);
+    let mut hash = Sha256::new();
+    let mut bytes = 0;
+    let mut buffer = vec![0; buffer_bytes as usize];
     loop {
         match file.read(&mut buffer) {
             Ok(0) => return Ok((BlobId(hash.finalize().into()), bytes)),

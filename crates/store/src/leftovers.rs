@@ -56,7 +56,8 @@ pub struct LeftoverTotals {
 
 impl Leftovers {
     pub fn read(batch: &Path) -> Result<Self, Error> {
-        let (mut leftovers, mut host_names) = (Self::default(), Vec::new());
+        let mut leftovers = Self::default();
+        let mut host_names = Vec::new();
         // An agent repeats its recent reports to a new manager.
         let mut reported = SortedSet::new();
         view::read(batch, |entry| match entry {

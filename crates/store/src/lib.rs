@@ -125,12 +125,12 @@ impl Store {
     pub fn find(chosen: Option<&Path>) -> Result<Self, Error> {
         if let Some(folder) = chosen {
             let absolute = std::path::absolute(folder);
-            let problem = |error| Error::asked(format!("--batch-dir {}: {error}", folder.display()));
+            let problem = |error| Error::usage(format!("--batch-dir {}: {error}", folder.display()));
             return absolute.map(|folder| Self::at(&folder)).map_err(problem);
         }
         let state = titan_platform::directories::state().ok_or_else(|| {
             let hint = "set HOME or XDG_STATE_HOME to a directory that you own";
-            Error::here("cannot determine the state directory").with_remedy(hint)
+            Error::local("cannot determine the state directory").with_hint(hint)
         })?;
         Ok(Self::at(&state.join("titan").join("batches")))
     }
@@ -139,7 +139,7 @@ impl Store {
     pub fn existing(chosen: Option<&Path>) -> Result<Self, Error> {
         if let Some(folder) = chosen.filter(|folder| !folder.is_dir()) {
             let problem = format!("--batch-dir {}: no such directory", folder.display());
-            return Err(Error::asked(problem));
+            return Err(Error::usage(problem));
         }
         Self::find(chosen)
     }
@@ -182,7 +182,7 @@ impl Store {
                 _ => "set",
             };
             let hint = format!("{remedy} XDG_STATE_HOME to a directory that you own, or pass --batch-dir DIR");
-            Error::here(format!("cannot create the batch directory: {error}")).with_remedy(hint)
+            Error::local(format!("cannot create the batch directory: {error}")).with_hint(hint)
         })
     }
 
@@ -204,11 +204,11 @@ impl Store {
         let opened = self.open_shared(batch, convert)?;
         // Checked under the lock: a handover takes its own lock first and then looks at this one.
         match lock::handover(&batch.path) {
-            Some(holder) => Err(Error::asked(format!("batch {} is being detached by {holder}", batch.id))),
+            Some(holder) => Err(Error::usage(format!("batch {} is being detached by {holder}", batch.id))),
             None if Detached::of(&batch.path).is_some() => {
                 let problem = format!("cannot resume batch {}: it is detached and managed by its hosts", batch.id);
-                Err(Error::asked(problem)
-                    .with_remedy(format!("attach to download its results: {}", batch.command("attach"))))
+                Err(Error::usage(problem)
+                    .with_hint(format!("attach to download its results: {}", batch.command("attach"))))
             }
             None => Ok(opened),
         }
@@ -253,7 +253,7 @@ impl Store {
             ([_, _, ..], None) if !word.is_empty() => {
                 let ids: Vec<&str> = alike.iter().map(|batch| batch.id.as_str()).collect();
                 let problem = format!("'{}' matches more than one batch: {}", printable(word), ids.join(", "));
-                Err(Error::asked(problem).with_remedy("specify the full batch ID"))
+                Err(Error::usage(problem).with_hint("specify the full batch ID"))
             }
             _ => {
                 let names = all.iter().flat_map(|batch| {
@@ -264,7 +264,7 @@ impl Store {
                     Some(near) => format!("did you mean '{near}'? to list all batches, run: titan batches"),
                     None => "to list all batches, run: titan batches".to_owned(),
                 };
-                Err(Error::asked(format!("batch '{}' not found", printable(word))).with_remedy(hint))
+                Err(Error::usage(format!("batch '{}' not found", printable(word))).with_hint(hint))
             }
         }
     }
@@ -292,7 +292,8 @@ impl Stored {
 
     /// Reads the specification, with the hosts that the local journal says were added since.
     pub fn current_specification(&self, convert: Convert<'_>) -> Result<Specification, Error> {
-        let (mut specification, mut added) = (self.specification(convert)?, Vec::new());
+        let mut specification = self.specification(convert)?;
+        let mut added = Vec::new();
         if let Ok(bytes) = fs::read(self.path.join(journal::FILE)) {
             // Whoever needs the rest of the journal reports any damage.
             let _ = titan_manager::journal::read(&bytes, |entry, _| {

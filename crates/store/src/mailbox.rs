@@ -69,7 +69,8 @@ pub async fn serve_during<T>(batch: &Path, driver: Requester, run: impl Future<O
 
 /// Passes requests to the driver until the future is dropped.
 pub(crate) async fn serve(batch: &Path, driver: Requester) -> Infallible {
-    let (mut calls, mut in_progress) = (JoinSet::new(), SortedSet::new());
+    let mut calls = JoinSet::new();
+    let mut in_progress = SortedSet::new();
     let mut busy_until = Instant::now();
     loop {
         // A ping is usually followed by a request.
@@ -251,7 +252,8 @@ mod tests {
 
     #[tokio::test]
     async fn the_request_of_a_killed_client_never_reaches_the_driver() {
-        let ((batch, _lock), (requester, mut calls)) = (running_batch(), Requester::channel());
+        let (batch, _lock) = running_batch();
+        let (requester, mut calls) = Requester::channel();
         let files = Exchange::new(batch.path());
         files.send(&Request::Cancel).unwrap().unlock().unwrap();
         answer(files.path(REQUEST), requester).await;
@@ -261,7 +263,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_request_that_waits_for_the_driver_is_withdrawn_when_its_client_leaves() {
-        let ((batch, _lock), (requester, mut calls)) = (running_batch(), Requester::channel());
+        let (batch, _lock) = running_batch();
+        let (requester, mut calls) = Requester::channel();
         let withdrawn = async {
             let mut queued = tokio::select! {
                 response = call(batch.path(), &Request::Cancel) => panic!("{response:?}"),
@@ -277,7 +280,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_client_that_does_not_lock_its_requests_gets_a_response() {
-        let ((batch, _lock), (requester, mut calls)) = (running_batch(), Requester::channel());
+        let (batch, _lock) = running_batch();
+        let (requester, mut calls) = Requester::channel();
         let path = batch.path().join(DIRECTORY).join("1.request");
         write(&path, &Request::Cancel).unwrap();
         let driver = async { calls.recv().await.unwrap().reply.send(Ok(())).unwrap() };

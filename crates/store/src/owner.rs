@@ -42,7 +42,9 @@ mod tests {
     use super::*;
 
     fn detach(batch: &Path) -> Detached {
-        let (replicas, workers, ssh) = (Vec::new(), Vec::new(), SshOptions::default());
+        let replicas = Vec::new();
+        let workers = Vec::new();
+        let ssh = SshOptions::default();
         let detached = Detached { replicas, workers, ssh, secret: 1, adopted: None, protocol: Protocol::Raft };
         detached.write(batch).unwrap();
         detached
@@ -66,7 +68,8 @@ mod tests {
     fn a_lock_holder_does_not_own_a_detached_batch() {
         let directory = tempfile::tempdir().unwrap();
         let batch = directory.path();
-        let (detached, _download) = (detach(batch), lock::take_lock(batch).unwrap().unwrap());
+        let detached = detach(batch);
+        let _download = lock::take_lock(batch).unwrap().unwrap();
         assert!(matches!(Owner::of(batch), Owner::Hosts(_)));
         assert_eq!(Owner::of(batch).process(), None);
         detached.release(batch, &[]);

@@ -36,7 +36,8 @@ pub(super) fn sweep(store: &Store, options: StateOptions) {
     for (id, path) in store.entries() {
         let Ok(_lock) = take_over(&path) else { continue };
         remove_left(&path, &id);
-        let (stage, age) = (stage(&path), age(&path));
+        let stage = stage(&path);
+        let age = age(&path);
         let limit = match stage {
             Stage::Unborn => Duration::ZERO,
             Stage::Unfinished => KEEP_UNFINISHED,

@@ -85,7 +85,7 @@ pub type Convert<'c> = &'c dyn Fn(&Earlier<'_>) -> Result<Specification, Error>;
 /// Always.
 pub fn refuse(earlier: &Earlier<'_>) -> Result<Specification, Error> {
     let problem = format!("the batch was started by an older version of Titan ({})", earlier.heading.version);
-    Err(Error::here(problem).with_remedy("resume it from the command line: titan resume"))
+    Err(Error::local(problem).with_hint("resume it from the command line: titan resume"))
 }
 
 impl Specification {
@@ -126,7 +126,7 @@ impl Specification {
         let path = directory.join(FILE);
         let bytes = std::fs::read(&path).map_err(|error| named(&path, &error))?;
         let damaged = || {
-            Error::here(format!(
+            Error::local(format!(
                 "{}: the file is corrupt or was written by an incompatible version of Titan",
                 path.display()
             ))

@@ -80,7 +80,8 @@ impl Steady {
     fn begin_sync(&mut self) {
         self.synced_bytes = self.written_bytes;
         if Arc::strong_count(&SYNCING) <= SYNCED_AT_ONCE {
-            let (folder, counted) = (self.folder.clone(), Arc::clone(&SYNCING));
+            let folder = self.folder.clone();
+            let counted = Arc::clone(&SYNCING);
             let sync = move || {
                 let _ = File::open(folder).and_then(|folder| sync(&folder));
                 drop(counted);
@@ -141,7 +142,8 @@ mod tests {
     #[test]
     fn it_goes_on_where_it_was_after_it_was_closed() {
         let folder = tempfile::tempdir().unwrap();
-        let (before, after) = (folder.path().join("before"), folder.path().join("after"));
+        let before = folder.path().join("before");
+        let after = folder.path().join("after");
         let mut steady = Steady::new(File::create(&before).unwrap(), folder.path().to_owned(), 0);
         steady.write_all(b"one ").unwrap();
         fs::rename(&before, &after).unwrap();

@@ -90,7 +90,8 @@ mod tests {
         let living = any_batch(folder.path());
         let dead = folder.path().join("dead");
         fs::create_dir(&dead).unwrap();
-        let (ours, theirs) = (folder.path().join("tmp-dead"), folder.path().join("precious"));
+        let ours = folder.path().join("tmp-dead");
+        let theirs = folder.path().join("precious");
         fs::write(&ours, "").unwrap();
         fs::write(&theirs, "").unwrap();
         // APFS refuses names that are not UTF-8.

@@ -37,7 +37,8 @@ pub fn open(lists: &Lists, folder: &Path, intake: Option<&Intake>, warn: &Warn) 
     }
     if let Some(seed) = lists.shuffle.filter(|_| tasks.problem.is_none()) {
         let values = shuffled(tasks.values, seed)?;
-        (tasks.total, tasks.values) = (Some(values.len() as u64), Box::new(values.into_iter().map(Ok)));
+        tasks.total = Some(values.len() as u64);
+        tasks.values = Box::new(values.into_iter().map(Ok));
     }
     Ok(lists.packed(tasks))
 }
@@ -62,7 +63,7 @@ pub fn chunks(lists: &Lists, folder: &Path, intake: Option<&Intake>, after: Opti
                 File::open(folder.join(path)).map_err(|source| UnreadableInput { path: path.clone(), source })?;
             (splitting, printable(&path.to_string_lossy()), Box::new(file))
         }
-        _ => return Err(Error::asked("the saved input of the batch is missing")),
+        _ => return Err(Error::usage("the saved input of the batch is missing")),
     };
     let intake = intake.cloned();
     Ok(Box::new(splitting.chunks(input, after).map(move |chunk| {
@@ -99,10 +100,10 @@ fn open_file(folder: &Path, path: &Path) -> io::Result<BufReader<File>> {
 
 /// Makes the error for a source that can't be read.
 pub fn unread(name: &str, error: &io::Error) -> Error {
-    let problem = Error::asked(format!("cannot read values from {name}: {error}"));
+    let problem = Error::usage(format!("cannot read values from {name}: {error}"));
     match error.kind() {
         io::ErrorKind::NotFound => {
-            problem.with_remedy("use ':::' before literal values and '::::' before files that contain values")
+            problem.with_hint("use ':::' before literal values and '::::' before files that contain values")
         }
         _ => problem,
     }

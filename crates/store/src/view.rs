@@ -108,7 +108,8 @@ impl Brief {
         let owner = Owner::of(&batch.path);
         if let (Owner::Nobody, Some(EndMark { state, verdict, exit_code, .. })) = (&owner, EndMark::read(&batch.path)) {
             let total = verdict.completed + verdict.failed + verdict.cancelled;
-            let (completed, failed) = (verdict.completed, verdict.failed);
+            let completed = verdict.completed;
+            let failed = verdict.failed;
             return Some(Self { state, completed, failed, total, is_growing: false, exit_code: Some(exit_code) });
         }
         let live = match owner {
@@ -162,7 +163,7 @@ pub fn past(batch: &Path) -> Result<Past, Error> {
 }
 
 fn cannot(problem: &dyn std::fmt::Display) -> Error {
-    Error::here(format!("cannot read the batch state: {problem}"))
+    Error::local(format!("cannot read the batch state: {problem}"))
 }
 
 /// Returns the name of a task, for people.
@@ -170,7 +171,8 @@ pub fn label(names: &[JobName], task: TaskId) -> String {
     let none = JobName::default();
     let JobName { name, group } = names.get(task.job.0 as usize).unwrap_or(&none);
     let group = (*group).max(1);
-    let (number, part) = (u64::from(task.index / group) + 1, task.index % group + 1);
+    let number = u64::from(task.index / group) + 1;
+    let part = task.index % group + 1;
     let part = if group > 1 { format!(" ({part} of {group})") } else { String::new() };
     if names.len() <= 1 { format!("{number}{part}") } else { format!("{name} {number}{part}") }
 }
@@ -183,7 +185,7 @@ pub fn find_task(jobs: &[JobName], tasks_of: impl Fn(JobId) -> u32, word: &str) 
         None if is_number => (None, word),
         None => (Some(word), "1"),
     };
-    let refuse = |problem: String, hint: String| Err(Error::asked(problem).with_remedy(hint));
+    let refuse = |problem: String, hint: String| Err(Error::usage(problem).with_hint(hint));
     let names: Vec<&str> = jobs.iter().map(|job| job.name.as_str()).collect();
     let place = match job {
         Some(name) => names.iter().position(|known| *known == name),
@@ -199,7 +201,8 @@ pub fn find_task(jobs: &[JobName], tasks_of: impl Fn(JobId) -> u32, word: &str) 
             format!("use one of these jobs: {}", names.join(", ")),
         );
     };
-    let (job, group) = (JobId(place as u32), jobs[place].group.max(1));
+    let job = JobId(place as u32);
+    let group = jobs[place].group.max(1);
     let index = number.parse::<u32>().ok().and_then(|number| number.checked_sub(1)?.checked_mul(group));
     match index.filter(|index| *index < tasks_of(job)) {
         Some(index) => Ok(TaskId { job, index }),

@@ -26,7 +26,8 @@ impl GroupCommit {
         let elapsed = now.saturating_sub(self.window_start);
         if elapsed > RATE_WINDOW {
             self.is_busy &= self.syncs > MAX_IMMEDIATE_SYNCS / 2 && elapsed < 2 * RATE_WINDOW;
-            (self.window_start, self.syncs) = (now, 0);
+            self.window_start = now;
+            self.syncs = 0;
         }
         self.syncs += 1;
         self.is_busy |= self.syncs > MAX_IMMEDIATE_SYNCS;

@@ -33,7 +33,8 @@ pub(super) fn write(
     results: &dyn Results,
     picture: &mut PngWriter<impl Write>,
 ) -> io::Result<()> {
-    let (rect, rows) = (params.tiling.rect(tile), png::band_rows(params.tiling.size));
+    let rect = params.tiling.rect(tile);
+    let rows = png::band_rows(params.tiling.size);
     let start = params.layout(tile).rgb_at(0);
     let mut entries = vec![0; rect.height.div_ceil(rows) as usize * ENTRY_BYTES as usize];
     results.read_at(tile, start, &mut entries)?;

@@ -33,8 +33,8 @@ impl Coloring {
             palette.mapping = Mapping::DEFAULT;
         }
         // A palette that Titan has saved comes with its density and offset.
-        let (settings, mut request) =
-            (Settings::of_lines(request.options.get("palette").map_or("", String::as_str)), request.clone());
+        let settings = Settings::of_lines(request.options.get("palette").map_or("", String::as_str));
+        let mut request = request.clone();
         for name in ["color-density", "color-offset"] {
             if let Some(value) = saved::option(&settings, name) {
                 request.options.entry(name.to_owned()).or_insert(value);

@@ -50,8 +50,10 @@ fn colour_at(stops: &[Stop], slopes: &[[f64; 3]], place: f64) -> u32 {
         Some(i) => (i, place),
         None => (last, place + 1.0),
     };
-    let (from, to) = (stop_after(stops, i, 0), stop_after(stops, i, 1));
-    let (from_slopes, to_slopes) = (slopes[i], slopes[(i + 1) % stops.len()]);
+    let from = stop_after(stops, i, 0);
+    let to = stop_after(stops, i, 1);
+    let from_slopes = slopes[i];
+    let to_slopes = slopes[(i + 1) % stops.len()];
     let span = to.0 - from.0;
     let t = (place - from.0) / span;
     let channels: [u32; 3] = std::array::from_fn(|channel| {
@@ -97,7 +99,8 @@ mod tests {
     fn neighbours_differ_by_little_all_the_way_round() {
         let table = table(&STOPS);
         for i in 0..ENTRIES {
-            let (a, b) = (channels(table[i]), channels(table[(i + 1) % ENTRIES]));
+            let a = channels(table[i]);
+            let b = channels(table[(i + 1) % ENTRIES]);
             assert!((0..3).all(|channel| (a[channel] - b[channel]).abs() <= 2), "{a:?} and {b:?} at {i}");
         }
     }

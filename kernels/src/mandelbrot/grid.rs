@@ -101,7 +101,8 @@ impl Grid {
     /// The point in column `i` and row `j`.
     #[inline(always)]
     pub fn point(&self, i: u32, j: u32) -> (f64, f64) {
-        let (right, up) = (f64::from(i) + 0.5 - self.half_width, self.half_height - (f64::from(j) + 0.5));
+        let right = f64::from(i) + 0.5 - self.half_width;
+        let up = self.half_height - (f64::from(j) + 0.5);
         let (re, im) = self.rotation.to_plane(right, up);
         (self.center.re + re * self.step, self.center.im + im * self.step)
     }

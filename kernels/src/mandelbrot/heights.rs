@@ -69,7 +69,8 @@ impl Heights {
 
     /// Encodes the points.
     pub(super) fn encode(&self) -> Vec<u8> {
-        let (least, most) = (self.escaped().min(), self.escaped().max());
+        let least = self.escaped().min();
+        let most = self.escaped().max();
         let Some((least, most)) = least.zip(most) else { return Vec::new() };
         // 0 is a point inside the set.
         let offset = |&count: &u32| if count < self.limit { count - least + 1 } else { 0 };
@@ -92,7 +93,8 @@ impl Heights {
             return Some(heights);
         }
         let (least, points) = bytes.split_first_chunk()?;
-        let (least, count) = (u32::from_le_bytes(*least), heights.counts.len());
+        let least = u32::from_le_bytes(*least);
+        let count = heights.counts.len();
         let (offsets, rests) = points.split_at(points.len().checked_sub(count * size_of::<u16>())?);
         heights.rests.iter_mut().zip(rests.as_chunks().0).for_each(|(rest, two)| *rest = u16::from_le_bytes(*two));
         let counts = heights.counts.iter_mut();
@@ -112,7 +114,9 @@ impl Heights {
 
     /// Paints the points of a rectangle as if they had just been computed.
     fn paint(&self, rect: Rect, painter: &mut TilePainter<'_>) {
-        let (mut index, mut count, mut steps) = ([0; MOST_POINTS], [0; MOST_POINTS], [0.0; MOST_POINTS]);
+        let mut index = [0; MOST_POINTS];
+        let mut count = [0; MOST_POINTS];
+        let mut steps = [0.0; MOST_POINTS];
         let mut length = 0;
         for row in 0..rect.height {
             let first = ((rect.top + row) * self.across + rect.left) as usize;
@@ -122,7 +126,8 @@ impl Heights {
                     painter.inside(at);
                     continue;
                 }
-                (index[length], count[length]) = (at, of_point);
+                index[length] = at;
+                count[length] = of_point;
                 steps[length] = f64::from(of_point) + f64::from(rest) / PARTS + STEPS_BEYOND;
                 length += 1;
                 if length == MOST_POINTS {
@@ -131,7 +136,9 @@ impl Heights {
                 }
             }
         }
-        let (index, count, steps) = (&index[..length], &count[..length], &steps[..length]);
+        let index = &index[..length];
+        let count = &count[..length];
+        let steps = &steps[..length];
         painter.batch(Batch { index, count, steps, magnitude: &MAGNITUDES[..length] });
     }
 }

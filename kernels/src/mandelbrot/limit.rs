@@ -94,7 +94,9 @@ impl<'p> Sample<'p> {
     }
 
     fn compute(&mut self, limit: u32, cancel: &Cancel) -> Result<(Vec<u32>, u32), Cancelled> {
-        let (params, size, points) = (self.params, self.params.points(), LOOKS.width * LOOKS.height);
+        let params = self.params;
+        let size = self.params.points();
+        let points = LOOKS.width * LOOKS.height;
         if let Some(place) = &params.deep {
             let length = params.orbit_length(limit);
             let orbit = place.orbit(self.orbit.take(), length, cancel)?;

@@ -30,7 +30,8 @@ impl PaletteFile {
 
 /// Reads a palette file. `gradient` selects one of several in a `.ugr` file; the default is the first.
 pub(super) fn parse(text: &str, gradient: Option<&str>) -> Result<PaletteFile, OptionError> {
-    let (settings, gradients) = (Settings::of_lines(text), ugr_gradients(text));
+    let settings = Settings::of_lines(text);
+    let gradients = ugr_gradients(text);
     let palette = if !gradients.is_empty() {
         let names: Vec<&str> = gradients.iter().map(|(name, _)| name.as_str()).collect();
         let index = gradient.map_or(Ok(0), |name| choose("gradient", name, &names))?;
@@ -143,7 +144,8 @@ fn ugr_gradients(text: &str) -> Vec<(String, String)> {
 
 /// Reads pairs of `index=N color=BGR`.
 fn of_ugr(section: &str) -> Option<Vec<Stop>> {
-    let (mut stops, mut position) = (Vec::new(), None);
+    let mut stops = Vec::new();
+    let mut position = None;
     for word in section.split_whitespace() {
         match word.split_once('=') {
             // The positions of a rotated gradient are negative or beyond the end.

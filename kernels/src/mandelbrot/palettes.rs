@@ -200,7 +200,8 @@ fn colour_smoothly(
     colours: &mut [u32],
     mut transfer: impl FnMut(f64) -> f64,
 ) {
-    let (density, offset) = (mapping.density, mapping.offset + FIRST_PLACE);
+    let density = mapping.density;
+    let offset = mapping.offset + FIRST_PLACE;
     let mut entries = [0u64; MOST_POINTS];
     for ((entry, &steps), &magnitude) in entries.iter_mut().zip(batch.steps).zip(batch.magnitude) {
         // The number of the table's entry, to be taken modulo its length.

@@ -244,7 +244,8 @@ impl Params {
         for number in [self.center.re, self.center.im, self.width] {
             bytes.extend(number.to_le_bytes());
         }
-        let (size, tiles) = (self.tiling.size, self.tiling.tiles);
+        let size = self.tiling.size;
+        let tiles = self.tiling.tiles;
         for number in [size.width, size.height, tiles.width, tiles.height, self.iterations] {
             bytes.extend(number.to_le_bytes());
         }
@@ -286,7 +287,8 @@ impl Params {
             (LONG_MAGIC | GRADIENT_MAGIC, Some((samples, mut place))) => {
                 if flags & HAS_FROM_COUNT > 0 {
                     let (count, rest) = place.split_first_chunk().ok_or(ParamsError::Truncated)?;
-                    (from_count, place) = (Some(u32::from_le_bytes(*count)), rest);
+                    from_count = Some(u32::from_le_bytes(*count));
+                    place = rest;
                 }
                 let place = Some(place).filter(|place| !place.is_empty());
                 let place = place

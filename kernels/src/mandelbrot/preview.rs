@@ -16,14 +16,16 @@ const SAMPLES: u32 = 4;
 /// Returns the part of a small picture that a tile fills; None: no pixel of the small picture is in it. The small picture has at most so many
 /// pixels across and down. Each of them is the mean of some pixels all over what it stands for.
 pub(super) fn piece(params: &Params, tile: u32, results: &dyn Results, most: Size) -> io::Result<Option<Piece>> {
-    let (size, rect) = (params.tiling.size, params.tiling.rect(tile));
+    let size = params.tiling.size;
+    let rect = params.tiling.rect(tile);
     let whole = fitted(size, most);
     let columns = inside(whole.width, size.width, rect.left..rect.left + rect.width);
     let rows = inside(whole.height, size.height, rect.top..rect.top + rect.height);
     if columns.is_empty() || rows.is_empty() {
         return Ok(None);
     }
-    let (mut rgb, mut source) = (Vec::new(), Rows { params, tile, rect, results, band: None });
+    let mut rgb = Vec::new();
+    let mut source = Rows { params, tile, rect, results, band: None };
     for y in rows.clone() {
         let mut sums = vec![[0_u32; RGB_BYTES as usize]; columns.len()];
         for y in samples(y, whole.height, size.height) {

@@ -52,7 +52,8 @@ impl Tiles {
 
     /// Makes a tile's result of points that `source` paints.
     pub(super) fn draw(&self, task: u32, source: &Source<'_>, cancel: &Cancel) -> Result<Vec<u8>, ComputeError> {
-        let (layout, rect) = (self.params.layout(task), self.params.tiling.rect(task));
+        let layout = self.params.layout(task);
+        let rect = self.params.tiling.rect(task);
         let mut result = vec![0; layout.bytes() as usize];
         let colored = self.floor(cancel)?..self.params.iterations;
         // Both closures paint a rectangle of points, and return the sum of their counts.
@@ -100,7 +101,8 @@ impl Tiles {
 
     /// Computes a rectangle of points.
     fn compute_points(&self, rect: Rect, painter: &mut TilePainter<'_>, cancel: &Cancel) -> Result<(), ComputeError> {
-        let (params, limit) = (&self.params, self.params.iterations);
+        let params = &self.params;
+        let limit = self.params.iterations;
         match &params.deep {
             None => escape::compute(self.simd, &params.grid(), rect, limit, painter, cancel)?,
             Some(place) => {

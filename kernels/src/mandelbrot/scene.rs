@@ -87,7 +87,8 @@ impl Scene {
         let is_format_2 = request.options.contains_key(FORMAT_2);
         let sets_location =
             |request: &Request| ["center", "width"].iter().any(|name| request.options.contains_key(*name));
-        let (limit, is_custom) = (iterations(request, typed)?, sets_location(request));
+        let limit = iterations(request, typed)?;
+        let is_custom = sets_location(request);
         // A file's limit is meant for the file's own location, and a preset's for the preset's.
         let may_raise = match limit {
             Some(Limit::Fixed(limit)) => {
@@ -96,7 +97,8 @@ impl Scene {
             }
             _ => is_custom,
         };
-        let (mut sample, default) = (Sample::of(&params), params.iterations);
+        let mut sample = Sample::of(&params);
+        let default = params.iterations;
         let limit = match limit {
             Some(Limit::Auto) => sample.best_limit(),
             None if is_custom && params.is_too_narrow() => sample.best_limit(),
@@ -150,7 +152,8 @@ fn iterations(request: &Request, typed: &Request) -> Result<Option<Limit>, Optio
 
 fn params(request: &Request, at: Coordinates<'_>, coloring: &Coloring, iterations: u32) -> Result<Params, OptionError> {
     let Coordinates { center, width } = at;
-    let (mapping, angle) = (coloring.mapping(), |text: &str| number(text).filter(|angle: &f64| angle.is_finite()));
+    let mapping = coloring.mapping();
+    let angle = |text: &str| number(text).filter(|angle: &f64| angle.is_finite());
     // Kalles Fraktaler maps absolute counts to colors.
     let absolute = (mapping.transfer != Transfer::Logarithm).then_some(0);
     let mut params = Params {

@@ -26,7 +26,8 @@ pub(super) fn shade(
     let (top, height) = with_neighbours(rect.top, rect.height, group.height);
     let all = Rect { left, top, width, height };
     let of_all = Layout { pixels: all.pixels(), has_counts: true };
-    let (mut painted, mut heights) = (vec![0; of_all.bytes() as usize], vec![0.0; all.pixels() as usize]);
+    let mut painted = vec![0; of_all.bytes() as usize];
+    let mut heights = vec![0.0; all.pixels() as usize];
     paint(all, of_all, &mut painted, &mut heights)?;
     let place = |column: u32, row: u32| u64::from(row - top) * u64::from(width) + u64::from(column - left);
     let mut sum = 0;
@@ -34,8 +35,8 @@ pub(super) fn shade(
         for column in rect.left..rect.left + rect.width {
             let point = place(column, row);
             let rise = |other: u64| heights[other as usize] - heights[point as usize];
-            let (x, y) =
-                (rise(place(neighbour(column, group.width), row)), rise(place(column, neighbour(row, group.height))));
+            let x = rise(place(neighbour(column, group.width), row));
+            let y = rise(place(column, neighbour(row, group.height)));
             let light = HALF / (HALF + (x * x + y * y).sqrt() * f64::from(across));
             let pixel = u64::from(row - rect.top) * u64::from(rect.width) + u64::from(column - rect.left);
             let colour = &painted[of_all.rgb_at(point) as usize..][..RGB_BYTES as usize];
@@ -69,7 +70,8 @@ fn neighbour(point: u32, group: u32) -> u32 {
 /// Start and length of a row of points, with those that they are compared with.
 fn with_neighbours(start: u32, length: u32, group: u32) -> (u32, u32) {
     let last = start + length - 1;
-    let (first, last) = (start.min(neighbour(start, group)), last.max(neighbour(last, group)));
+    let first = start.min(neighbour(start, group));
+    let last = last.max(neighbour(last, group));
     (first, last - first + 1)
 }
 
@@ -92,7 +94,8 @@ mod tests {
 
     #[test]
     fn what_rises_is_dark_and_what_is_level_keeps_its_colour() {
-        let (rect, layout) = (Rect { left: 0, top: 0, width: 4, height: 1 }, Layout { pixels: 4, has_counts: false });
+        let rect = Rect { left: 0, top: 0, width: 4, height: 1 };
+        let layout = Layout { pixels: 4, has_counts: false };
         let mut result = vec![0; layout.bytes() as usize];
         let params = Params { tiling: Tiling::whole(rect.size()), ..small() };
         let sum = shade(&params, rect, layout, &mut result, |all, of_all, painted, heights| {

@@ -142,7 +142,8 @@ impl Surface {
 impl Compute for Surface {
     fn compute(&self, task: u32, cancel: &Cancel) -> Result<Vec<u8>, ComputeError> {
         let (grain, (column, row)) = Sheet::tile(task).map_err(|tasks| ComputeError::NoSuchTask { task, tasks })?;
-        let (across, limit) = (grain.points, self.params.iterations);
+        let across = grain.points;
+        let limit = self.params.iterations;
         let size = Size::square(across * grain.tiles());
         let rect = Rect { left: column * across, top: row * across, width: across, height: across };
         let mut heights = Heights::new(across, limit);

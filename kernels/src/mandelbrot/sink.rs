@@ -242,7 +242,8 @@ impl BandReader<'_> {
         let mut part = Vec::new();
         for tile in tiling.rows_touching(rows.clone()).flat_map(|row| tiling.tiles_of_row(row)) {
             let rect = tiling.rect(tile);
-            let (top, end) = (rect.top.max(rows.start), (rect.top + rect.height).min(rows.end));
+            let top = rect.top.max(rows.start);
+            let end = (rect.top + rect.height).min(rows.end);
             let part_bytes = rect.width as usize * BYTES;
             part.resize(part_bytes * (end - top) as usize, 0);
             if self.tiles[tile as usize] == TaskState::Completed {

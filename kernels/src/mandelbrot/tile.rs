@@ -149,7 +149,8 @@ mod tests {
 
     #[test]
     fn points_are_painted_in_their_places() {
-        let (palette, layout) = (Palette::Counted, Layout { pixels: 3, has_counts: true });
+        let palette = Palette::Counted;
+        let layout = Layout { pixels: 3, has_counts: true };
         let mut result = vec![0; layout.bytes() as usize];
         let mut painter = TilePainter::new(&palette, 0..9, layout, &mut result, &mut []);
         painter.inside(0);

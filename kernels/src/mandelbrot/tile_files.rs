@@ -12,7 +12,8 @@ use crate::{Outputs, Results};
 /// # Errors
 /// The result couldn't be read, or the file couldn't be written.
 pub(super) fn write(params: &Params, tile: u32, results: &dyn Results, outputs: &mut dyn Outputs) -> io::Result<()> {
-    let (layout, rect) = (params.layout(tile), params.tiling.rect(tile));
+    let layout = params.layout(tile);
+    let rect = params.tiling.rect(tile);
     let mut rgb = vec![0; (layout.bytes() - layout.rgb_at(0)) as usize];
     results.read_at(tile, layout.rgb_at(0), &mut rgb)?;
     let (column, row) = params.tiling.place(tile);

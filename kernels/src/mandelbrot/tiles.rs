@@ -68,7 +68,8 @@ impl Tiling {
     }
 
     fn is_too_coarse(&self, slots: u32, bytes_per_pixel: u64) -> bool {
-        let (count, pixels) = (u64::from(self.count()), self.largest().pixels());
+        let count = u64::from(self.count());
+        let pixels = self.largest().pixels();
         let too_large = pixels * bytes_per_pixel > AUTO_TILE_BYTES;
         let too_few = count < AUTO_TILES && pixels > AUTO_TILE_PIXELS;
         let too_few_for_slots = count < AUTO_TILES_PER_SLOT * u64::from(slots) && pixels > LEAST_AUTO_TILE_PIXELS;
@@ -109,13 +110,15 @@ impl Tiling {
     /// A tile's pixels.
     pub fn rect(&self, tile: u32) -> Rect {
         let (column, row) = self.place(tile);
-        let (left, top) = (self.left(column), self.top(row));
+        let left = self.left(column);
+        let top = self.top(row);
         Rect { left, top, width: self.left(column + 1) - left, height: self.top(row + 1) - top }
     }
 
     /// A rectangle as large as the largest tile.
     pub fn largest(&self) -> Rect {
-        let (width, units) = (self.size.width.div_ceil(self.tiles.width), self.units().div_ceil(self.tiles.height));
+        let width = self.size.width.div_ceil(self.tiles.width);
+        let units = self.units().div_ceil(self.tiles.height);
         Rect { left: 0, top: 0, width, height: (units * self.unit()).min(self.size.height) }
     }
 

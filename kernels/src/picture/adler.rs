@@ -39,7 +39,8 @@ impl Adler {
     /// and the other's own 1 at the start is taken back.
     pub(super) fn join(self, next: Self) -> Self {
         let modulus = u64::from(MODULUS);
-        let (low, length) = (u64::from(self.low) + modulus - 1, next.length % modulus);
+        let low = u64::from(self.low) + modulus - 1;
+        let length = next.length % modulus;
         let high = u64::from(self.high) + u64::from(next.high) + low % modulus * length;
         Self {
             low: ((low + u64::from(next.low)) % modulus) as u32,

@@ -84,7 +84,8 @@ struct BlockCode {
 
 impl BlockCode {
     fn new(block: &[u8], runs: &[Run]) -> Self {
-        let (mut literals, mut distances) = ([0; SYMBOLS], [0; DISTANCES]);
+        let mut literals = [0; SYMBOLS];
+        let mut distances = [0; DISTANCES];
         let mut bytes: ByteCounts = [[0; 256]; 4];
         let mut extra_bits = 0;
         for (literal_bytes, run) in pieces(block, runs) {
@@ -100,7 +101,8 @@ impl BlockCode {
             *count = bytes.iter().map(|table| table[byte]).sum();
         }
         literals[END_OF_BLOCK] = 1;
-        let (literal_lengths, distance_lengths) = (lengths(&literals, LITERAL_BITS), lengths(&distances, LITERAL_BITS));
+        let literal_lengths = lengths(&literals, LITERAL_BITS);
+        let distance_lengths = lengths(&distances, LITERAL_BITS);
         let bits = cost(&literals, &literal_lengths) + cost(&distances, &distance_lengths) + extra_bits;
         Self { literals: codes(&literal_lengths), distances: codes(&distance_lengths), bits }
     }
@@ -198,7 +200,8 @@ struct HeaderItem {
 fn header_items(lengths: &[u8]) -> Vec<HeaderItem> {
     let mut items = Vec::new();
     for equal in lengths.chunk_by(|a, b| a == b) {
-        let (length, mut left) = (equal[0], equal.len());
+        let length = equal[0];
+        let mut left = equal.len();
         if length > 0 {
             items.push(HeaderItem { symbol: length, extra: 0, extra_bits: 0 });
             left -= 1;
@@ -228,7 +231,8 @@ fn append_symbols(block: &[u8], runs: &[Run], code: &BlockCode, bits: &mut BitWr
         append_literals(literal_bytes, &code.literals, bits);
         for length in match_lengths(run) {
             let symbol = length_symbol(length);
-            let (length, distance) = (code.literals[symbol.number], code.distances[distance_symbol(run)]);
+            let length = code.literals[symbol.number];
+            let distance = code.distances[distance_symbol(run)];
             bits.add(u64::from(length.bits), u32::from(length.length));
             bits.add(symbol.extra, symbol.extra_bits);
             bits.add(u64::from(distance.bits), u32::from(distance.length));
@@ -262,7 +266,8 @@ fn append_literals(bytes: &[u8], codes: &[Code], bits: &mut BitWriter<'_>) {
 #[inline(always)]
 fn joined([a, b, c, d]: [Code; 4]) -> (u64, u32) {
     let pair = |first: Code, second: Code| u64::from(first.bits) | u64::from(second.bits) << first.length;
-    let (front, back) = (a.length + b.length, c.length + d.length);
+    let front = a.length + b.length;
+    let back = c.length + d.length;
     (pair(a, b) | pair(c, d) << front, u32::from(front + back))
 }
 

@@ -41,12 +41,14 @@ pub(super) fn append(row: &[u8], above: Option<&[u8]>, out: &mut Vec<u8>) {
 /// The filter whose differences are smallest in a sample of the row.
 #[inline(always)]
 fn choose(row: &[u8], above: &[u8]) -> Filter {
-    let (mut best, mut least) = (Filter::Up, u64::MAX);
+    let mut best = Filter::Up;
+    let mut least = u64::MAX;
     // `min_by_key` isn't used: its closure isn't inlined, so it would be compiled for any CPU.
     for filter in FILTERS {
         let cost = cost(filter, row, above);
         if cost < least {
-            (best, least) = (filter, cost);
+            best = filter;
+            least = cost;
         }
     }
     best
@@ -77,8 +79,11 @@ fn apply(filter: Filter, row: &[u8], above: &[u8], out: &mut [u8]) {
         out[i] = row[i].wrapping_sub(guess);
     }
     let rest = row.len() - first;
-    let (here, left) = (&row[first..], &row[..rest]);
-    let (up, corner, out) = (&above[first..], &above[..rest], &mut out[first..]);
+    let here = &row[first..];
+    let left = &row[..rest];
+    let up = &above[first..];
+    let corner = &above[..rest];
+    let out = &mut out[first..];
     match filter {
         Filter::Sub => zip(out, here, left, |left| left),
         Filter::Up => zip(out, here, up, |up| up),
@@ -100,8 +105,11 @@ fn zip(out: &mut [u8], here: &[u8], neighbours: &[u8], guess: impl Fn(u8) -> u8)
 /// PNG's predictor, without branches; the order of preference is left, above, above left.
 #[inline(always)]
 fn paeth(left: u8, up: u8, corner: u8) -> u8 {
-    let (a, b, c) = (i16::from(left), i16::from(up), i16::from(corner));
-    let (from_left, from_up) = ((b - c).abs(), (a - c).abs());
+    let a = i16::from(left);
+    let b = i16::from(up);
+    let c = i16::from(corner);
+    let from_left = (b - c).abs();
+    let from_up = (a - c).abs();
     let from_corner = (a + b - 2 * c).abs();
     let other = if from_up <= from_corner { up } else { corner };
     if from_left <= from_up && from_left <= from_corner { left } else { other }
@@ -112,7 +120,8 @@ mod tests {
     use super::*;
 
     fn applied(filter: Filter) -> Vec<u8> {
-        let (row, above) = ([10, 20, 30, 11, 22, 33, 12], [9, 18, 27, 10, 20, 30, 255]);
+        let row = [10, 20, 30, 11, 22, 33, 12];
+        let above = [9, 18, 27, 10, 20, 30, 255];
         let mut out = vec![0; row.len()];
         apply(filter, &row, &above, &mut out);
         out

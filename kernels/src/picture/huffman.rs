@@ -80,7 +80,8 @@ pub(super) fn codes(lengths: &[u8]) -> Vec<Code> {
 
 /// The first code of each length.
 fn first_codes(lengths: &[u8]) -> [u16; 16] {
-    let (mut counts, mut first) = ([0u16; 16], [0u16; 16]);
+    let mut counts = [0u16; 16];
+    let mut first = [0u16; 16];
     for &length in lengths.iter().filter(|length| **length > 0) {
         counts[usize::from(length)] += 1;
     }

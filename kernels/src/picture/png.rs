@@ -293,7 +293,8 @@ mod tests {
 
     #[test]
     fn bands_from_elsewhere_make_the_same_file() {
-        let (rgb, size) = (pixels(70, 100, 12345), Size::new(70, 100));
+        let rgb = pixels(70, 100, 12345);
+        let size = Size::new(70, 100);
         let mut bytes = Vec::new();
         let mut writer = PngWriter::new(&mut bytes, size).unwrap();
         for band in rgb.chunks(16 * 70 * 3) {

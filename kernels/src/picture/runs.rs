@@ -28,13 +28,15 @@ pub(super) fn find_runs(block: &[u8]) -> Vec<Run> {
     let mut runs = Vec::new();
     let mut at = DISTANCES[1];
     while at + WINDOW <= block.len() {
-        let (of_byte, of_pixel) = (starts(block, at, DISTANCES[0]), starts(block, at, DISTANCES[1]));
+        let of_byte = starts(block, at, DISTANCES[0]);
+        let of_pixel = starts(block, at, DISTANCES[1]);
         if of_byte | of_pixel == 0 {
             at += WINDOW - WORTHWHILE + 1;
             continue;
         }
         let first = (of_byte | of_pixel).trailing_zeros();
-        let (start, distance) = (at + first as usize, DISTANCES[usize::from(of_byte >> first & 1 == 0)]);
+        let start = at + first as usize;
+        let distance = DISTANCES[usize::from(of_byte >> first & 1 == 0)];
         let length = common_length(&block[start..], &block[start - distance..]);
         runs.push(Run { start, length, distance });
         at = start + length;
@@ -46,7 +48,8 @@ pub(super) fn find_runs(block: &[u8]) -> Vec<Run> {
 #[inline(always)]
 fn starts(block: &[u8], at: usize, distance: usize) -> u64 {
     let window = |at: usize| block[at..].first_chunk::<WINDOW>().expect("a window is left").as_chunks::<8>().0;
-    let (here, before) = (window(at), window(at - distance));
+    let here = window(at);
+    let before = window(at - distance);
     let mut equal = 0;
     for (word, (here, before)) in here.iter().zip(before).enumerate() {
         equal |= zero_bytes(u64::from_le_bytes(*here) ^ u64::from_le_bytes(*before)) << (8 * word);

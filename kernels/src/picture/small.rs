@@ -52,7 +52,8 @@ mod tests {
         let noise = |bytes: u32| (0..bytes).map(|i| (i.wrapping_mul(2_654_435_761) >> 13) as u8).collect::<Vec<_>>();
         let [tiny, large] = [Size::new(7, 5), Size::new(300, 200)];
         for (size, bytes) in [(tiny, 35), (tiny, 105), (large, 60_000), (large, 180_000)] {
-            let (pixels, mut file) = (noise(bytes), Vec::new());
+            let pixels = noise(bytes);
+            let mut file = Vec::new();
             write(&mut file, size, &pixels).unwrap();
             assert_eq!(read(&file, bytes.into()).unwrap(), pixels);
             assert!(file.len() as u64 <= most_bytes(size.height.into(), u64::from(bytes / size.height)));

@@ -45,7 +45,9 @@ impl Scale {
         let share = if span > 0.0 { (value - self.lowest) / span } else { self.if_flat };
         let place = share.clamp(0.0, 1.0) * last as f64;
         let stop = (place as usize).min(last - 1);
-        let (from, to, along) = (self.stops[stop], self.stops[stop + 1], place - stop as f64);
+        let from = self.stops[stop];
+        let to = self.stops[stop + 1];
+        let along = place - stop as f64;
         std::array::from_fn(|channel| {
             let (from, to) = (f64::from(from[channel]), f64::from(to[channel]));
             (from + (to - from) * along + 0.5) as u8

@@ -43,7 +43,8 @@ fn larger(a: f64, b: f64) -> f64 {
 /// Half of the limited slope of a cell between two others.
 #[inline(always)]
 fn half_slope(before: f64, here: f64, after: f64) -> f64 {
-    let (back, ahead) = (here - before, after - here);
+    let back = here - before;
+    let ahead = after - here;
     let centred = 0.25 * (back + ahead);
     let rising = smaller(smaller(back, ahead), centred);
     let falling = larger(larger(back, ahead), centred);
@@ -67,7 +68,8 @@ fn at_edge(before: Cell, here: Cell, after: Cell, ratio: f64, side: f64) -> Cell
 #[inline(always)]
 fn flux(left: Cell, right: Cell) -> Cell {
     let speed = larger(left.u.abs(), right.u.abs()) + larger(left.h, right.h).sqrt();
-    let (left_flow, right_flow) = (left.h * left.u, right.h * right.u);
+    let left_flow = left.h * left.u;
+    let right_flow = right.h * right.u;
     let of_depth = left_flow + right_flow - speed * (right.h - left.h);
     let pressure = 0.5 * (left.h * left.h + right.h * right.h);
     let along = left_flow * left.u + right_flow * right.u + pressure - speed * (right_flow - left_flow);
@@ -89,14 +91,21 @@ pub(super) fn fluxes(lines: Lines, before: &[f64], left: &[f64], right: &[f64], 
     let [before, left, right, after] = [before, left, right, after].map(|line| fields(line, lines));
     let (out_h, rest) = out.split_at_mut(stride);
     let (out_u, out_v) = rest.split_at_mut(stride);
-    let (out_h, out_u, out_v) = (&mut out_h[..count], &mut out_u[..count], &mut out_v[..count]);
+    let out_h = &mut out_h[..count];
+    let out_u = &mut out_u[..count];
+    let out_v = &mut out_v[..count];
     for i in 0..count {
         let cell = |line: [&[f64]; 3]| Cell { h: line[0][i], u: line[1][i], v: line[2][i] };
-        let (before, left, right, after) = (cell(before), cell(left), cell(right), cell(after));
+        let before = cell(before);
+        let left = cell(left);
+        let right = cell(right);
+        let after = cell(after);
         let left_edge = at_edge(before, left, right, ratio, 1.0);
         let right_edge = at_edge(left, right, after, ratio, -1.0);
         let flux = flux(left_edge, right_edge);
-        (out_h[i], out_u[i], out_v[i]) = (flux.h, flux.u, flux.v);
+        out_h[i] = flux.h;
+        out_u[i] = flux.u;
+        out_v[i] = flux.v;
     }
 }
 
@@ -125,7 +134,8 @@ mod tests {
 
     #[test]
     fn water_flows_from_the_deeper_cell_alike_in_both_directions() {
-        let (deep, shallow) = (cell(1.5, 0.0, 0.0), cell(1.0, 0.0, 0.0));
+        let deep = cell(1.5, 0.0, 0.0);
+        let shallow = cell(1.0, 0.0, 0.0);
         assert!(flux(deep, shallow).h > 0.0);
         assert_eq!(flux(shallow, deep).h, -flux(deep, shallow).h);
     }

@@ -62,7 +62,8 @@ impl Model {
     pub(super) fn new(params: &Params, member: u32, cancel: &Cancel) -> Result<Self, Cancelled> {
         let h = start::depths(params, member, cancel).ok_or(Cancelled)?;
         let cells = h.len();
-        let (columns, rows) = (params.grid.width as usize, params.grid.height as usize);
+        let columns = params.grid.width as usize;
+        let rows = params.grid.height as usize;
         let step = step_length(params);
         let half_turn = 0.5 * CORIOLIS * step;
         let whole = 1.0 + half_turn * half_turn;
@@ -133,7 +134,8 @@ impl Model {
     /// Moves water along rows.
     #[inline(always)]
     fn sweep_rows(&mut self, cancel: &Cancel) -> Result<(), Cancelled> {
-        let (columns, stride) = (self.columns, self.stride());
+        let columns = self.columns;
+        let stride = self.stride();
         let lines = Lines { stride, count: columns + 1, ratio: self.ratio };
         let Scratch { lines: [line, ..], fluxes: [flux, _], .. } = &mut self.scratch;
         let rows = self.h.chunks_exact_mut(columns).zip(self.hu.chunks_exact_mut(columns));
@@ -158,10 +160,14 @@ impl Model {
     /// before.
     #[inline(always)]
     fn sweep_columns(&mut self, cancel: &Cancel) -> Result<(), Cancelled> {
-        let (columns, rows, stride) = (self.columns, self.rows, self.stride());
+        let columns = self.columns;
+        let rows = self.rows;
+        let stride = self.stride();
         let shape = Lines { stride, count: columns, ratio: self.ratio };
         let Scratch { lines, first_line, fluxes: [flux_in, flux_out], first_flux } = &mut self.scratch;
-        let (h, hu, hv) = (&mut self.h, &mut self.hu, &mut self.hv);
+        let h = &mut self.h;
+        let hu = &mut self.hu;
+        let hv = &mut self.hv;
         for (line, row) in lines.iter_mut().zip([rows - 2, rows - 1, 0, 1]) {
             let cells = row * columns..(row + 1) * columns;
             load(&h[cells.clone()], &hv[cells.clone()], &hu[cells], line, stride, 0);
@@ -219,8 +225,11 @@ fn load(h: &[f64], along: &[f64], across: &[f64], line: &mut [f64], stride: usiz
     let count = h.len();
     let (line_h, rest) = line.split_at_mut(stride);
     let (line_u, line_v) = rest.split_at_mut(stride);
-    let (line_h, line_u, line_v) = (&mut line_h[at..][..count], &mut line_u[at..][..count], &mut line_v[at..][..count]);
-    let (along, across) = (&along[..count], &across[..count]);
+    let line_h = &mut line_h[at..][..count];
+    let line_u = &mut line_u[at..][..count];
+    let line_v = &mut line_v[at..][..count];
+    let along = &along[..count];
+    let across = &across[..count];
     for i in 0..count {
         let per_depth = 1.0 / h[i];
         line_h[i] = h[i];

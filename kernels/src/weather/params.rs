@@ -66,7 +66,8 @@ impl Params {
             ));
         }
         if !SIDE_CELLS.contains(&grid.width) || !SIDE_CELLS.contains(&grid.height) {
-            let (least, most) = (SIDE_CELLS.start(), SIDE_CELLS.end());
+            let least = SIDE_CELLS.start();
+            let most = SIDE_CELLS.end();
             let reason = format!("width and height must be between {least} and {most} cells, got {grid}");
             return Err(refused("grid", reason, "expected WIDTHxHEIGHT, such as 256x256"));
         }

@@ -66,7 +66,8 @@ struct Bump {
 impl Bump {
     /// Its height at a place: (1 - d²/r²)³ within its radius, smooth to the second derivative at its foot.
     fn height_at(&self, x: f64, y: f64) -> f64 {
-        let (dx, dy) = (around(x - self.at.0, self.sides.0), around(y - self.at.1, self.sides.1));
+        let dx = around(x - self.at.0, self.sides.0);
+        let dy = around(y - self.at.1, self.sides.1);
         let within = 1.0 - (dx * dx + dy * dy) / (self.radius * self.radius);
         if within > 0.0 { self.height * (within * within * within) } else { 0.0 }
     }
@@ -104,7 +105,8 @@ fn waves(params: &Params, member: u32) -> Vec<Wave> {
     let mut wave = |_| {
         let height = random.between(-most, most);
         let mut side = |cells: u32, height: f64| {
-            let (crests, phase) = (f64::from(random.count(MOST_CRESTS)), random.unit());
+            let crests = f64::from(random.count(MOST_CRESTS));
+            let phase = random.unit();
             let at = |i: u32| height * arch(crests * ((f64::from(i) + 0.5) / f64::from(cells)) + phase);
             (0..cells).map(at).collect()
         };

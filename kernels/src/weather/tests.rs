@@ -18,7 +18,8 @@ fn member_with(simd: Simd, params: &Params, number: u32) -> Vec<f64> {
 
 /// Returns the sum, corrected by the parts that rounding took away (Neumaier): as exact as the sea that it measures.
 fn mass(depths: &[f64]) -> f64 {
-    let (mut sum, mut lost) = (0.0f64, 0.0);
+    let mut sum = 0.0f64;
+    let mut lost = 0.0;
     for &depth in depths {
         let next = sum + depth;
         lost += if sum.abs() >= depth.abs() { (sum - next) + depth } else { (depth - next) + sum };
@@ -93,7 +94,8 @@ fn a_low_wave_swings_as_theory_says_in_both_directions() {
     // A cosine of wave number k from rest is (f² + k² cos ωt) / ω² times itself, where ω² = f² + k² (Vallis, Atmospheric
     // and Oceanic Fluid Dynamics, 2017, ch. 3).
     let params = Params { grid: Size::new(64, 64), ..small() };
-    let (k, f) = (2.0 * std::f64::consts::PI, model::CORIOLIS);
+    let k = 2.0 * std::f64::consts::PI;
+    let f = model::CORIOLIS;
     let omega = (f * f + k * k).sqrt();
     let shape = |i: usize| (k * (i as f64 + 0.5) / 64.0).cos();
     for steps in [20, 57, 100] {
@@ -115,7 +117,8 @@ fn waves_go_on_without_ever_growing() {
     let start = member(&Params { steps: 0, grid, ..small() }, 0);
     let later = member(&Params { steps: 400, grid, ..small() }, 0);
     let range = |depths: &[f64]| depths.iter().fold((f64::MAX, 0.0f64), |(low, high), &d| (low.min(d), high.max(d)));
-    let ((_, highest), (low, high)) = (range(&start), range(&later));
+    let (_, highest) = range(&start);
+    let (low, high) = range(&later);
     assert!(high < highest && low > 0.5 && high - low > 0.01, "{low} to {high}");
 }
 
@@ -145,7 +148,8 @@ fn a_sea_that_is_none_any_more_fails_with_a_sentence() {
 
 #[test]
 fn a_cancelled_member_ends() {
-    let (cancel, members) = (Cancel::default(), Members { params: small(), simd: Simd::chosen() });
+    let cancel = Cancel::default();
+    let members = Members { params: small(), simd: Simd::chosen() };
     cancel.set();
     assert_eq!(members.compute(0, &cancel), Err(ComputeError::Cancelled));
     assert_eq!(members.compute(3, &cancel), Err(ComputeError::NoSuchTask { task: 3, tasks: 3 }));

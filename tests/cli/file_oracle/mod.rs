@@ -32,9 +32,11 @@ fn check_seeds(parity: u64, scratch_parent: &Path) {
     if !has_programs(&["git", scenario::PYTHON]) {
         return;
     }
-    let (mut counts, mut failed) = (BTreeMap::new(), Vec::new());
+    let mut counts = BTreeMap::new();
+    let mut failed = Vec::new();
     for seeds in seeds().filter(|seed| seed % 2 == parity).collect::<Vec<_>>().chunks(SEEDS_PER_HOME) {
-        let (scratch, desk) = (tempfile::tempdir_in(scratch_parent).unwrap(), Desk::new());
+        let scratch = tempfile::tempdir_in(scratch_parent).unwrap();
+        let desk = Desk::new();
         write_cluster(&desk, &["alpha", "beta"], 1);
         for seed in seeds {
             println!("seed {seed}");

@@ -70,7 +70,8 @@ impl Rules<'_> {
     }
 
     fn without_conflicts_the_trees_are_equal(&mut self) -> Result<(), String> {
-        let (tasks, run) = (&self.scenario.tasks, self.run);
+        let tasks = &self.scenario.tasks;
+        let run = self.run;
         let all: BTreeSet<usize> = (0..tasks.len()).collect();
         if !self.scenario.is_determinate(&all) || tasks.iter().flat_map(|it| &it.writes).any(|it| self.is_edited(it)) {
             return Ok(());
@@ -87,10 +88,13 @@ impl Rules<'_> {
     }
 
     fn every_version_is_retrievable(&mut self) -> Result<(), String> {
-        let (tasks, run, written) = (&self.scenario.tasks, self.run, self.written.clone());
+        let tasks = &self.scenario.tasks;
+        let run = self.run;
+        let written = self.written.clone();
         for (number, task) in tasks.iter().enumerate() {
             for (path, node) in &written[number] {
-                let (detail, now) = ((task.name(), path, node), run.project.get(path));
+                let detail = (task.name(), path, node);
+                let now = run.project.get(path);
                 let mut writers = (0..tasks.len()).filter(|it| written[*it].contains_key(path));
                 let sharers: Vec<usize> = writers
                     .clone()

@@ -105,7 +105,8 @@ impl<'a> Run<'a> {
 
 /// Wraps a task's script, so that it records its directory before and after, and edits the project in the user's place.
 fn observed_script(task: &Task, fails_at_first: bool) -> String {
-    let (name, script) = (task.name(), &task.script);
+    let name = task.name();
+    let script = &task.script;
     let failure = if fails_at_first { "mkdir $CONTROL/failed && exit 1" } else { "" };
     let edit = task
         .local_edit

@@ -70,7 +70,8 @@ impl Scenario {
             Self { mode: Mode::Local, is_synced, setup: setup(random), batch_file: String::new(), tasks: Vec::new() };
         let files: Vec<&str> = (0..random.between(2, 8)).map(|_| random.pick(&FILES)).collect();
         let with_caches = [&files[..], if is_synced && random.chance(40) { &CACHED } else { &[] }].concat();
-        let (jobs, width) = (random.between(2, 4) as usize, random.between(1, 2) as usize);
+        let jobs = random.between(2, 4) as usize;
+        let width = random.between(1, 2) as usize;
         for job in 0..jobs {
             let after: Vec<(usize, bool)> =
                 (0..job).filter_map(|it| Some((it, random.pick(&[None, Some(false), Some(true)])?))).collect();
@@ -152,7 +153,8 @@ fn setup(random: &mut Random) -> String {
 
 /// Returns one line of a task's script. `tag` is unique, and so is the content that a line with it writes.
 fn operation(random: &mut Random, files: &[&'static str], tag: &str, is_synced: bool) -> Task {
-    let (file, other) = (random.pick(files), random.pick(files));
+    let file = random.pick(files);
+    let other = random.pick(files);
     let path = ALIASES.iter().find(|alias| alias.1 == file && random.chance(40)).map_or(file, |alias| alias.0);
     let (script, reads, writes) = match random.between(0, 18) {
         0 | 1 => (format!("echo {tag} > '{path}'"), vec![], vec![file]),

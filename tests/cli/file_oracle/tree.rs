@@ -25,10 +25,12 @@ pub(super) type Tree = BTreeMap<String, Node>;
 
 /// Reads a directory, without `.git`. A missing one is empty.
 pub(super) fn read(root: &Path) -> Tree {
-    let (mut tree, mut directories) = (Tree::new(), vec![root.to_owned()]);
+    let mut tree = Tree::new();
+    let mut directories = vec![root.to_owned()];
     while let Some(directory) = directories.pop() {
         for entry in fs::read_dir(directory).into_iter().flatten().map(Result::unwrap) {
-            let (path, metadata) = (entry.path(), entry.metadata().unwrap());
+            let path = entry.path();
+            let metadata = entry.metadata().unwrap();
             let node = if entry.file_name() == ".git" {
                 continue;
             } else if metadata.is_dir() {

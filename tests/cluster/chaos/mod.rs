@@ -49,7 +49,9 @@ fn no_schedule_violates_a_guarantee() {
     if skipped() {
         return;
     }
-    let (seeds, agents, failures) = (Mutex::new(seeds()), AgentCache::new(), Mutex::new(Vec::new()));
+    let seeds = Mutex::new(seeds());
+    let agents = AgentCache::new();
+    let failures = Mutex::new(Vec::new());
     let next_seed = || seeds.lock().unwrap().next();
     thread::scope(|scope| {
         for _ in 0..jobs() {

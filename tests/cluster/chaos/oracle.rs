@@ -154,7 +154,8 @@ fn check_attempts(history: &History, task: usize) -> Option<Violation> {
     let (starts, ends): (Vec<&Record>, Vec<&Record>) =
         history.records.iter().filter(|record| record.task == task).partition(|record| record.is_start);
     starts.windows(2).find_map(|pair| {
-        let (earlier, later) = (pair[0], pair[1]);
+        let earlier = pair[0];
+        let later = pair[1];
         // A rebooted host reuses pids, so the later attempt can have the same host and pid.
         let is_same = |a: &Record, b: &Record| (&a.host, a.pid) == (&b.host, b.pid);
         let overlaps = |end: &&Record| is_same(end, earlier) && !is_same(end, later) && end.time > later.time;
@@ -202,7 +203,9 @@ impl Record {
     pub(super) fn parse(line: &str) -> Option<Self> {
         let fields: Vec<&str> = line.split_whitespace().collect();
         let [event @ ("start" | "end"), task, host, pid, uptime] = fields[..] else { return None };
-        let (task, pid, time) = (task.parse().ok()?, pid.parse().ok()?, parse_uptime(uptime)?);
+        let task = task.parse().ok()?;
+        let pid = pid.parse().ok()?;
+        let time = parse_uptime(uptime)?;
         Some(Self { is_start: event == "start", task, host: host.to_owned(), pid, time })
     }
 }
@@ -235,7 +238,8 @@ mod tests {
     }
 
     fn with_outage(history: &History, host: &str, fault: Fault, [from, until]: [u64; 2]) -> History {
-        let (from, until) = (Duration::from_secs(from), Duration::from_secs(until));
+        let from = Duration::from_secs(from);
+        let until = Duration::from_secs(until);
         History { outages: vec![Outage { host: host.to_owned(), fault, from, until }], ..history.clone() }
     }
 

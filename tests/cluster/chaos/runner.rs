@@ -30,7 +30,8 @@ const DISTURBED_DETACH_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) fn run(schedule: &Schedule, agents: &AgentCache) -> Result<(), String> {
     let _permit = Permit::acquire(BUDGET_UNITS);
     let scene = create_scene(schedule.disks, agents);
-    let (mut user, mut manager_logs) = (User::new(&scene), String::new());
+    let mut user = User::new(&scene);
+    let mut manager_logs = String::new();
     let verdict = catch_unwind(AssertUnwindSafe(|| {
         thread::scope(|scope| {
             let mut runner = Runner::new(&scene, schedule, &mut user, Faults::new(scope));
@@ -135,7 +136,8 @@ impl<'scope, 'env, 'user, 'scene> Runner<'scope, 'env, 'user, 'scene> {
         };
         data::write_inputs(self.scene, self.schedule.tasks());
         let cluster = self.scene.write_cluster(&cluster);
-        let (script, managers) = (tasks::script(self.schedule), MANAGERS.join(","));
+        let script = tasks::script(self.schedule);
+        let managers = MANAGERS.join(",");
         if !self.schedule.has(Action::Retry) {
             tasks::fix(&self.scene.rig);
         }
@@ -244,7 +246,8 @@ impl<'scope, 'env, 'user, 'scene> Runner<'scope, 'env, 'user, 'scene> {
             }
             outcome = self.user.run(&["cancel", "map", "--json"]);
         }
-        let (time, report) = (tasks::now(), outcome.expect(0).one_object());
+        let time = tasks::now();
+        let report = outcome.expect(0).one_object();
         let completed = report["tasks"]["completed"].as_u64().expect("cancel reports the counts") as usize;
         self.cancel = Some(Cancel { time, completed });
     }
@@ -276,7 +279,8 @@ impl<'scope, 'env, 'user, 'scene> Runner<'scope, 'env, 'user, 'scene> {
     /// Keeps the worker off until Titan accepts that it is dead.
     fn declare_dead(&mut self) {
         self.wait_for_manager();
-        let (host, from) = (self.scene.rig.host(WORKER), tasks::now());
+        let host = self.scene.rig.host(WORKER);
+        let from = tasks::now();
         host.power_off();
         wait_until(PATIENCE, "the worker is declared dead", || {
             self.poll();

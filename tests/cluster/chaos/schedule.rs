@@ -184,7 +184,8 @@ fn fault(random: &mut Random, disks: Disks) -> Action {
 }
 
 fn controls(random: &mut Random) -> Vec<Action> {
-    let (host, duration) = (random.pick(&MANAGERS), random.millis(1_500, 3_000));
+    let host = random.pick(&MANAGERS);
+    let duration = random.millis(1_500, 3_000);
     let slots = Action::Slots(random.pick(&MANAGERS), random.pick(&[2, 3]));
     let of_worker = random.pick(&[Action::AddHost, Action::DeclareDead]);
     let holds = [None, Some(host)].map(|host| Action::Hold(host, duration));

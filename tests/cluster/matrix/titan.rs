@@ -137,7 +137,8 @@ fn resume_twice(stage: &mut Stage) {
     stage.kill_titan();
     let id = stage.batch();
     let start = || Run::start(stage.scene.titan(["resume", &id]), stage.results());
-    let (mut one, mut other) = (start(), start());
+    let mut one = start();
+    let mut other = start();
     wait_until(PATIENCE, "one is refused", || one.has_ended() || other.has_ended());
     let (refused, goes_on) = if one.has_ended() { (one, other) } else { (other, one) };
     let refused = refused.finish();

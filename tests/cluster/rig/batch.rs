@@ -105,7 +105,8 @@ fn a_batch_over_three_hosts_makes_what_it_makes_here() {
     scene.write("b.toml", BATCH);
     let here = titan(&scene, &["batch", "b.toml", "--local"]).expect(0).text();
     assert_eq!(here.lines().count(), 6);
-    let (frames, sums) = (scene.files_in("frames"), scene.files_in("sums"));
+    let frames = scene.files_in("frames");
+    let sums = scene.files_in("sums");
     for folder in ["frames", "sums"] {
         std::fs::remove_dir_all(scene.rig.laptop().work_dir().join(folder)).unwrap();
     }

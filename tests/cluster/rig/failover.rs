@@ -43,7 +43,8 @@ impl<'s> DetachedBatch<'s> {
     /// Does the same with another lease.
     fn start_with_lease(scene: &'s Scene, work: Work, lease: &str) -> Self {
         let cluster = ClusterText::of(&FIVE, &format!("block:{FREE}..:/etc/ssh/finish")).scheduler("speculate = 'off'");
-        let (cluster, image) = (scene.write_cluster(&cluster), scene.work_file("png"));
+        let cluster = scene.write_cluster(&cluster);
+        let image = scene.work_file("png");
         let values: Vec<String> = (1..=TASKS).map(|value| value.to_string()).collect();
         let managers = MANAGERS.join(",");
         let options = ["--cluster", cluster.to_str().unwrap(), "--detach", "--managers", &managers];
@@ -343,7 +344,8 @@ fn a_thawed_former_leader_does_not_disturb_a_render() {
 /// Lets the worker of each host log in to all others, as the user on the laptop can.
 fn let_hosts_log_in(rig: &Rig) {
     let file = |name: &str| std::fs::read_to_string(rig.laptop().ssh_dir().join(name)).expect("the laptop has it");
-    let (key, known) = (file("id_ed25519"), file("known_hosts"));
+    let key = file("id_ed25519");
+    let known = file("known_hosts");
     let line = format!("umask 77; mkdir -p .ssh; cd .ssh; echo '{key}' >id_ed25519; echo '{known}' >known_hosts");
     assert!(rig.hosts().iter().all(|host| host.exec_as_worker(&line).status.success()));
 }

@@ -47,7 +47,8 @@ fn every_shell_logs_in_and_can_be_chatty() {
     let Some(rig) = rig_of(installed.iter().map(host)) else { return };
     for (host, shell) in rig.hosts().iter().zip(&installed) {
         let output = ssh(&rig, host.name(), "echo $0; exec /bin/sh -c 'echo marker $HOME'");
-        let (stdout, stderr) = (text(&output.stdout), text(&output.stderr));
+        let stdout = text(&output.stdout);
+        let stderr = text(&output.stderr);
         assert!(stdout.ends_with("marker /home/worker"), "{shell:?}: {stdout} {stderr}");
         let chatty = *shell != Shell::Dash;
         assert_eq!(stdout.starts_with("Welcome"), chatty, "{shell:?}: {stdout}");
@@ -100,7 +101,8 @@ fn times_out(rig: &Rig, host: &str) -> bool {
 fn a_cut_is_a_black_hole_until_it_heals() {
     let Some(rig) = rig_with(2) else { return };
     let mut session = rig.ssh("alpha", "cat").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-    let (mut stdin, mut stdout) = (session.stdin.take().unwrap(), session.stdout.take().unwrap());
+    let mut stdin = session.stdin.take().unwrap();
+    let mut stdout = session.stdout.take().unwrap();
     let mut echo = |sent: &[u8]| {
         stdin.write_all(sent).unwrap();
         let mut back = vec![0; sent.len()];
@@ -304,7 +306,8 @@ fn a_loopback_sshd_works_without_namespaces() {
     session.args([LOOPBACK_HOST, "echo up; exec cat"]);
     let mut session = session.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     session.stdout.as_mut().unwrap().read_exact(&mut [0; 3]).unwrap();
-    let (port, dir) = (sshd.port(), sshd.dir().to_owned());
+    let port = sshd.port();
+    let dir = sshd.dir().to_owned();
     let leave = "echo > $TMPDIR/f; setsid sleep 4321 </dev/null >/dev/null 2>&1 &";
     assert!(sshd.command("ssh").args([LOOPBACK_HOST, leave]).status().unwrap().success());
     wait_until(PATIENCE, "all of it is seen", || {

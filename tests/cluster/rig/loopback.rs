@@ -19,7 +19,8 @@ fn may_stay(path: &Path) -> bool {
 
 fn start(sshd: &LoopbackSshd, faults: &str) -> Run {
     let folder = sshd.client().work_dir();
-    let (cluster, output) = (folder.join("cluster.toml"), folder.join("picture.png"));
+    let cluster = folder.join("cluster.toml");
+    let output = folder.join("picture.png");
     let host = format!("[[host]]\nssh = '{LOOPBACK_HOST}'\nslots = 2\nenv = {{ TITAN_TEST_FAULTS = '{faults}' }}\n");
     std::fs::write(&cluster, host).unwrap();
     let mut command = sshd.command(titan());
@@ -65,7 +66,8 @@ fn hosts_looks_and_leaves_no_trace() {
     let sshd = LoopbackSshd::start();
     let before = Snapshot::take(&sshd);
     let output = sshd.command(titan()).args(["hosts", "--hosts", LOOPBACK_HOST]).output().unwrap();
-    let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    let stderr = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(0), "{stdout}{stderr}");
     assert!(stdout.lines().nth(1).is_some_and(|line| line.starts_with(LOOPBACK_HOST)), "{stdout}");
     before.assert_nothing_left(&sshd, Duration::from_secs(10), |_| false);

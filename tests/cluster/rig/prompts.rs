@@ -20,7 +20,8 @@ struct Session {
 
 impl Session {
     fn start(scene: &Scene, program: &std::path::Path, arguments: &[&str]) -> Self {
-        let (terminal, mut command) = (Terminal::open(), scene.rig.command("setsid"));
+        let terminal = Terminal::open();
+        let mut command = scene.rig.command("setsid");
         command.arg("--ctty").arg(program).args(arguments).current_dir(scene.rig.laptop().work_dir());
         Self { child: terminal.seat(&mut command).spawn().unwrap(), terminal, answered_bytes: 0 }
     }
@@ -162,7 +163,8 @@ fn nothing_prompts_with_no_prompt_or_while_titan_reads_the_terminal() {
 #[test]
 fn a_new_host_key_and_a_locked_key_are_asked_about_at_a_terminal() {
     let Some(rig) = rig_of([HostSpec::new("alpha")]) else { return };
-    let (laptop, key) = (rig.laptop(), rig.laptop().ssh_dir().join("id_ed25519"));
+    let laptop = rig.laptop();
+    let key = rig.laptop().ssh_dir().join("id_ed25519");
     assert!(
         rig.command("ssh-keygen").args(["-p", "-N", "passphrase1", "-f"]).arg(&key).output().unwrap().status.success()
     );

@@ -50,8 +50,10 @@ fn the_output_is_the_serial_one_while_a_host_dies_one_is_drained_and_one_is_adde
     const FILTER: &str = "tail -n +2 | tr a-z A-Z";
     let Some(scene) = scene_with(4) else { return };
     let bytes = std::env::var("TITAN_TEST_CSV_BYTES").map_or(30_000_000, |bytes| bytes.parse().unwrap());
-    let (input, output) = (scene.write("table.csv", ""), scene.work_file("out"));
-    let (mut file, mut written) = (BufWriter::new(File::create(&input).unwrap()), 0);
+    let input = scene.write("table.csv", "");
+    let output = scene.work_file("out");
+    let mut file = BufWriter::new(File::create(&input).unwrap());
+    let mut written = 0;
     while written < bytes {
         let row = format!("{written},\"{}\",\"first {written}\n\"\"second\"\"\"\n", "text ".repeat(written % 40));
         let row = if written == 0 { "id,text,lines\n" } else { &row };

@@ -138,7 +138,8 @@ fn a_jump_host_that_does_not_answer_is_named() {
     let scene = Scene::on(rig);
     let done = scene.run_without(&ClusterText::of(&["alpha", "beta", "gamma"], UNTIL_FINISH), &["beta", "gamma"]);
     done.assert_whole();
-    let (beta, gamma) = (done.trouble("beta"), done.trouble("gamma"));
+    let beta = done.trouble("beta");
+    let gamma = done.trouble("gamma");
     assert!(beta.starts_with("jump host hop: connection timed out: ") && beta.contains("ssh hop true"), "{beta}");
     assert!(gamma.starts_with("jump host worker@shut:22: connection refused: "), "{gamma}");
     scene.assert_clean(CLEAN_SPAN);

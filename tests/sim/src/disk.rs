@@ -82,7 +82,8 @@ impl Disk {
 
     pub(crate) fn open_log(self: &Arc<Self>, path: &Path) -> io::Result<Arc<dyn Storage>> {
         let file = titan_wal::open_file(path)?;
-        let (inode, synced_bytes) = (fs::metadata(path)?.ino(), file.size()?);
+        let inode = fs::metadata(path)?.ino();
+        let synced_bytes = file.size()?;
         lock(&self.state).logs.entry(inode).or_insert_with(|| Tracked { file: Arc::clone(&file), synced_bytes });
         Ok(Arc::new(Log { disk: Arc::clone(self), inode, file }))
     }
@@ -131,7 +132,8 @@ impl Disk {
     pub(crate) fn lose_power(&self) -> io::Result<()> {
         let State { random, logs, .. } = &mut *lock(&self.state);
         // Inode numbers differ between runs, so every log gets the same draws.
-        let (kept_percent, is_padded) = (random.between(0, 150).saturating_sub(50), random.chance(30));
+        let kept_percent = random.between(0, 150).saturating_sub(50);
+        let is_padded = random.chance(30);
         for log in logs.values_mut() {
             let size = log.file.size()?;
             let lost_bytes = size.saturating_sub(log.synced_bytes) * (100 - kept_percent) / 100;
@@ -152,7 +154,8 @@ impl Disk {
 
 /// Returns all files in a directory tree, sorted.
 pub(crate) fn files_below(root: &Path) -> Vec<PathBuf> {
-    let (mut files, mut directories) = (Vec::new(), vec![root.to_owned()]);
+    let mut files = Vec::new();
+    let mut directories = vec![root.to_owned()];
     while let Some(directory) = directories.pop() {
         for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
             let is_directory = entry.file_type().is_ok_and(|kind| kind.is_dir());

@@ -50,7 +50,8 @@ async fn inject_at(world: Arc<World>, fault: Fault, machine: MachineId, duration
     match fault {
         Fault::KillManager => {
             let is_manager = |role: &Role| matches!(role, Role::Daemon(_) | Role::User(Command::Run | Command::Resume));
-            let (daemons, boot) = (world.daemons(machine), world.boot_id(machine));
+            let daemons = world.daemons(machine);
+            let boot = world.boot_id(machine);
             kill(|| world.processes(machine, is_manager)).await;
             // The supervisor restarts a daemon, unless it was killed too.
             sleep(duration.min(RESTART_INTERVAL)).await;

@@ -81,7 +81,8 @@ impl Pipe {
 
     fn set_health(&mut self, health: Health) {
         if self.health != Health::Reset {
-            (self.health, self.buffered_bytes) = (health, 0);
+            self.health = health;
+            self.buffered_bytes = 0;
             self.segments.clear();
             self.wake();
         }
@@ -113,7 +114,8 @@ impl Network {
     pub(crate) fn pair(&self, from: MachineId, to: MachineId) -> (Socket, Socket) {
         let mut state = lock(&self.0);
         state.pipes.retain(|pipe| pipe.strong_count() > 0);
-        let (forward, backward) = (state.pipe((from, to)), state.pipe((to, from)));
+        let forward = state.pipe((from, to));
+        let backward = state.pipe((to, from));
         lock(&forward).reverse = Arc::downgrade(&backward);
         lock(&backward).reverse = Arc::downgrade(&forward);
         (Socket::new(&backward, &forward), Socket::new(&forward, &backward))

@@ -65,7 +65,8 @@ impl Launcher for Login {
             } else {
                 world.connect_agent(*to, name, far);
             }
-            let (guard, stderr) = (Box::new(near.close_watch()), StderrTail::read(tokio::io::empty()));
+            let guard = Box::new(near.close_watch());
+            let stderr = StderrTail::read(tokio::io::empty());
             Ok(Link {
                 reader: Box::new(near.reader),
                 writer: Box::new(near.writer),
@@ -110,13 +111,18 @@ pub(crate) fn daemon(world: &Arc<World>, machine: MachineId, name: &str) -> Arc<
     if let Some(running) = world.find_daemon(machine, name) {
         return running;
     }
-    let ((clients, connections), (peers, accepted)) = (mpsc::channel(BACKLOG), mpsc::channel(BACKLOG));
-    let (name, accepted, membership) = (name.to_owned(), accepted.into(), Mutex::default());
+    let (clients, connections) = mpsc::channel(BACKLOG);
+    let (peers, accepted) = mpsc::channel(BACKLOG);
+    let name = name.to_owned();
+    let accepted = accepted.into();
+    let membership = Mutex::default();
     let directory = world.disk(machine).root().join(&name);
     let sockets =
         Arc::new(DaemonSockets { world: Arc::clone(world), machine, name, clients, peers, accepted, membership });
     let process = world.new_process(machine, "daemon", Role::Daemon(Arc::clone(&sockets)));
-    let (world, system, platform) = (Arc::clone(world), Arc::clone(&process), Arc::clone(&sockets));
+    let world = Arc::clone(world);
+    let system = Arc::clone(&process);
+    let platform = Arc::clone(&sockets);
     let backlog = Backlog(Arc::clone(&sockets));
     process.start(async move {
         let _backlog = backlog;

@@ -56,7 +56,8 @@ impl Process {
 
     /// Runs the main function after the start-up delay. When it returns, the threads die with the process.
     pub(crate) fn start(self: &Arc<Self>, main: impl Future<Output = ()> + 'static) {
-        let (process, delay) = (Arc::clone(self), lock(&self.random).millis(1, self.delays.process_start_ms));
+        let process = Arc::clone(self);
+        let delay = lock(&self.random).millis(1, self.delays.process_start_ms);
         self.spawn(async move {
             sleep(delay).await;
             main.await;
@@ -66,7 +67,8 @@ impl Process {
 
     fn spawn(&self, future: impl Future<Output = ()> + 'static) {
         if self.is_alive() {
-            let (name, mut future) = (Arc::clone(&self.name), Box::pin(future));
+            let name = Arc::clone(&self.name);
+            let mut future = Box::pin(future);
             let task = spawn_local(poll_fn(move |context| in_process(&name, || future.as_mut().poll(context))));
             lock(&self.tasks).push(task.abort_handle());
         }

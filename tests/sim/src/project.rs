@@ -58,7 +58,8 @@ impl Project {
 }
 
 fn inputs(scenario: &Scenario) -> Tree {
-    let (mut inputs, mut random) = (Tree::new(), Random::new(scenario.seed));
+    let mut inputs = Tree::new();
+    let mut random = Random::new(scenario.seed);
     for job in &scenario.jobs {
         let own = (0..job.tasks.len() as u32).filter(|_| job.files.has_input).map(input_path);
         for name in own.chain(job.files.syncs.then(|| "script".to_owned())) {
@@ -87,7 +88,8 @@ pub(crate) fn values(plan: &JobPlan) -> Vec<Vec<u8>> {
 
 /// Returns the position of a task's chunk in [`SOURCE_FILE`].
 pub(crate) fn chunk_of(index: u32) -> Range<usize> {
-    let (index, bytes) = (index as usize, (LINES_PER_CHUNK * LINE_BYTES) as usize);
+    let index = index as usize;
+    let bytes = (LINES_PER_CHUNK * LINE_BYTES) as usize;
     index * bytes..(index + 1) * bytes
 }
 

@@ -64,7 +64,8 @@ fn simulate_once(
     let outcome = runtime.block_on(async {
         let _printing = (trace == Trace::Print).then(|| tracing::subscriber::set_default(Printer::new(directory)));
         clock::start();
-        let (world, started) = (World::new(scenario, directory)?, Instant::now());
+        let world = World::new(scenario, directory)?;
+        let started = Instant::now();
         tokio::select! {
             _ = spawn_local(run(Arc::clone(&world), expected)) => {}
             () = world.oracle.violated() => {}
@@ -101,7 +102,8 @@ async fn run(world: Arc<World>, expected: Option<Observation>) {
 
 /// Returns when all faults are repaired and all scheduled kills have happened.
 async fn play_schedule(world: &Arc<World>, user: &Arc<User>) {
-    let (started, mut pending) = (Instant::now(), JoinSet::new());
+    let started = Instant::now();
+    let mut pending = JoinSet::new();
     for (at, step) in &world.scenario.schedule {
         sleep_until(started + *at).await;
         match *step {

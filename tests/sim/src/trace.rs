@@ -52,7 +52,8 @@ impl Subscriber for Printer {
         });
         let source = event.metadata().target().split("::").next().unwrap_or_default().trim_start_matches("titan_");
         let process = PROCESS.with_borrow(Clone::clone).unwrap_or_default();
-        let (seconds, text) = (self.start.elapsed().as_secs_f64(), text.replace(&self.root, ""));
+        let seconds = self.start.elapsed().as_secs_f64();
+        let text = text.replace(&self.root, "");
         // The reader may be `head`.
         let _ = writeln!(io::stdout(), "{seconds:8.3} {process:<18.18} {source:<7}{text}");
     }

@@ -75,7 +75,8 @@ impl User {
             format!("{command:?}").replace("Control(", "").replace("Hold(Cancel", "CancelTask").replace("Hold(", "");
         let name = name.split([' ', '(', ')']).next().unwrap_or_default().to_owned();
         let process = self.world.new_process(MachineId::LOCAL, &name, Role::User(command));
-        let (user, store) = (Arc::clone(self), self.store().with_system(Arc::clone(&process) as _));
+        let user = Arc::clone(self);
+        let store = self.store().with_system(Arc::clone(&process) as _);
         process.start(async move {
             info!("started");
             let result = user.execute(command, &store).await;
@@ -191,7 +192,8 @@ impl User {
         }
         let ready = Ready::new(&specification.batch, &directory, Past::default(), self.options())?;
         let Some(placement) = placement else { return self.run(ready, &directory).await };
-        let (client, mut guard) = (self.client(&store.named(directory.id().as_str())?), self.guard(Stake::Handover));
+        let client = self.client(&store.named(directory.id().as_str())?);
+        let mut guard = self.guard(Stake::Handover);
         let handover = client.prepare_start(&refuse, ready, &placement, &mut report).await?;
         handover.commit(&mut report).await?;
         guard.has_exited = true;
@@ -210,7 +212,8 @@ impl User {
     }
 
     async fn run(&self, ready: Ready<'_>, directory: &BatchDir) -> Result<&'static str, Error> {
-        let (mut endings, mut guard) = (self.take_foreground(), self.guard(Stake::Tasks));
+        let mut endings = self.take_foreground();
+        let mut guard = self.guard(Stake::Tasks);
         let ended = ready.run(&mut self.terminal(), Box::new(self.terminal()), &mut endings).await?;
         let result = conclude(&self.world.oracle, directory, &ended)?;
         guard.has_exited = ended.write_error.is_none();
@@ -222,7 +225,8 @@ impl User {
 
     async fn detach(&self, store: &Store, batch: &Stored, managers: usize) -> Result<&'static str, Error> {
         self.world.oracle.detach_requested();
-        let (client, mut guard) = (self.client(batch), self.guard(Stake::Handover));
+        let client = self.client(batch);
+        let mut guard = self.guard(Stake::Handover);
         let result = match client.prepare_detach(store, &refuse, &Placement::Count(managers), &mut report).await {
             Ok(handover) => handover.commit(&mut report).await,
             Err(error) => Err(error),
@@ -244,7 +248,8 @@ impl User {
         };
         let Opened { directory, specification, past } = store.open_shared(batch, &refuse)?;
         if EndMark::read(&batch.path).is_none() {
-            let (mut endings, mut guard) = (self.take_foreground(), self.guard(Stake::Results));
+            let mut endings = self.take_foreground();
+            let mut guard = self.guard(Stake::Results);
             let ready = Ready::for_download(&specification.batch, &directory, past)?;
             let mut ended = client
                 .download(&detached, ready, &mut self.terminal(), Box::new(self.terminal()), &mut endings)
@@ -278,9 +283,10 @@ impl User {
     }
 
     async fn update(&self, batch: &Stored) -> Result<&'static str, Error> {
-        let (scenario, version) = (&self.world.scenario, self.world.oracle.update_requested());
+        let scenario = &self.world.scenario;
+        let version = self.world.oracle.update_requested();
         let changes =
-            changes(&workload::jobs(scenario, 0), &workload::jobs(scenario, version)).map_err(Error::asked)?;
+            changes(&workload::jobs(scenario, 0), &workload::jobs(scenario, version)).map_err(Error::usage)?;
         self.request(batch, &Request::UpdateServices(changes), |oracle| oracle.update_acknowledged(version)).await
     }
 

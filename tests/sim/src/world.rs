@@ -52,7 +52,8 @@ impl Role {
 
 impl World {
     pub(crate) fn new(scenario: Scenario, directory: &Path) -> io::Result<Arc<Self>> {
-        let (mut random, scenario) = (Random::new(scenario.seed.rotate_left(32)), Arc::new(scenario));
+        let mut random = Random::new(scenario.seed.rotate_left(32));
+        let scenario = Arc::new(scenario);
         let machine = |id: MachineId| {
             let root = directory.join(id.name());
             fs::create_dir_all(&root)?;
@@ -94,14 +95,16 @@ impl World {
     pub(crate) fn switch_on(&self, machine: MachineId) {
         let mut machine = lock(&self.machines[machine.0]);
         machine.outages -= 1;
-        (machine.boot.id, machine.boot.at) = (format!("{:016x}", self.random().draw()), Instant::now());
+        machine.boot.id = format!("{:016x}", self.random().draw());
+        machine.boot.at = Instant::now();
     }
 
     /// Creates a process, which the caller starts.
     pub(crate) fn new_process(&self, id: MachineId, name: &str, role: Role) -> Arc<Process> {
         let mut machine = lock(&self.machines[id.0]);
         assert_eq!(machine.outages, 0, "processes start only on machines that are up");
-        let (name, oracle) = (format!("{id:?}/{name}"), Arc::clone(&self.oracle));
+        let name = format!("{id:?}/{name}");
+        let oracle = Arc::clone(&self.oracle);
         let process = Process::new(&name, machine.boot.clone(), oracle, self.scenario.delays, self.random());
         machine.processes.push((role, Arc::clone(&process)));
         process
@@ -135,7 +138,9 @@ impl World {
         let listener = running.unwrap_or_else(|| {
             let (listener, connections) = mpsc::channel(BACKLOG);
             let role = Role::Agent { name: name.to_owned(), listener: listener.clone() };
-            let (scenario, oracle, random) = (Arc::clone(&self.scenario), Arc::clone(&self.oracle), self.random());
+            let scenario = Arc::clone(&self.scenario);
+            let oracle = Arc::clone(&self.oracle);
+            let random = self.random();
             // The cache is meant to outlast the batch, so it is not on the disk that is checked for leftovers.
             let cache = self.disk(machine).root().with_extension("cache").join("blobs");
             let agent = async move { Agent::new(machine, scenario, oracle, random, cache).run(connections).await };

@@ -78,7 +78,8 @@ impl Browser {
                 message.clear();
             }
         });
-        let (session, complaints) = (None, Vec::new());
+        let session = None;
+        let complaints = Vec::new();
         let mut browser = Self { child, requests, answers, session, asked: 0, complaints, _profile: profile };
         // The browser answers before its first page exists, so the test creates its own.
         let target = browser.try_call("Target.createTarget", &json!({ "url": "about:blank" }))?["targetId"].take();
@@ -151,7 +152,8 @@ impl Browser {
 
     fn mouse(&mut self, what: &str, [x, y]: [f64; 2], mut more: Value) {
         more["type"] = what.into();
-        (more["x"], more["y"]) = (x.into(), y.into());
+        more["x"] = x.into();
+        more["y"] = y.into();
         self.call("Input.dispatchMouseEvent", &more);
     }
 

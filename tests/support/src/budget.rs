@@ -52,7 +52,8 @@ fn lock_units(units: usize) -> Vec<File> {
     let queue = open("queue");
     queue.lock().expect("the target directory supports locks");
     let total = thread::available_parallelism().map_or(1, usize::from) * UNITS_PER_CORE;
-    let (wanted, mut locks) = (units.min(total), Vec::new());
+    let wanted = units.min(total);
+    let mut locks = Vec::new();
     wait_until(TIMEOUT, "other tests release their units", || {
         let free = (0..total).map(|unit| open(&unit.to_string())).filter(|file| file.try_lock().is_ok());
         locks.extend(free.take(wanted - locks.len()));

@@ -50,8 +50,10 @@ fn stop_passing_on_ignored_signals() {
 /// Returns a copy of a program in this directory that is half as large: tests send it to many hosts. Without binutils, it returns the
 /// program itself.
 fn without_symbols(directory: &Path, name: &str) -> PathBuf {
-    let (program, copies) = (directory.join(name), directory.join("without-symbols"));
-    let (new, copy) = (copies.join(format!("{name}.{}", std::process::id())), copies.join(name));
+    let program = directory.join(name);
+    let copies = directory.join("without-symbols");
+    let new = copies.join(format!("{name}.{}", std::process::id()));
+    let copy = copies.join(name);
     std::fs::create_dir_all(&copies).expect("the target directory is writable");
     match Command::new("strip").arg("-o").arg(&new).arg(&program).status() {
         Ok(status) if status.success() => {

@@ -15,7 +15,8 @@ pub fn assert_same_bytes(directory: &Path, hosts: &str, titan: impl Fn(&[&str]) 
     fs::write(directory.join("an input.bin"), &input).expect("the directory is writable");
     for (hosts, name) in [("--local=1", "local"), (hosts, "remote")] {
         titan(&["run", "mandelbrot", "--size=320x200", "-o", &format!("{name}.png"), hosts]).expect(0);
-        let (output, script) = (format!("{{.}}.{name}"), format!("cat {{}} {{}} >{{.}}.{name}"));
+        let output = format!("{{.}}.{name}");
+        let script = format!("cat {{}} {{}} >{{.}}.{name}");
         titan(&["map", hosts, "--trc", &output, "-s", &script, ":::", "an input.bin", "local.png"]).expect(0);
         assert!(read(&format!("an input.{name}")) == input.repeat(2), "the {name} output differs");
         assert!(read(&format!("local.{name}")) == read("local.png").repeat(2), "the {name} output differs");

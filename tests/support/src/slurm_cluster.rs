@@ -56,7 +56,8 @@ impl Slurm {
         }
         let permit = Permit::acquire(nodes + 1);
         let uid = 100_000 + std::process::id() % 10_000 * 100 + COUNT.fetch_add(1, Ordering::Relaxed);
-        let (user, directory) = (OtherUser::become_one(uid)?, tempfile::tempdir().unwrap());
+        let user = OtherUser::become_one(uid)?;
+        let directory = tempfile::tempdir().unwrap();
         fs::set_permissions(directory.path(), fs::Permissions::from_mode(0o755)).unwrap();
         let passwd = format!("root:x:0:0::/root:/bin/sh\nuser:x:{uid}:{uid}::{}:/bin/sh\n", user.desk.home().display());
         fs::write(directory.path().join("passwd"), passwd).unwrap();

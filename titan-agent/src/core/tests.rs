@@ -9,7 +9,8 @@ use super::starts::{AHEAD, TOGETHER};
 use super::*;
 
 fn configure(slots: u32, heartbeat_ms: u64, lease_ms: u64) -> Configure {
-    let (batch, host) = ("b".to_owned(), "h".to_owned());
+    let batch = "b".to_owned();
+    let host = "h".to_owned();
     Configure {
         batch,
         host,
@@ -128,7 +129,8 @@ fn of_many_computations_that_are_over_at_once_several_are_begun_together() {
     assert_eq!(ends_at_once(&mut host, 2), (3..3 + together).collect::<Vec<_>>());
     let mut begun = 2 + together;
     for number in 3..=all {
-        let (left, wait) = (host.agent.running() as u32 - 1, all - begun);
+        let left = host.agent.running() as u32 - 1;
+        let wait = all - begun;
         let more = ends_at_once(&mut host, number).len() as u32;
         // More computations are begun when half of them are over: fewer and fewer, and the last ones as slots get free.
         assert!(more == 0 || left <= together / 2 && left + more <= 1.max(wait / 2), "{more} of {wait} beside {left}");
@@ -158,7 +160,9 @@ fn what_has_not_begun_can_be_given_back() {
 fn host_of_short_commands() -> (Host, Vec<Effect>) {
     let mut host = Host::new(1);
     for number in 1..=3 * AHEAD as u32 {
-        let (attempt, task, part) = (attempt(number), task(number), Part::Command(Box::default()));
+        let attempt = attempt(number);
+        let task = task(number);
+        let part = Part::Command(Box::default());
         host.told(ToAgent::Start { attempt, task, tried: 1, part });
     }
     assert!(host.agent.ahead.is_empty(), "nothing is known of them yet");
@@ -284,7 +288,8 @@ fn a_task_of_an_unknown_job_is_a_protocol_error() {
 
 #[test]
 fn a_notice_is_repeated_to_each_new_manager_until_its_attempt_is_acknowledged() {
-    let (mut host, message) = (Host::new(1), ToManager::Warning { text: "skipped output".to_owned() });
+    let mut host = Host::new(1);
+    let message = ToManager::Warning { text: "skipped output".to_owned() };
     let sent = Effect::Send(message.clone());
     let is_repeated = |host: &mut Host| {
         host.on(Event::TakenOver);
@@ -301,7 +306,9 @@ fn a_notice_is_repeated_to_each_new_manager_until_its_attempt_is_acknowledged() 
 
 #[test]
 fn kept_files_are_reported_again_when_their_attempt_is_adopted() {
-    let (mut host, attempt, task) = (Host::new(1), attempt(1), task(1));
+    let mut host = Host::new(1);
+    let attempt = attempt(1);
+    let task = task(1);
     let message = ToManager::Kept(KeptFiles { attempt, task, files: 1, bytes: 1, example: "log".to_owned() });
     host.start(1);
     host.on(Event::Notice { attempt, message: message.clone() });

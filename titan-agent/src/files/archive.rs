@@ -118,7 +118,8 @@ pub fn pack(
     given: Option<&Entry>,
     records: Records<'_>,
 ) -> io::Result<()> {
-    let (source, cannot) = (root.join(path(place)), |error| named(place, &error));
+    let source = root.join(path(place));
+    let cannot = |error| named(place, &error);
     let mut metadata = fs::symlink_metadata(&source).map_err(cannot)?;
     let is_unchanged_directory = metadata.is_dir() && content == Content::FollowsUnchanged;
     let mut file = None;
@@ -213,7 +214,8 @@ impl Unpacker {
     /// # Errors
     /// The archive is malformed, or a file cannot be written.
     pub fn push(&mut self, part: &[u8]) -> io::Result<()> {
-        let (mut splitter, mut result) = (std::mem::take(&mut self.splitter), Ok(()));
+        let mut splitter = std::mem::take(&mut self.splitter);
+        let mut result = Ok(());
         let split = splitter.push(part, |channel, bytes| {
             if result.is_ok() {
                 result = self.take(channel, bytes);

@@ -316,7 +316,8 @@ mod tests {
     fn the_least_recently_used_goes_first_and_never_one_in_use() {
         let (_parent, folder) = folder();
         let mut store = Store::open(folder.clone(), 25).unwrap();
-        let (first, second) = (put(&mut store, b"1234567890"), put(&mut store, b"0987654321"));
+        let first = put(&mut store, b"1234567890");
+        let second = put(&mut store, b"0987654321");
         let at = |id, seconds| {
             let file = File::options().write(true).open(path_of(&folder, id)).unwrap();
             file.set_modified(wall_clock() - Duration::from_secs(seconds)).unwrap();

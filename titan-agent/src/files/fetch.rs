@@ -238,7 +238,8 @@ impl Fetcher {
     fn on_bytes(&mut self, stream: u64, data: &[u8]) {
         let Some(asked) = self.asked.get_mut(&stream) else { return };
         asked.received += data.len() as u64;
-        let (blob, is_too_much) = (asked.blob, asked.received > asked.bytes);
+        let blob = asked.blob;
+        let is_too_much = asked.received > asked.bytes;
         let Some(download) = self.downloads.get_mut(&blob).filter(|download| stream >= download.first_stream) else {
             return;
         };
@@ -341,7 +342,8 @@ impl Fetcher {
                 }
             }
             let bytes = (download.bytes - download.asked).min(MAX_PIECE_BYTES);
-            let (stream, offset) = (self.next_stream, download.asked);
+            let stream = self.next_stream;
+            let offset = download.asked;
             self.next_stream += 1;
             download.asked += bytes;
             if download.asked == download.bytes {

@@ -177,7 +177,8 @@ impl Usage {
 
 /// Moves files and symlinks to the same paths below another directory. After an error, the others are still moved.
 pub(crate) fn move_files<'p>(from: &Path, to: &Path, places: impl Iterator<Item = &'p [u8]>) -> io::Result<()> {
-    let (mut last_parent, mut result) = (None, Ok(()));
+    let mut last_parent = None;
+    let mut result = Ok(());
     for place in places {
         let parent = parents(place).next_back().unwrap_or_default();
         if last_parent.replace(parent) != Some(parent) {

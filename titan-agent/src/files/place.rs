@@ -100,7 +100,8 @@ pub(crate) fn is_within(root: &Path, path: &Path) -> bool {
 
 /// Creates an entry in an existing directory, in place of whatever is there. A directory gets its mode later, from [`set_metadata`].
 pub(super) fn put(root: &Path, entry: &Entry, stores: &[PathBuf]) -> Result<Metadata, PlaceError> {
-    let (to, cannot) = (root.join(path(&entry.place)), PlaceError::at(&entry.place));
+    let to = root.join(path(&entry.place));
+    let cannot = PlaceError::at(&entry.place);
     let (bytes, content) = match &entry.kind {
         EntryKind::Folder => {
             return create_directories(root, &entry.place).and_then(|()| fs::symlink_metadata(&to)).map_err(cannot);

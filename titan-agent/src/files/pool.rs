@@ -96,7 +96,8 @@ impl Pool {
                 state.add_busy();
                 state.copying_bytes += bytes;
                 if is_expensive {
-                    (state.is_copying_shared, state.waited) = (true, Duration::ZERO);
+                    state.is_copying_shared = true;
+                    state.waited = Duration::ZERO;
                 }
                 let permit = Permit { pool: Arc::clone(self), copying_bytes: bytes, is_copying_shared: is_expensive };
                 return Some((permit, reusable.map(|index| state.idle.remove(index).1)));

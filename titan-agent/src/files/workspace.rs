@@ -103,7 +103,9 @@ impl Workspace {
         if !Arc::ptr_eq(&self.shared, shared) {
             self.replace_shared(shared);
         }
-        let (mut touched, mut last_parent, mut files) = (SortedSet::new(), &b""[..], Vec::new());
+        let mut touched = SortedSet::new();
+        let mut last_parent = &b""[..];
+        let mut files = Vec::new();
         for (index, entry) in shared.iter().enumerate() {
             if self.stamps[index].is_some() {
                 continue;
@@ -190,7 +192,8 @@ impl Workspace {
         directories: &[Vec<u8>],
         stores: &[PathBuf],
     ) -> Result<(), PlaceError> {
-        let (mut touched, mut last_parent) = (SortedSet::new(), Vec::new());
+        let mut touched = SortedSet::new();
+        let mut last_parent = Vec::new();
         for place in inputs.iter().filter_map(Entry::removed_place) {
             self.hide(place, &mut touched).map_err(PlaceError::at(place))?;
         }
@@ -387,9 +390,12 @@ impl Workspace {
 
     /// Finds what has changed since the inputs were added, and notes which shared inputs have to be copied again.
     pub(crate) fn scan(&mut self) -> Changes {
-        let (mut written, mut foreign) = (ChangeList::new(&self.path, self.caches.clone()), Vec::new());
-        let (mut intact, mut intact_own) = (vec![None; self.shared.len()], HashSet::new());
-        let (mut removed, mut modes) = (Vec::new(), Vec::new());
+        let mut written = ChangeList::new(&self.path, self.caches.clone());
+        let mut foreign = Vec::new();
+        let mut intact = vec![None; self.shared.len()];
+        let mut intact_own = HashSet::new();
+        let mut removed = Vec::new();
+        let mut modes = Vec::new();
         walk(&self.path, |place, metadata| {
             let index = self.position(place);
             let own = self.own.get(place).filter(|(entry, copied)| self.is_intact(entry, *copied, metadata));

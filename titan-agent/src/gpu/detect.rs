@@ -30,7 +30,9 @@ pub struct Inventory {
 impl Inventory {
     /// Parses the lines that [`SCRIPT`] prints. Warnings and errors of the tools are skipped.
     pub fn parse<'l>(lines: impl Iterator<Item = &'l str>) -> Self {
-        let (mut inventory, mut section, mut header) = (Self::default(), "", Vec::new());
+        let mut inventory = Self::default();
+        let mut section = "";
+        let mut header = Vec::new();
         let mut partitions = Partitions::default();
         for line in lines.map(str::trim) {
             match (section, line) {
@@ -57,7 +59,9 @@ impl Inventory {
 
     fn add_process(&mut self, line: &str) -> Option<()> {
         let mut fields = line.splitn(3, ',').map(str::trim);
-        let (uuid, pid, path) = (fields.next()?, fields.next()?.parse().ok()?, fields.next()?);
+        let uuid = fields.next()?;
+        let pid = fields.next()?.parse().ok()?;
+        let path = fields.next()?;
         self.devices.iter_mut().find(|device| device.uuid == uuid)?.processes.push((pid, program_name(path)));
         Some(())
     }
@@ -71,10 +75,12 @@ impl Inventory {
 
 fn nvidia_device(line: &str) -> Option<Device> {
     let mut fields = line.splitn(5, ',').map(str::trim);
-    let (index, uuid) = (fields.next()?.parse().ok()?, fields.next()?.to_owned());
+    let index = fields.next()?.parse().ok()?;
+    let uuid = fields.next()?.to_owned();
     // Devices with unified memory report "[N/A]".
     let mut mebibytes = || Some(fields.next()?.parse::<u64>().unwrap_or(0).saturating_mul(1 << 20));
-    let (memory_bytes, used_bytes) = (mebibytes()?, mebibytes()?);
+    let memory_bytes = mebibytes()?;
+    let used_bytes = mebibytes()?;
     let name = fields.next()?.to_owned();
     Some(Device {
         vendor: Vendor::Nvidia,

@@ -52,7 +52,9 @@ impl Partitions {
                 let key = (number(gpu)?, number(device)?);
                 let instance = self.instances.iter_mut().find(|it| (it.gpu, it.number) == key)?;
                 instance.ids = Some([number(gpu_instance)?, number(compute_instance)?]);
-                (instance.used_bytes, instance.memory_bytes) = (bytes(used)?, bytes(total)?);
+                let memory_bytes = bytes(total)?;
+                instance.used_bytes = bytes(used)?;
+                instance.memory_bytes = memory_bytes;
                 // Compute instances such as 1c.3g.20gb share their memory, so its use does not show which one is busy.
                 if instance.profile.contains("c.") {
                     instance.used_bytes = 0;

@@ -134,7 +134,8 @@ impl Gpus {
         while !is_stopped() {
             let survey = self.survey();
             let allowed = Allowed::of(&survey.inventory, self.declared.get().copied(), variables);
-            let (needed, available) = (wish.thousandths.div_ceil(WHOLE_GPU) as usize, allowed.ids.len());
+            let needed = wish.thousandths.div_ceil(WHOLE_GPU) as usize;
+            let available = allowed.ids.len();
             if available < needed {
                 return Err(Outcome::failed_by_host(format!(
                     "the task needs {needed} of the GPUs of {host}, but its environment allows {available} (see CUDA_VISIBLE_DEVICES)"
@@ -166,8 +167,8 @@ impl Gpus {
         allowed: &Allowed,
         variables: Variables<'_>,
     ) -> Option<Assignment> {
-        let (count, thousandths_each) =
-            (wish.thousandths.div_ceil(WHOLE_GPU) as usize, wish.thousandths.min(WHOLE_GPU));
+        let count = wish.thousandths.div_ceil(WHOLE_GPU) as usize;
+        let thousandths_each = wish.thousandths.min(WHOLE_GPU);
         let mut held = lock(&self.held);
         let used = |name: &String| held.get(name).copied().unwrap_or(0);
         let mut free: Vec<(&str, String)> =

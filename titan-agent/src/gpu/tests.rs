@@ -30,7 +30,8 @@ fn lookup(variables: &str) -> impl Fn(&str) -> Option<String> {
 }
 
 fn assign(gpus: &Arc<Gpus>, text: &str, variables: &str, thousandths: u32) -> Option<Assignment> {
-    let (survey, variables) = (survey(text), lookup(variables));
+    let survey = survey(text);
+    let variables = lookup(variables);
     let allowed = Allowed::of(&survey.inventory, None, &variables);
     gpus.try_assign(Wish { thousandths, skips_occupied: true }, &survey, &allowed, &variables)
 }

@@ -86,7 +86,8 @@ impl Checks {
         let alive =
             service.alive.as_ref().map(|alive| Ok::<_, Outcome>((probe(&alive.check)?, alive.clone()))).transpose()?;
         let (ends, ended) = mpsc::channel();
-        let (reporter, stop) = (attempt.reporter.clone(), Arc::clone(&attempt.stop));
+        let reporter = attempt.reporter.clone();
+        let stop = Arc::clone(&attempt.stop);
         let checker = Checker { task: attempt.task, endpoint: replica.endpoint.clone(), reporter, stop, ended };
         let within = Duration::from_millis(service.ready_within_ms);
         let body = move || checker.check(&ready, within, alive);
@@ -100,7 +101,8 @@ impl Checks {
 
 impl Checker {
     fn check(self, ready: &Probe, within: Duration, alive: Option<(Probe, Alive)>) {
-        let (begun, mut span) = (Instant::now(), FIRST_SPAN);
+        let begun = Instant::now();
+        let mut span = FIRST_SPAN;
         while let Err(problem) = ready.pass() {
             if begun.elapsed() >= within {
                 let why = format!("readiness check did not pass within {} s: {problem}", within.as_secs_f32());

@@ -36,7 +36,9 @@ pub(super) struct TaskDirectory {
 impl TaskDirectory {
     /// Prepares a directory with the attempt's inputs. If the disk is full, waits for other attempts to finish.
     pub(super) fn prepare(attempt: &Attempt, stopped: &PipeReader) -> Result<Self, Outcome> {
-        let (host, staged, job) = (&attempt.host, &attempt.staged, &attempt.job.spec);
+        let host = &attempt.host;
+        let staged = &attempt.staged;
+        let job = &attempt.job.spec;
         let parent = host.scratch.parent_for(staged.shared.is_some(), host.kept.key);
         let parent = parent.map_err(|error| PlaceError::at(b"")(error).into_outcome(&host.name))?;
         let mut demand = Demand {
@@ -100,7 +102,8 @@ impl TaskDirectory {
 
     /// Removes or recycles the directory. With `keeps`, files that were not sent move to the host cache.
     pub(super) fn release(mut self, attempt: &Attempt, keeps: bool) {
-        let (host, root) = (&attempt.host, self.workspace.path.clone());
+        let host = &attempt.host;
+        let root = self.workspace.path.clone();
         let private_parent = root.parent().unwrap_or(&root);
         if !self.workspace.has_inputs() && fs::remove_dir(&root).is_ok() && host.scratch.recycle_parent(private_parent)
         {
@@ -178,7 +181,8 @@ fn create(attempt: &Attempt, scratch: &Path, idle: Option<Workspace>) -> Result<
 }
 
 fn fill(attempt: &Attempt, scratch: &Path, path: PathBuf, idle: Option<Workspace>) -> Result<Workspace, PlaceError> {
-    let (staged, cannot) = (&attempt.staged, PlaceError::at(b""));
+    let staged = &attempt.staged;
+    let cannot = PlaceError::at(b"");
     let checkpoint =
         attempt.command.checkpoint.iter().filter_map(|it| parents(&it.path).next_back().map(<[u8]>::to_vec));
     let directories: Vec<Vec<u8>> =

@@ -115,10 +115,13 @@ fn loader(file: &File) -> Option<PathBuf> {
     // are places in an entry: of the part's offset and of its length. The last is the size of a word.
     let (table, entry_bytes, entries, place, length, word) =
         if is_wide { (32, 54, 56, 8, 32, 8) } else { (28, 42, 44, 4, 16, 4) };
-    let (table, entry_bytes, entries) = (number(table, word)?, number(entry_bytes, 2)?, number(entries, 2)?);
+    let table = number(table, word)?;
+    let entry_bytes = number(entry_bytes, 2)?;
+    let entries = number(entries, 2)?;
     let mut parts = (0..entries.min(MAX_PARTS)).map(|part| table.saturating_add(part * entry_bytes));
     let part = parts.find(|part| number(*part, 4) == Some(LOADER))?;
-    let (place, length) = (number(part.checked_add(place)?, word)?, number(part.checked_add(length)?, word)?);
+    let place = number(part.checked_add(place)?, word)?;
+    let length = number(part.checked_add(length)?, word)?;
     let mut path = vec![0; length.min(MAX_LOADER_BYTES) as usize];
     file.read_exact_at(&mut path, place).ok()?;
     let path = path.split(|byte| *byte == 0).next().unwrap_or_default();

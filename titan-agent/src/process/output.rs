@@ -99,7 +99,8 @@ pub(crate) struct Sink {
 
 impl Sink {
     pub(crate) fn new(budget: Arc<Budget>, scratch: Arc<ScratchRoot>, chunk: Box<dyn Fn(Vec<u8>) + Send>) -> Self {
-        let (overflow, spare) = (Overflow::new(scratch), VecDeque::new());
+        let overflow = Overflow::new(scratch);
+        let spare = VecDeque::new();
         Self { budget, chunk, bytes: 0, crc: crc32fast::Hasher::new(), overflow, spare, slow_until: None }
     }
 

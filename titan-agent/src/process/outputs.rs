@@ -27,7 +27,8 @@ pub(super) fn send(
     directory: &mut TaskDirectory,
     is_stopped: impl Fn() -> bool,
 ) -> Result<(), Unsent> {
-    let (outputs, is_synced) = (&attempt.command.outputs, attempt.job.spec.project.is_some());
+    let outputs = &attempt.command.outputs;
+    let is_synced = attempt.job.spec.project.is_some();
     if outputs.is_empty() {
         return Ok(());
     }
@@ -46,7 +47,8 @@ pub(super) fn send(
     };
 
     let mut restricted_parents = restricted_parents(attempt, workspace, places.iter());
-    let (mut was_stopped, mut sent) = (false, SortedSet::new());
+    let mut was_stopped = false;
+    let mut sent = SortedSet::new();
     let mut records = |channel, bytes: &[u8]| {
         attempt.sink.take_waiting(channel, bytes, &is_stopped).inspect_err(|_| was_stopped = true)
     };

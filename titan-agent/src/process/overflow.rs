@@ -121,7 +121,9 @@ impl Overflow {
     /// Drops everything that waits.
     pub(super) fn forget(&mut self, shelf: &AtomicU64) {
         shelf.fetch_sub(self.written - self.freed, Ordering::Relaxed);
-        (self.written, self.read, self.freed) = (0, 0, 0);
+        self.written = 0;
+        self.read = 0;
+        self.freed = 0;
         // A later piece gets a new file. Until then no disk space is held.
         self.file = None;
     }
@@ -159,7 +161,8 @@ mod tests {
     #[test]
     fn what_was_read_is_given_back() {
         let scratch = Arc::new(ScratchRoot::named(&format!("given-back-{}", std::process::id())));
-        let (mut overflow, shelf) = (Overflow::new(Arc::clone(&scratch)), AtomicU64::default());
+        let mut overflow = Overflow::new(Arc::clone(&scratch));
+        let shelf = AtomicU64::default();
         let piece = vec![7; STEP_BYTES as usize / 2];
         for _ in 0..8 {
             assert!(overflow.put(&piece, &shelf));

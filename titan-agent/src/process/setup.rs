@@ -53,7 +53,8 @@ pub(super) fn environment(attempt: &Attempt, stopped: &PipeReader) -> Result<Arc
 
 /// Waits for a setup's end, or ends it when it isn't to go on. Returns the outcome of the attempt if the setup was ended.
 fn watch(attempt: &Attempt, process: &Process, tree: &Tree, stopped: &PipeReader) -> Option<Outcome> {
-    let (begun, mut overdue) = (Instant::now(), None);
+    let begun = Instant::now();
+    let mut overdue = None;
     let mut kill_at = None;
     loop {
         let stop = overdue.is_none().then(|| stopped.as_fd());
@@ -143,7 +144,8 @@ fn run(attempt: &Attempt, setup: &[u8], stopped: &PipeReader) -> Result<Inherite
 
 /// Makes the setup's own copy of the shared inputs. It stays until the agent exits, since the environment may refer to it.
 fn copy_inputs(attempt: &Attempt) -> Result<PathBuf, Outcome> {
-    let (host, staged) = (&attempt.host, &attempt.staged);
+    let host = &attempt.host;
+    let staged = &attempt.staged;
     let parent = host.scratch.parent_for(attempt.job.spec.project.is_some(), host.kept.key);
     let created = parent.and_then(|parent| Workspace::create(parent.join(format!("setup-files-{}", attempt.id))));
     let mut copy = created.map_err(|error| PlaceError::at(b"")(error).into_outcome(&host.name))?;
@@ -190,7 +192,8 @@ fn last_of(said: &File) -> String {
 fn parse(environment: &[u8]) -> Inherited {
     let variables = environment.split(|byte| *byte == 0).filter_map(|variable| {
         let at = variable.iter().position(|byte| *byte == b'=')?;
-        let (name, value) = (&variable[..at], &variable[at + 1..]);
+        let name = &variable[..at];
+        let value = &variable[at + 1..];
         (name != b"_").then(|| (OsString::from_vec(name.to_vec()), OsString::from_vec(value.to_vec())))
     });
     Inherited::new(variables)

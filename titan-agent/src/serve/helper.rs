@@ -14,7 +14,8 @@ use crate::venv::Installer;
 const MAX_LISTED: usize = 10_000;
 
 pub(super) fn serve() -> io::Result<()> {
-    let (mut input, mut output) = (io::stdin().lock(), BufWriter::with_capacity(64 << 10, io::stdout().lock()));
+    let mut input = io::stdin().lock();
+    let mut output = BufWriter::with_capacity(64 << 10, io::stdout().lock());
     let mut installer = Installer::default();
     while let Some(request) = receive(&mut input)? {
         let mut send = |reply: Reply| output.write_all(&helper::frame(&reply).map_err(io::Error::other)?);

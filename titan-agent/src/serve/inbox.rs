@@ -163,7 +163,8 @@ mod tests {
     #[test]
     fn nothing_waits_while_nothing_is_gathered() {
         let inbox = Inbox::new(100);
-        let (poster, begun) = (inbox.poster(), Instant::now());
+        let poster = inbox.poster();
+        let begun = Instant::now();
         let one = thread::spawn(move || {
             thread::sleep(MOMENT);
             poster.put(1, true)

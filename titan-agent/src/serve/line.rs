@@ -153,7 +153,8 @@ mod tests {
 
     #[test]
     fn input_is_still_read_after_a_write_has_failed() {
-        let ((input, peer), (sender, news)) = (io::pipe().unwrap(), mpsc::channel());
+        let (input, peer) = io::pipe().unwrap();
+        let (sender, news) = mpsc::channel();
         let tell = move |news| sender.send(news).is_ok();
         let streams = Streams { input: Box::new(input), output: Box::new(ClosedPeer(peer)), bridge: None };
         let _line = Line::open(LineId(1), streams, b"hello".to_vec(), tell).unwrap();

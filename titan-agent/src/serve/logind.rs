@@ -25,7 +25,8 @@ pub(super) struct Settings {
 
 impl Default for Settings {
     fn default() -> Self {
-        let (kills_only, spares) = (Vec::new(), vec!["root".to_owned()]);
+        let kills_only = Vec::new();
+        let spares = vec!["root".to_owned()];
         Self { kills: false, kills_only, spares, stop_delay: Some(Duration::from_secs(10)) }
     }
 }
@@ -101,7 +102,9 @@ fn files(root: &Path) -> Vec<PathBuf> {
 
 /// Returns the assignments of the section, in order. A line that ends in a backslash goes on in the next.
 fn assignments(text: &str) -> Vec<(String, String)> {
-    let (mut found, mut is_ours, mut line) = (Vec::new(), false, String::new());
+    let mut found = Vec::new();
+    let mut is_ours = false;
+    let mut line = String::new();
     for part in text.lines().map(str::trim).filter(|part| !part.starts_with(['#', ';'])) {
         if let Some(part) = part.strip_suffix('\\') {
             line.push_str(part);

@@ -160,7 +160,10 @@ mod tests {
     fn what_killed_agents_left_goes_with_the_next_and_living_ones_keep_theirs() {
         let folder = tempfile::tempdir().unwrap();
         let place = |name: &str| Meeting { folder: folder.path().join("met"), name: name.to_owned() };
-        let (living, killed, unborn, last) = (place("living"), place("killed"), place("unborn"), place("last"));
+        let living = place("living");
+        let killed = place("killed");
+        let unborn = place("unborn");
+        let last = place("last");
         let alive = living.take_alive().unwrap().unwrap();
         drop(killed.take_alive().unwrap().unwrap());
         drop(killed.listen().unwrap());
@@ -182,7 +185,8 @@ mod tests {
     fn an_agent_starts_while_agents_of_other_batches_exit() {
         let parent = tempfile::tempdir().unwrap();
         let meeting = |name: &str| Meeting { folder: parent.path().join("met"), name: name.to_owned() };
-        let (starting, exiting) = (meeting("starting"), meeting("exiting"));
+        let starting = meeting("starting");
+        let exiting = meeting("exiting");
         std::thread::scope(|scope| {
             let starts = scope.spawn(|| {
                 for _ in 0..200 {

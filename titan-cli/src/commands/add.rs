@@ -59,7 +59,7 @@ pub(super) fn run(args: &AddArgs) -> Result<u8, Failure> {
     let (lists, intake) = lists::open_pipes(Lists { sources, ..original.clone() }, MAX_BYTES as u64)?;
     let values = read(&lists, intake.as_ref()).map_err(in_context)?;
     if values.is_empty() {
-        return Err(in_context(Error::asked("the input has no values")).into());
+        return Err(in_context(Error::usage("the input has no values")).into());
     }
     handle.add_values(ATTEMPT, &batch, &values)?;
     args.target.confirm(&handle, "add", &format!("added {}", counted(values.len() as u64, "task")))
@@ -68,7 +68,7 @@ pub(super) fn run(args: &AddArgs) -> Result<u8, Failure> {
 fn map_of(batch: &Batch) -> Result<&Lists, Error> {
     match &batch.jobs[..] {
         [Job { values: JobValues::Lists(lists), .. }] if lists.splitting.is_none() => Ok(lists),
-        _ => Err(Error::asked("it is not a map over values").with_remedy(
+        _ => Err(Error::usage("it is not a map over values").with_hint(
             "start another batch; 'titan add' does not work with batch files, 'titan run', --pipe, --pipepart or \
              --each-host",
         )),
@@ -92,9 +92,10 @@ fn sources(args: &AddArgs, original: &Lists) -> Result<Vec<Source>, Error> {
     }
     let wanted = original.sources.len();
     if all.len() != wanted {
-        let (has, given) = (counted(wanted as u64, "input source"), all.len());
+        let has = counted(wanted as u64, "input source");
+        let given = all.len();
         let hint = format!("pass the values of each source: titan add BATCH{}", " ::: VALUE…".repeat(wanted));
-        return Err(Error::asked(format!("the map has {has}, not {given}")).with_remedy(hint));
+        return Err(Error::usage(format!("the map has {has}, not {given}")).with_hint(hint));
     }
     all.iter_mut().zip(&original.sources).for_each(|(source, own)| source.is_linked |= own.is_linked);
     Ok(all)
@@ -105,17 +106,18 @@ fn read(lists: &Lists, pipe: Option<&Intake>) -> Result<Vec<Values>, Error> {
     pipe.into_iter().for_each(Intake::set_dry_run);
     let tasks = values::open(lists, Path::new(""), pipe, &warnings(true))?;
     check_header(lists, &tasks.headers)?;
-    let (mut all, mut bytes) = (Vec::new(), 0);
+    let mut all = Vec::new();
+    let mut bytes = 0;
     for values in tasks.problem.map(Err).into_iter().chain(tasks.values) {
         let values = values?;
         if added_bytes(&values) > MAX_REQUEST_BYTES {
             let number = all.len() + 1;
-            return Err(Error::asked(format!("the values of added task {number} are too long for a command line")));
+            return Err(Error::usage(format!("the values of added task {number} are too long for a command line")));
         }
         bytes += added_bytes(&values);
         if all.len() == MAX_TASKS || bytes > MAX_BYTES {
             let problem = format!("the values exceed {MAX_TASKS} tasks or {}", human_size(MAX_BYTES as u64));
-            return Err(Error::asked(problem).with_remedy("add them in parts, or start another batch"));
+            return Err(Error::usage(problem).with_hint("add them in parts, or start another batch"));
         }
         all.push(values);
     }
@@ -130,6 +132,6 @@ fn check_header(lists: &Lists, headers: &[Header]) -> Result<(), Error> {
     }
     let [wanted, found] =
         [&lists.names, &names].map(|names| printable(&String::from_utf8_lossy(&names.join(&b", "[..]))));
-    let error = Error::asked(format!("the header has the columns '{found}', but the map has '{wanted}'"));
-    Err(error.with_remedy("start the values with the same header as the map's"))
+    let error = Error::usage(format!("the header has the columns '{found}', but the map has '{wanted}'"));
+    Err(error.with_hint("start the values with the same header as the map's"))
 }

@@ -187,7 +187,9 @@ impl Watch {
                 act(&mut progress);
             }
         };
-        let (mut holder, mut fetcher, mut reported) = (None, None, [0; 2]);
+        let mut holder = None;
+        let mut fetcher = None;
+        let mut reported = [0; 2];
         loop {
             // Looked at first: what was written before the end is read after it.
             let is_detached = Detached::of(&batch.path).is_some();

@@ -52,7 +52,8 @@ pub(crate) struct BenchArgs {
 
 pub(super) fn run(args: &BenchArgs) -> Result<u8, Failure> {
     let tell = if args.json { |_: &str| () } else { |sentence: &str| to_stderr(&format!("titan: {sentence}")) };
-    let (sections, place) = (args.sections.clone(), place(args)?);
+    let sections = args.sections.clone();
+    let place = place(args)?;
     let options = Options { sections, runs: args.runs, peers: args.peers, place, tell };
     let bench = Bench::new(options).map_err(|error| Failure::plain(exit::CANNOT_WRITE, error))?;
     clear_when_ended(bench.clearer());
@@ -88,7 +89,8 @@ fn clear_when_ended(clear: impl FnOnce() + Send + 'static) {
 /// Resolves the hosts to measure, if any are named.
 fn place(args: &BenchArgs) -> Result<Option<Targets>, Failure> {
     if args.cluster.is_some() || !args.hosts.is_empty() {
-        let (cluster, hosts) = (args.cluster.clone(), args.hosts.clone());
+        let cluster = args.cluster.clone();
+        let hosts = args.hosts.clone();
         let HostSelection { cluster, choice, .. } =
             HostOptions { cluster, hosts, ..HostOptions::default() }.select()?;
         return Ok(Some(Targets {

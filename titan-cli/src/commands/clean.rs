@@ -126,8 +126,9 @@ fn remove_batches(store: &Store, removes: bool) -> Vec<Gone> {
         let bytes = size_of(&batch.path);
         let kept = Leftovers::read(&batch.path).map(|leftovers| leftovers.totals(|_| true).files).unwrap_or(0);
         if kept > 0 && !batch.path.join(FETCHED).exists() {
-            let (id, files, outcome) =
-                (&batch.id, counted(kept, "file"), if removes { "can no longer" } else { "could no longer" });
+            let id = &batch.id;
+            let files = counted(kept, "file");
+            let outcome = if removes { "can no longer" } else { "could no longer" };
             to_stderr(&format!("titan: batch {id} left {files} on its hosts, which {outcome} be fetched"));
         }
         let is_gone = !removes || fs::remove_dir_all(&batch.path).is_ok();

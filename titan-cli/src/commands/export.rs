@@ -80,7 +80,8 @@ impl Table {
             Entry::Manager { record: Record::Ended { end, summary }, at_ms } => {
                 let row = self.rows.entry(end.task).or_default();
                 row.compute_us = summary.map(|summary| summary.compute_us);
-                (row.end, row.ended_ms) = (Some(end), at_ms);
+                row.end = Some(end);
+                row.ended_ms = at_ms;
             }
             Entry::Manager { record: Record::Kept(kept), .. } => {
                 self.rows.entry(kept.task).or_default().outputs.clear();

@@ -63,7 +63,8 @@ pub(super) fn run(args: &FetchArgs) -> Result<u8, Failure> {
     let batch = &state.batch;
     let tasks = args.task.as_deref().map(|word| {
         let past = view::past(&batch.path)?;
-        let (task, is_job) = (find_task(&past, word)?, past.names.iter().any(|job| job.name == word));
+        let task = find_task(&past, word)?;
+        let is_job = past.names.iter().any(|job| job.name == word);
         let indices = if is_job { 0..past.tasks_of(task.job) } else { task.index..task.index + 1 };
         Ok::<_, Failure>(indices.map(|index| TaskId { index, ..task }).collect())
     });

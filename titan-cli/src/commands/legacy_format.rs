@@ -91,7 +91,7 @@ pub(crate) fn file_mark(body: &[u8]) -> Option<FileMark> {
 
 impl Recorded {
     fn read(body: &[u8]) -> Result<Self, Error> {
-        codec::decode_long(body).map_err(Error::here)
+        codec::decode_long(body).map_err(Error::local)
     }
 
     /// Parses the words that were typed.

@@ -200,7 +200,8 @@ Run 'titan --help' to list the commands, or 'titan COMMAND -h' for options.
 /// Prints the version, and what an agent must share with this build: the protocol and the hash of the kernels.
 pub(crate) fn version() -> Result<u8, Failure> {
     let agent = &titan_agent::kernels_hash()[..12];
-    let (version, protocol) = (env!("CARGO_PKG_VERSION"), titan_proto::PROTOCOL_VERSION);
+    let version = env!("CARGO_PKG_VERSION");
+    let protocol = titan_proto::PROTOCOL_VERSION;
     print(format!("titan {version} (protocol {protocol}, agent {agent})\n"))
 }
 

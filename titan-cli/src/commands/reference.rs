@@ -194,7 +194,8 @@ fn link(heading: &str) -> String {
 
 /// Escapes Markdown syntax. Inside a code span only `|` is special, because it ends a table cell.
 fn escape(text: &str) -> String {
-    let (mut escaped, mut is_code) = (String::new(), false);
+    let mut escaped = String::new();
+    let mut is_code = false;
     for character in text.chars() {
         is_code ^= character == '`';
         if character == '|' || (!is_code && matches!(character, '<' | '*' | '\\')) {
@@ -207,7 +208,8 @@ fn escape(text: &str) -> String {
 
 #[test]
 fn the_committed_page_matches_the_help() {
-    let (path, page) = (Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/cli.md"), page());
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/cli.md");
+    let page = page();
     // An insta snapshot would need a header, so the page only follows insta's switch.
     if matches!(std::env::var("INSTA_UPDATE").as_deref(), Ok("always" | "1" | "force")) {
         fs::write(&path, &page).unwrap();

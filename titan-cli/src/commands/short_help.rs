@@ -84,7 +84,8 @@ mod tests {
     #[test]
     fn short_help_points_to_long_help_which_has_the_hidden_options() {
         for (name, _) in SHORTENED {
-            let (short, long) = (command(name).render_help().to_string(), command(name).render_long_help().to_string());
+            let short = command(name).render_help().to_string();
+            let long = command(name).render_long_help().to_string();
             let pointer = format!("Run 'titan {name} --help' to see all options.");
             assert!(short.trim_end().ends_with(&pointer) && !short.contains("--wait-for-hosts <"), "{short}");
             assert!(!long.contains(&pointer) && long.contains("--wait-for-hosts <"), "{long}");

@@ -193,7 +193,8 @@ fn text(batch: &Stored, view: &View) -> String {
     tell_workers(&mut text, view);
     tell_replicas(&mut text, &live.services);
     if !view.managers.is_empty() {
-        let (hosts, attach) = (printable(&view.managers.join(", ")), batch.command("attach"));
+        let hosts = printable(&view.managers.join(", "));
+        let attach = batch.command("attach");
         let _ = match view.end {
             None => writeln!(text, "  detached, managed by {hosts}; attach with: {attach}"),
             Some(_) => writeln!(text, "  results are still on the hosts; download them with: {attach}"),
@@ -210,7 +211,8 @@ fn text(batch: &Stored, view: &View) -> String {
     }
     for LiveFailure { reason, state, count, tasks } in &live.failures {
         let more = if (tasks.len() as u64) < *count { ", …" } else { "" };
-        let (plural, tasks) = (if *count == 1 { "task" } else { "tasks" }, printable(&tasks.join(", ")));
+        let plural = if *count == 1 { "task" } else { "tasks" };
+        let tasks = printable(&tasks.join(", "));
         let _ = writeln!(text, "  {count} {plural} {state}: {} ({plural} {tasks}{more})", printable(reason));
     }
     if live.failed > 0 {

@@ -45,7 +45,8 @@ impl KernelStream {
             return Ok(Self { stdout, skip_bytes: if retries_failed { 0 } else { metadata.len() }, cursor: None });
         }
         let skip_bytes = written_bytes(batch, &metadata).filter(|_| !retries_failed).unwrap_or(0);
-        let (file, written) = (CursorFile::open(batch, CURSOR_FILE)?, metadata.len() - skip_bytes..metadata.len());
+        let file = CursorFile::open(batch, CURSOR_FILE)?;
+        let written = metadata.len() - skip_bytes..metadata.len();
         Ok(Self {
             stdout,
             skip_bytes,

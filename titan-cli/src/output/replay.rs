@@ -56,7 +56,8 @@ impl Replay {
         if let Some(written) = kernel_stream::written_bytes(batch, &stdout) {
             replay.offsets = [written, said];
         } else if !is_overwritten {
-            (replay.start, replay.offsets) = ([printed, said], [printed, said]);
+            replay.start = [printed, said];
+            replay.offsets = [printed, said];
             messages.extend((printed > 0).then(|| {
                 format!(
                     "titan: continuing after the {printed} bytes that an interrupted 'titan attach' printed; to print \
@@ -116,7 +117,8 @@ impl Replay {
     }
 
     fn save(&self) -> io::Result<()> {
-        let ([printed, said], [device, inode]) = (self.offsets, self.destination);
+        let [printed, said] = self.offsets;
+        let [device, inode] = self.destination;
         self.cursor.as_ref().map_or(Ok(()), |cursor| cursor.store(1, Some([printed, said, device, inode, 0, 0])))
     }
 

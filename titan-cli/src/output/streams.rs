@@ -94,7 +94,8 @@ pub(super) struct Streams {
 
 impl Streams {
     pub(super) fn new(stage: Stage) -> io::Result<Self> {
-        let (stdout, stderr) = (Stream::new(io::stdout().as_fd())?, Stream::new(io::stderr().as_fd())?);
+        let stdout = Stream::new(io::stdout().as_fd())?;
+        let stderr = Stream::new(io::stderr().as_fd())?;
         Ok(Self { stdout, stderr, stage, open_line: None })
     }
 
@@ -104,7 +105,8 @@ impl Streams {
 
     /// Writes to a terminal that also shows progress.
     fn write_beside_progress(&mut self, channel: Channel, bytes: &[u8]) -> io::Result<usize> {
-        let (mut terminal, copy) = (self.stream(channel).file.try_clone()?, bytes.to_vec());
+        let mut terminal = self.stream(channel).file.try_clone()?;
+        let copy = bytes.to_vec();
         self.open_line = (!bytes.ends_with(b"\n")).then_some(channel);
         self.stage.write(move || terminal.write_all(&copy)).unwrap_or(Ok(())).map(|()| bytes.len())
     }

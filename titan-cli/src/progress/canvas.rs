@@ -75,7 +75,8 @@ impl Canvas {
     /// Returns lines of text that show what has come.
     pub(super) fn lines(&self) -> impl Iterator<Item = String> {
         let fine = self.room.fine();
-        let (width, height) = (self.image.width().div_ceil(fine), self.image.height().div_ceil(fine));
+        let width = self.image.width().div_ceil(fine);
+        let height = self.image.height().div_ceil(fine);
         let scaled = if fine == 1 { self.image.clone() } else { imageops::thumbnail(&self.image, width, height) };
         (0..height).step_by(2).map(move |y| {
             let pixel = |x: u32, y: u32| scaled.get_pixel_checked(x, y).and_then(opaque);
@@ -90,7 +91,8 @@ fn opaque(&Rgba([red, green, blue, alpha]): &Rgba<u8>) -> Option<[u8; 3]> {
 
 /// Makes a line of pairs of pixels.
 fn line(pairs: impl Iterator<Item = (Option<[u8; 3]>, Option<[u8; 3]>)>) -> String {
-    let (mut line, mut last) = (String::new(), (None, None));
+    let mut line = String::new();
+    let mut last = (None, None);
     for pair in pairs {
         let (ink, paper, half) = match pair {
             (None, None) => (None, None, ' '),

@@ -19,7 +19,9 @@ pub(super) fn event(note: &Notification, tally: &Tally) -> Option<String> {
         Some(line("host", json!({ "host": tally.name(*host), "state": state, "reason": reason })))
     };
     let of_task = |task: &TaskId, state: &str, host: Option<&HostId>, seconds: Option<f64>, reason: Option<&str>| {
-        let (job, task, host) = (task.job.0, task.index, host.map(|host| tally.name(*host)));
+        let job = task.job.0;
+        let task = task.index;
+        let host = host.map(|host| tally.name(*host));
         let body = json!({
             "job": job, "task": task, "state": state, "host": host, "seconds": seconds, "reason": reason,
         });
@@ -47,7 +49,9 @@ pub(super) fn event(note: &Notification, tally: &Tally) -> Option<String> {
                 of_task(task, "COMPLETED", Some(host), Some(compute.as_secs_f64()), None)
             }
             Report::Ready { task, host, endpoint, .. } => {
-                let (job, index, host) = (task.job.0, task.index, tally.name(*host));
+                let job = task.job.0;
+                let index = task.index;
+                let host = tally.name(*host);
                 let at = endpoint.to_string();
                 Some(line("service", json!({ "job": job, "task": index, "host": host, "ready_at": at })))
             }

@@ -50,7 +50,8 @@ impl Examples {
             Ok(())
         })?;
         let stderr = console::strip_ansi_codes(&String::from_utf8_lossy(&tail)).into_owned();
-        let (index, values) = (record.end.task.index, record.asked.values.clone());
+        let index = record.end.task.index;
+        let values = record.asked.values.clone();
         let command = String::from_utf8_lossy(&record.asked.command).into_owned();
         examples.insert(reason.clone(), Example { stderr, index, values, command });
         Ok(())

@@ -26,7 +26,8 @@ pub(super) enum Protocol {
 impl Protocol {
     /// Returns the protocol of the terminal that set these variables. None: it has none, or a program between hides it.
     pub(super) fn of(variable: impl Fn(&str) -> String) -> Option<Self> {
-        let (term, program) = (variable("TERM"), variable("TERM_PROGRAM"));
+        let term = variable("TERM");
+        let program = variable("TERM_PROGRAM");
         if !variable("TMUX").is_empty() || term.starts_with("screen") || term.starts_with("tmux") {
             return None;
         }
@@ -127,7 +128,8 @@ mod tests {
 
     #[test]
     fn pictures_are_whole_in_each_protocol() {
-        let (size, rgb) = (Size::new(3, 7), [[255, 0, 0]; 21].concat());
+        let size = Size::new(3, 7);
+        let rgb = [[255, 0, 0]; 21].concat();
         let kitty = Protocol::Kitty.show(&rgb, size, 10);
         let text = kitty.strip_prefix("\x1b_Ga=T,f=100,q=2,c=10,m=0;").unwrap().strip_suffix("\x1b\\").unwrap();
         assert!(STANDARD.decode(text).unwrap().starts_with(b"\x89PNG"));

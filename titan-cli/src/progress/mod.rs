@@ -261,7 +261,8 @@ impl Progress {
             return None;
         }
         self.told_failures += 1;
-        let (label, what) = (self.monitor.names.label(end.task), self.what(end.task));
+        let label = self.monitor.names.label(end.task);
+        let what = self.what(end.task);
         (self.told_failures <= MAX_TOLD_FAILURES).then(|| format!("task {label}: {}{what}", printable(reason)))
     }
 }

@@ -85,7 +85,9 @@ impl Progress {
             Report::AttemptFailed { task, host, reason, attempt, of, wait, .. } => {
                 self.told_failures += 1;
                 self.last_failed = Some(*task);
-                let (number, host, what) = (self.monitor.names.label(*task), name(host), self.what(*task));
+                let number = self.monitor.names.label(*task);
+                let host = name(host);
+                let what = self.what(*task);
                 let next =
                     if wait.is_zero() { String::new() } else { format!(", retrying in {}", human_duration(*wait)) };
                 // A service may be tried for ever.
@@ -98,7 +100,8 @@ impl Progress {
                 })
             }
             Report::Ready { task, host, endpoint, .. } => {
-                let (label, host) = (self.monitor.names.label(*task), name(host));
+                let label = self.monitor.names.label(*task);
+                let host = name(host);
                 Some(format!("{} is ready on {host}: {endpoint}", printable(&label)))
             }
             Report::HostLacks { task, host, reason } => {
@@ -111,7 +114,8 @@ impl Progress {
             }
             Report::SetupFailed { task, host, reason } => {
                 let is_new = self.told.insert(Once::Setup(task.job, *host)) && self.monitor.tally.hosts.len() > 1;
-                let (host, number) = (name(host), self.monitor.names.label(*task));
+                let host = name(host);
+                let number = self.monitor.names.label(*task);
                 is_new.then(|| {
                     format!("{host}: cannot run task {number} or other tasks of the same job: {}", printable(reason))
                 })

@@ -158,7 +158,8 @@ impl Stage {
     /// Shows a view, unless the last one is still to be shown.
     pub(super) fn tick(&self, view: impl FnOnce() -> View) {
         if !self.is_behind.swap(true, Ordering::Relaxed) {
-            let (view, is_behind) = (view(), Arc::clone(&self.is_behind));
+            let view = view();
+            let is_behind = Arc::clone(&self.is_behind);
             self.act(move |screen| {
                 screen.tick(&view);
                 is_behind.store(false, Ordering::Relaxed);

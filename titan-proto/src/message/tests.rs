@@ -12,7 +12,8 @@ fn attempt() -> AttemptId {
 }
 
 fn configure() -> Configure {
-    let (batch, host) = ("b".to_owned(), "h".to_owned());
+    let batch = "b".to_owned();
+    let host = "h".to_owned();
     Configure {
         batch,
         host,
@@ -104,7 +105,8 @@ fn hex(bytes: &[u8]) -> String {
 
 #[test]
 fn messages_to_agents_keep_their_bytes_within_a_protocol_version() {
-    let (attempt, task) = (attempt(), TaskId { job: JobId(3), index: 4 });
+    let attempt = attempt();
+    let task = TaskId { job: JobId(3), index: 4 };
     let work = Work::Kernel { name: "m".into(), params: vec![9], timeout_ms: 0 };
     let golden = [
         (
@@ -156,7 +158,8 @@ fn messages_to_agents_keep_their_bytes_within_a_protocol_version() {
 
 #[test]
 fn messages_to_managers_keep_their_bytes_within_a_protocol_version() {
-    let (attempt, task) = (attempt(), TaskId { job: JobId(3), index: 4 });
+    let attempt = attempt();
+    let task = TaskId { job: JobId(3), index: 4 };
     let held = vec![Held { attempt, task, state: HeldState::Stops, from: 5 }];
     let completed = Outcome::Completed(ResultSummary { bytes: 5, crc: 6, compute_us: 7 });
     let golden = [

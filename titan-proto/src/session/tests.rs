@@ -59,7 +59,8 @@ impl Pair {
 
     /// Loses what is in flight and connects again.
     fn reconnect(&mut self) {
-        let (manager_seen, agent_seen) = (self.manager.session.last_seen(), self.agent.session.last_seen());
+        let manager_seen = self.manager.session.last_seen();
+        let agent_seen = self.agent.session.last_seen();
         self.manager.decoder = Decoder::default();
         self.agent.decoder = Decoder::default();
         self.manager.session.resume(self.now, agent_seen).unwrap();

@@ -161,8 +161,8 @@ impl Batch {
         self.check_ready()?;
         let open = if self.handle.is_on_hosts() { self.handle.attach().map_err(BatchError)? } else { None };
         if open.is_none() && EndMark::read(&self.handle.stored.path).is_none() {
-            let error = Error::asked(format!("cannot attach to batch {}: it is not detached", self.id()));
-            return Err(error.with_remedy("if it was interrupted, resume it").into());
+            let error = Error::usage(format!("cannot attach to batch {}: it is not detached", self.id()));
+            return Err(error.with_hint("if it was interrupted, resume it").into());
         }
         Run::new(self.clone(), open.map(|open| self.startable(open)))
     }
@@ -178,7 +178,7 @@ impl Batch {
         let execute = |open| {
             let (sender, end) = mpsc::channel();
             let _running = self.startable(open).spawn(Box::new(NoReporter), move |result| drop(sender.send(result)))?;
-            end.recv().map_err(Error::here)?.map(drop)
+            end.recv().map_err(Error::local)?.map(drop)
         };
         outside_runtime(|| self.handle.cancel(&execute)).map(drop).map_err(BatchError)
     }
@@ -221,7 +221,7 @@ impl Batch {
         let outcome = outside_runtime(|| block_on(fetch.run()))?;
         match outcome.problems.is_empty() {
             true => Ok(outcome.fetched.into_iter().map(|task| task.directory).collect()),
-            false => Err(Error::of_hosts(outcome.problems.join("; "))),
+            false => Err(Error::hosts(outcome.problems.join("; "))),
         }
     }
 

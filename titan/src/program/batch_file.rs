@@ -54,7 +54,7 @@ impl BatchFile {
     /// Fails like [`BatchFile::start`], after [`BatchFile::reuse`], or if no remote host can be reached.
     pub fn detach(self, cluster: &Cluster) -> Result<Batch, BatchError> {
         if self.reuses {
-            return Err(Error::asked("reuse is not supported when remote hosts manage a detached batch").into());
+            return Err(Error::usage("reuse is not supported when remote hosts manage a detached batch").into());
         }
         Batch::start_detached(self.create(cluster)?)
     }

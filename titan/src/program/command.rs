@@ -50,7 +50,7 @@ impl Command {
         match ShellLine::new(pattern(line.as_ref())) {
             Ok(line) => command.builder.job.run = Run::Shell(line),
             Err(refusal) => {
-                command.refuse(Error::asked(format!("cannot use a placeholder at this position: {}", refusal.reason)));
+                command.refuse(Error::usage(format!("cannot use a placeholder at this position: {}", refusal.reason)));
             }
         }
         command

@@ -76,7 +76,8 @@ impl Hosts {
         for worker in manager.workers() {
             if let Some(host) = hosts.get_mut(&worker.host) {
                 host.is_up = worker.health == Health::Healthy && !worker.is_quarantined;
-                (host.slots, host.running) = (worker.slots, worker.running);
+                host.slots = worker.slots;
+                host.running = worker.running;
             }
         }
     }

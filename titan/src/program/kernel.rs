@@ -63,7 +63,7 @@ impl Kernel {
         let tell = move |end| drop(ended.send(end));
         let startable = Startable::create(batch, self.store.as_deref(), Options::default()).map_err(to_error)?;
         let _running = startable.spawn(Box::new(NoReporter), tell)?;
-        end.recv().map_err(|_| Error::here("the thread running the kernel panicked"))?.map_err(to_error)
+        end.recv().map_err(|_| Error::local("the thread running the kernel panicked"))?.map_err(to_error)
     }
 
     /// Encodes the options as run parameters for [`Parts::add`].
@@ -88,8 +88,8 @@ impl Kernel {
 
     fn output(&self) -> Result<&'static OutputSpec, Error> {
         let name = &self.run.kernel;
-        let kernel = kernels::find(name).ok_or_else(|| Error::asked(format!("unknown kernel '{name}'")))?;
+        let kernel = kernels::find(name).ok_or_else(|| Error::usage(format!("unknown kernel '{name}'")))?;
         let output = kernel.outputs().iter().find(|output| output.default.is_some());
-        output.ok_or_else(|| Error::asked(format!("kernel '{name}' has no output file")))
+        output.ok_or_else(|| Error::usage(format!("kernel '{name}' has no output file")))
     }
 }

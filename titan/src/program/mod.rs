@@ -57,14 +57,12 @@ pub fn init() {
 /// Refuses a cluster without hosts, and one on which copies of this program would not become agents.
 fn check_ready(cluster: &Cluster) -> Result<(), Error> {
     if cluster.hosts.is_empty() {
-        return Err(
-            Error::of_hosts("the cluster has no hosts").with_remedy("for the local machine, use Cluster::local()")
-        );
+        return Err(Error::hosts("the cluster has no hosts").with_hint("for the local machine, use Cluster::local()"));
     }
     if IS_READY.load(Ordering::Relaxed) || cluster.hosts.iter().all(|host| host.agent.is_some()) {
         return Ok(());
     }
-    Err(Error::asked("this program cannot run as an agent").with_remedy("call titan::init() at the start of main"))
+    Err(Error::usage("this program cannot run as an agent").with_hint("call titan::init() at the start of main"))
 }
 
 /// Returns the name of this program, which its batches bear.

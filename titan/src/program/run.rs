@@ -98,7 +98,7 @@ impl Iterator for Run {
         }
         match self.active.take()?.end.recv() {
             Ok(result) => result.err().map(|error| Err(BatchError(error))),
-            Err(_) => Some(Err(Error::here("the thread running the batch panicked").into())),
+            Err(_) => Some(Err(Error::local("the thread running the batch panicked").into())),
         }
     }
 }

@@ -79,7 +79,7 @@ impl Startable {
         let Finished { outcome, ended } = block_on(run.execute(&mut presenter, endings))?;
         match (outcome, ended.feed_error) {
             (BatchOutcome::NoWorkers, _) => Err(LifecycleError::NoWorkers(hosts.troubles())),
-            (_, Some(reason)) => Err(Error::asked(reason).into()),
+            (_, Some(reason)) => Err(Error::usage(reason).into()),
             (_, None) => ended.files.map_err(LifecycleError::Write),
         }
     }
@@ -112,8 +112,8 @@ pub(super) fn to_error(error: LifecycleError) -> Error {
     match error {
         LifecycleError::Write(error) => error.into(),
         // These kinds are released.
-        LifecycleError::NoWorkers(_) => Error::here(error),
-        LifecycleError::Interrupted { .. } => Error::asked("the batch was cancelled"),
+        LifecycleError::NoWorkers(_) => Error::local(error),
+        LifecycleError::Interrupted { .. } => Error::usage("the batch was cancelled"),
         error => error.into(),
     }
 }

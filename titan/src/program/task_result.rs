@@ -39,7 +39,8 @@ pub struct TaskResult {
 
 impl TaskResult {
     pub(super) fn read(record: &TaskRecord, spool: &Spool) -> io::Result<Self> {
-        let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
+        let mut stdout = Vec::new();
+        let mut stderr = Vec::new();
         record.each_piece(spool, |channel, bytes| {
             let stream = if channel == Channel::Stdout { &mut stdout } else { &mut stderr };
             stream.extend_from_slice(bytes);

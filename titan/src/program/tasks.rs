@@ -58,7 +58,9 @@ impl Tasks {
     ) -> Result<Self, Error> {
         let (reports, news) = mpsc::sync_channel(MAX_WAITING);
         let (more, added) = mpsc::channel();
-        let (taken, all_taken, ended) = (reports.clone(), reports.clone(), reports.clone());
+        let taken = reports.clone();
+        let all_taken = reports.clone();
+        let ended = reports.clone();
         let values = values.inspect(move |_| drop(taken.send(News::Taken)));
         let last = std::iter::once_with(move || drop(all_taken.send(News::AllTaken))).filter_map(|()| None);
         let given: Rows = Box::new(values.chain(last).chain(added).map(Ok));
@@ -120,7 +122,9 @@ impl Iterator for Tasks {
                     return Some(Ok(*done));
                 }
                 News::Ended(ended) => {
-                    (self.open, self.is_growing, self.more) = (0, false, None);
+                    self.open = 0;
+                    self.is_growing = false;
+                    self.more = None;
                     self.is_stopping = false;
                     return ended.err().map(|error| Err(to_error(error)));
                 }

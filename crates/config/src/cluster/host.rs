@@ -225,7 +225,8 @@ enum PoolKind {
 fn pool(section: &mut Section<'_, '_>) -> Option<PoolKind> {
     let nodes = section.integer("nodes", 1..=MOST_NODES);
     let idle = section.duration("idle");
-    let (is_slurm, is_kubernetes) = (section.has("slurm"), section.has("kubernetes"));
+    let is_slurm = section.has("slurm");
+    let is_kubernetes = section.has("kubernetes");
     let mut refuse = |key: &str, applies_to: &str, remedy: &str| {
         let span = section.key_span(key);
         section.problems().add(span, format!("'{key}' only applies to {applies_to} hosts"), remedy);

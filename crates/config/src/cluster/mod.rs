@@ -82,7 +82,7 @@ impl Cluster {
     /// Returns an error if a destination is invalid.
     pub fn from_hosts<H: AsRef<str>>(hosts: impl IntoIterator<Item = H>) -> Result<Self, Error> {
         let host = |name: H| {
-            let destination = Destination::parse(name.as_ref()).map_err(Error::asked)?;
+            let destination = Destination::parse(name.as_ref()).map_err(Error::usage)?;
             Ok(Host::new(destination.to_string(), Reach::from(destination)))
         };
         Ok(Self { hosts: hosts.into_iter().map(host).collect::<Result<_, Error>>()?, ..Self::default() })
@@ -95,8 +95,8 @@ impl Cluster {
     pub fn read(path: impl AsRef<Path>) -> Result<Self, Error> {
         let path = path.as_ref();
         let text = read_text(path, &path.display().to_string(), "run 'titan init' to create a cluster file")
-            .map_err(Error::asked)?;
-        let mut cluster = Self::parse(&text, path, Trust::Named).map_err(Error::asked)?;
+            .map_err(Error::usage)?;
+        let mut cluster = Self::parse(&text, path, Trust::Named).map_err(Error::usage)?;
         let home = dirs::home_dir();
         cluster.anchor_paths(Anchor { folder: folder_of(&std::path::absolute(path)?), home: home.as_deref() });
         Ok(cluster)

@@ -89,7 +89,8 @@ pub(super) fn read(host: &mut Section<'_, '_>) -> Option<Pod> {
         return host.parsed("kubernetes", parse_pod);
     }
     let mut section = Section::open_value(&RULES, value, host.problems())?;
-    let (mut pod, mut is_valid) = (Pod::new(), true);
+    let mut pod = Pod::new();
+    let mut is_valid = true;
     for key in RULES.keys {
         let Some(value) = section.value(key) else { continue };
         let text = written(value.get_ref()).ok_or(SettingError::Expected("a string or a number"));

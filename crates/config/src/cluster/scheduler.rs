@@ -106,7 +106,8 @@ impl Scheduler {
         }
         // A worker would be given up before its next heartbeat is due.
         if unhealthy_after <= heartbeat {
-            let (silence, period) = (shown(unhealthy_after), shown(heartbeat));
+            let silence = shown(unhealthy_after);
+            let period = shown(heartbeat);
             let problem = format!("unhealthy_after = {silence} must be longer than heartbeat = {period}");
             let enough = shown(heartbeat.saturating_mul(3));
             let remedy = format!(
@@ -117,7 +118,8 @@ impl Scheduler {
         // An agent could end its tasks while its manager still counts on them.
         let least = unhealthy_after.saturating_add(heartbeat);
         if !lease.is_zero() && lease <= least {
-            let (lease, sum) = (shown(lease), shown(least));
+            let lease = shown(lease);
+            let sum = shown(least);
             let problem = format!("lease = {lease} must be longer than unhealthy_after + heartbeat = {sum}");
             let enough = shown(least.saturating_add(least / 2));
             let remedy = format!(

@@ -115,8 +115,8 @@ impl Asked {
         let listed = listed_nodes(&self.node).unwrap_or_default();
         let mut hosts = like.numbered(nodes);
         for (index, host) in hosts.iter_mut().enumerate() {
-            let (mut node, mut resources) =
-                (SlurmNode { pool: like.name.clone(), ..self.node.clone() }, self.resources.clone());
+            let mut node = SlurmNode { pool: like.name.clone(), ..self.node.clone() };
+            let mut resources = self.resources.clone();
             if !listed.is_empty() {
                 node.words.retain(|word| !word.starts_with("--nodelist="));
                 // As for Slurm, the nodes that -N adds to the list may be any.
@@ -124,14 +124,16 @@ impl Asked {
                 node.words.extend(name.map(|name| format!("--nodelist={name}")));
             }
             if let Some((kind, total)) = self.node.option("--gpus=").map(gpu_request) {
-                let (index, nodes) = (index as u32, self.max_nodes());
+                let index = index as u32;
+                let nodes = self.max_nodes();
                 let share = (total / nodes + u32::from(index % nodes < total % nodes)).max(total.min(1));
                 node.words.retain(|word| !word.starts_with("--gpus="));
                 node.words.push(format!("--gpus-per-node={kind}{share}"));
                 resources.insert(GPU_RESOURCE.to_owned(), share);
             }
             resources.extend(like.resources.clone());
-            (host.reach, host.resources) = (Reach::Slurm(node), resources);
+            host.reach = Reach::Slurm(node);
+            host.resources = resources;
         }
         hosts
     }

@@ -22,7 +22,8 @@ fn an_empty_file_is_the_defaults() {
 
 #[test]
 fn old_method_names_are_aliases() {
-    let (local, remote) = (Cluster::local(), Cluster::from_hosts(["ann@a:22", "b"]).unwrap());
+    let local = Cluster::local();
+    let remote = Cluster::from_hosts(["ann@a:22", "b"]).unwrap();
     assert_eq!(Cluster::here(), local);
     assert_eq!(Cluster::of_hosts(["ann@a:22", "b"]).unwrap(), remote);
     assert!(local.is_local() && local.is_here() && !remote.is_local() && !remote.is_here());

@@ -54,8 +54,10 @@ impl Language<'_> {
 
     /// Parses a word, and returns where its replacement strings begin, too.
     pub fn parse_with_places(&self, word: &[u8]) -> Result<(Pattern, Vec<usize>), NoSuchValue> {
-        let (mut pattern, mut places) = (Pattern::default(), Vec::new());
-        let (mut text, mut at) = (0, 0);
+        let mut pattern = Pattern::default();
+        let mut places = Vec::new();
+        let mut text = 0;
+        let mut at = 0;
         while at < word.len() {
             let found = self.hole_at(&word[at..]).map(Ok).or_else(|| self.plus_hole_at(word, at));
             let Some((hole, length)) = found.transpose()? else {
@@ -84,7 +86,8 @@ impl Language<'_> {
         if is_there {
             return Ok(());
         }
-        let (hole, plural) = (String::from_utf8_lossy(written), if values == 1 { "value" } else { "values" });
+        let hole = String::from_utf8_lossy(written);
+        let plural = if values == 1 { "value" } else { "values" };
         let problem = format!("placeholder {hole} is out of range: each task has {values} {plural}");
         Err(NoSuchValue { at, problem, hint: None })
     }

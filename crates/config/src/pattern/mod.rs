@@ -248,7 +248,8 @@ impl Pattern {
 
     /// Starts a new word between each two values.
     fn separate_words(&self, values: &[Vec<u8>], number: u64) -> Vec<Word> {
-        let (mut words, mut current) = (Vec::new(), Self::default());
+        let mut words = Vec::new();
+        let mut current = Self::default();
         for piece in &self.pieces {
             match piece {
                 Piece::Hole(hole) if hole.which().is_some() => {

@@ -51,7 +51,8 @@ impl Iterator for Packed {
             Ok(row) => row,
             Err(problem) => return Some(Err(problem)),
         };
-        let (mut bytes, mut group) = (self.rules.cost_bytes(&first), vec![first]);
+        let mut bytes = self.rules.cost_bytes(&first);
+        let mut group = vec![first];
         let max_rows = self.rules.max_rows.unwrap_or(usize::MAX);
         while group.len() < max_rows
             && let Some(Ok(row)) = self.rows.peek()

@@ -61,7 +61,9 @@ fn char_start(text: &str, index: usize) -> usize {
 
 /// Splits a line into the text before, in and after the place. Each is printable, and cut if the line is long.
 fn cut(line: &str, at: usize, end: usize) -> (String, String, String) {
-    let (before, marked, after) = (&line[..at], &line[at..end], &line[end..]);
+    let before = &line[..at];
+    let marked = &line[at..end];
+    let after = &line[end..];
     if line.chars().nth(MOST_LINE_CHARS).is_none() {
         return (shown(before), shown(marked), shown(after));
     }

@@ -325,7 +325,8 @@ impl<'t, 'p> Section<'t, 'p> {
             match number.filter(|number| range.contains(number)) {
                 Some(number) => drop(counts.insert(name_text.to_string(), number)),
                 None => {
-                    let (first, last) = (range.start(), range.end());
+                    let first = range.start();
+                    let last = range.end();
                     let message = format!("a resource count must be an integer from {first} to {last}");
                     self.problems.add(value.span(), message, "");
                 }

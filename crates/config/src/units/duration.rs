@@ -88,7 +88,8 @@ fn unit_ns(unit: &str) -> Result<u128, UnitProblem> {
 
 /// The shortest text that [`parse_duration`] reads as exactly this duration: `500ms`, `90s`, `10m`.
 pub fn exact_duration(duration: Duration) -> String {
-    let (seconds, ns) = (duration.as_secs(), duration.subsec_nanos());
+    let seconds = duration.as_secs();
+    let ns = duration.subsec_nanos();
     if ns == 0 {
         let in_whole = |unit: u64| seconds >= 2 * unit && seconds.is_multiple_of(unit);
         return match seconds {
@@ -115,7 +116,8 @@ pub fn human_duration(duration: Duration) -> String {
     if tenths < 600 {
         return format!("{}.{} s", tenths / 10, tenths % 10);
     }
-    let (minutes, hours) = (seconds / 60, seconds / 3_600);
+    let minutes = seconds / 60;
+    let hours = seconds / 3_600;
     match seconds {
         ..3_600 => format!("{minutes} min {} s", seconds % 60),
         3_600..86_400 => format!("{hours} h {} min", minutes % 60),

@@ -117,7 +117,8 @@ impl Source {
             source.rows = reading.filter.clone().apply(source.rows);
             if source.total.is_some() {
                 let rows: Vec<_> = source.rows.collect();
-                (source.total, source.rows) = (Some(rows.len() as u64), Box::new(rows.into_iter()));
+                source.total = Some(rows.len() as u64);
+                source.rows = Box::new(rows.into_iter());
             }
         }
         Ok(source)

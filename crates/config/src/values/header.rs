@@ -39,7 +39,8 @@ impl Header {
     /// cells beyond the header are dropped. Other cells beyond it are refused: nobody knows which cell belongs to which
     /// name.
     pub(super) fn fit(&self, cells: &mut Vec<Vec<u8>>) -> Result<Option<String>, RowError> {
-        let (width, given) = (self.names.len(), cells.len());
+        let width = self.names.len();
+        let given = cells.len();
         if cells.iter().skip(width).any(|cell| !cell.trim_ascii().is_empty()) {
             return Err(RowError::TooWide { columns: given, header: self.line.clone(), width });
         }

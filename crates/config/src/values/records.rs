@@ -125,7 +125,8 @@ impl<R: Skip> Scanner<R> {
         }
         self.buffer_offset = buffer_end + self.input.skip(offset - buffer_end)?;
         self.buffer.clear();
-        (self.scanned, self.read_bytes) = (0, FIRST_READ_BYTES);
+        self.scanned = 0;
+        self.read_bytes = FIRST_READ_BYTES;
         Ok(())
     }
 

@@ -32,24 +32,24 @@ impl Client {
     async fn start_daemon(&self, detached: &Detached, host: &Host, ports: Option<Ports>) -> Result<Vec<u8>, Error> {
         let name = printable(&host.name);
         if detached.adopted.is_some() {
-            return Err(Error::asked("only the machine that started the batch can add hosts to it"));
+            return Err(Error::usage("only the machine that started the batch can add hosts to it"));
         }
         if !can_run_detached(host) || host.pool().is_some() {
-            return Err(Error::asked("a detached batch can add only hosts that are reached by ssh or by a command"));
+            return Err(Error::usage("a detached batch can add only hosts that are reached by ssh or by a command"));
         }
         let group = RaftGroup::new(&self.transport, detached)?;
         let membership = async { group.membership().await.map_err(|problem| unavailable(detached, &problem)) };
         let mut membership = Wait::new(self).run(membership).await?;
         if membership.id_of_host(&host.name).is_some() {
-            let error = Error::asked(format!("{name} is already a host of the batch"));
-            return Err(error.with_remedy("if it is drained or down, use 'titan host undrain'"));
+            let error = Error::usage(format!("{name} is already a host of the batch"));
+            return Err(error.with_hint("if it is drained or down, use 'titan host undrain'"));
         }
-        let failed = |error: CallError| Error::of_hosts(format!("{name}: {}", Error::from(error)));
+        let failed = |error: CallError| Error::hosts(format!("{name}: {}", Error::from(error)));
         let connector = Connector::new(&self.transport, vec![host.clone()], &detached.ssh)?;
         let member = Member::start(&connector, host.clone(), detached.secret, ports).await.map_err(failed)?;
 
         let id =
-            NodeId::try_from(membership.nodes.len() + 1).map_err(|_| Error::asked("the batch has too many hosts"))?;
+            NodeId::try_from(membership.nodes.len() + 1).map_err(|_| Error::usage("the batch has too many hosts"))?;
         let authority = Authority::new()?;
         let identity = authority.issue(id)?;
         let node =
@@ -58,7 +58,7 @@ impl Client {
         let configure = Call::Configure(Box::new(Membership { id, key: identity.key, ..membership }));
 
         // Recorded before it is staged, because from then on it no longer removes itself.
-        let mut detached = Detached::of(&self.batch.path).ok_or_else(|| Error::asked("the batch has finished"))?;
+        let mut detached = Detached::of(&self.batch.path).ok_or_else(|| Error::usage("the batch has finished"))?;
         detached.workers.retain(|worker| worker.name != host.name);
         detached.workers.push(host.clone());
         detached.write(&self.batch.path)?;
@@ -66,6 +66,6 @@ impl Client {
         connection.call::<()>(&configure).await.map_err(failed)?;
         connection.call::<()>(&Call::Stage).await.map_err(failed)?;
         connection.call::<bool>(&Call::Start).await.map_err(failed)?;
-        codec::encode_long(&Addition { id, node }).map_err(Error::here)
+        codec::encode_long(&Addition { id, node }).map_err(Error::local)
     }
 }

@@ -87,15 +87,17 @@ impl Daemons {
     ) -> Result<Self, Error> {
         let hosts = daemon_hosts(cluster);
         // Each handover has its own names, so it never meets what an earlier one has left on an unreachable host.
-        let (connector, secret) =
-            (Connector::new(transport, hosts.clone(), &cluster.ssh)?, RandomState::new().hash_one(0));
+        let connector = Connector::new(transport, hosts.clone(), &cluster.ssh)?;
+        let secret = RandomState::new().hash_one(0);
         let mut starts = JoinSet::new();
         for (index, host) in hosts.into_iter().enumerate() {
-            let (connector, ports) = (connector.clone(), cluster.scheduler.ports);
+            let connector = connector.clone();
+            let ports = cluster.scheduler.ports;
             starts
                 .spawn(async move { (index, host.name.clone(), Member::start(&connector, host, secret, ports).await) });
         }
-        let (mut started, mut members) = (starts.join_all().await, Vec::new());
+        let mut started = starts.join_all().await;
+        let mut members = Vec::new();
         titan_collections::sort_by_key(&mut started, |(index, ..)| *index);
         for (_, name, member) in started {
             match member {
@@ -107,8 +109,8 @@ impl Daemons {
             }
         }
         if members.is_empty() {
-            let error = Error::of_hosts("no usable workers: no host can run the detached batch");
-            return Err(error.with_remedy("for details, run 'titan hosts' with the same host options"));
+            let error = Error::hosts("no usable workers: no host can run the detached batch");
+            return Err(error.with_hint("for details, run 'titan hosts' with the same host options"));
         }
         let connectivity = Connectivity {
             hosts: members.iter().map(|member| member.host.name.clone()).collect(),
@@ -133,8 +135,11 @@ impl Daemons {
             .map(|(member, it)| member.node(self.secret, &it.certificate))
             .collect();
         let configure = |id: NodeId, replicas: &[NodeId]| {
-            let (batch, nodes, replicas) = (batch.to_owned(), nodes.clone(), replicas.to_vec());
-            let (authority, key) = (authority.certificate.clone(), identities[usize::from(id) - 1].key.clone());
+            let batch = batch.to_owned();
+            let nodes = nodes.clone();
+            let replicas = replicas.to_vec();
+            let authority = authority.certificate.clone();
+            let key = identities[usize::from(id) - 1].key.clone();
             Call::Configure(Box::new(Membership { batch, id, nodes, replicas, authority, key }))
         };
         self.call_all::<()>(|id| configure(id, &[])).await?;
@@ -170,8 +175,8 @@ impl Daemons {
     /// Returns the hosts whose agents every replica can adopt.
     pub(super) fn reachable_hosts(&self, cluster: &Cluster) -> Vec<String> {
         let ids = self.connectivity.ids().filter(|id| self.problem_reaching(*id).is_none());
-        let (daemons, logins): (Vec<&str>, _) =
-            (ids.map(|id| self.connectivity.host(id)).collect(), login_nodes(cluster));
+        let daemons: Vec<&str> = ids.map(|id| self.connectivity.host(id)).collect();
+        let logins = login_nodes(cluster);
         let is_reachable = |name: &&str| daemons.contains(&logins.get(*name).map_or(name, |login| &login.name));
         cluster.names().filter(is_reachable).map(str::to_owned).collect()
     }
@@ -204,7 +209,9 @@ impl Daemons {
                 self.connectivity.ids().zip(&self.members).filter(|(id, _)| self.replicas.contains(id) == are_replicas);
             members.map(|(_, member)| member.host.clone()).collect()
         };
-        let (replicas, workers, ssh) = (hosts(true), hosts(false), cluster.ssh.clone());
+        let replicas = hosts(true);
+        let workers = hosts(false);
+        let ssh = cluster.ssh.clone();
         Detached { replicas, workers, ssh, secret: self.secret, adopted: None, protocol: Protocol::Raft }
     }
 
@@ -265,7 +272,8 @@ impl Member {
         let listening: Listening = connection.call(&Call::Listen { ports: ports.or(advertised) }).await?;
         let skew_ms = i128::from(listening.now_ms) - i128::from(now_ms());
         let sent_bytes = connection.link.stats.sent_bytes.unwrap_or(0);
-        let (connection, mut keepalive) = (Arc::new(Mutex::new(connection)), JoinSet::new());
+        let connection = Arc::new(Mutex::new(connection));
+        let mut keepalive = JoinSet::new();
         keepalive.spawn(boxed(keep_alive(Arc::clone(&connection))));
         Ok(Self { host, connection, _keepalive: keepalive, sent_bytes, listening, skew_ms })
     }
@@ -276,7 +284,8 @@ impl Member {
             Some(advertise) => vec![(advertise.host, advertise.port.unwrap_or(*port))],
             None => addresses.iter().map(|address| (address.to_string(), *port)).collect(),
         };
-        let (host, daemon) = (self.host.name.clone(), daemon_name(secret, &self.host.name));
+        let host = self.host.name.clone();
+        let daemon = daemon_name(secret, &self.host.name);
         Node { host, daemon, addresses, port: *port, certificate: certificate.to_vec(), own_authority: None }
     }
 
@@ -308,7 +317,7 @@ fn describe_skew(host: &str, skew_ms: i128) -> Option<String> {
 }
 
 fn failed(host: &Host, problem: &dyn std::error::Error) -> Error {
-    Error::here(format!("{}: {problem}", printable(&host.name)))
+    Error::local(format!("{}: {problem}", printable(&host.name)))
 }
 
 #[cfg(test)]

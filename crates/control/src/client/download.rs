@@ -44,7 +44,8 @@ impl Client {
         reporter: Box<dyn Reporter>,
         endings: &mut Endings,
     ) -> Result<Ended, Error> {
-        let (replicas, spool) = (self.replicas(detached)?, ready.directory().spool());
+        let replicas = self.replicas(detached)?;
+        let spool = ready.directory().spool();
         spool.prepare()?;
         // The log has all bytes of unfinished results, including those that this machine received before the handover.
         spool.remove_parts();
@@ -66,7 +67,7 @@ impl Client {
             match self.replace_checkpoints(&*replicas).await {
                 // The batch stays on its hosts, so another download can try again.
                 Err(problem) if ended.verdict.is_some_and(|verdict| verdict.failed + verdict.cancelled > 0) => {
-                    return Err(Error::of_hosts(format!(
+                    return Err(Error::hosts(format!(
                         "cannot download the checkpoints of the unfinished tasks: {problem}"
                     )));
                 }
@@ -96,7 +97,8 @@ impl Client {
     ) -> io::Result<Infallible> {
         let mut backoff = MIN_BACKOFF;
         loop {
-            let ((sender, items), started) = (mpsc::channel(MAX_QUEUED), Instant::now());
+            let (sender, items) = mpsc::channel(MAX_QUEUED);
+            let started = Instant::now();
             let following = replicas.follow(assembler.next, sender);
             let (ended, ()) = tokio::try_join!(async { Ok(following.await) }, self.store(items, &mut assembler, to))?;
             let _ = match ended {
@@ -251,7 +253,8 @@ mod tests {
     }
 
     fn kept(number: u32) -> Entry {
-        let (task, result) = (TaskId { job: JobId(0), index: number }, if number == 1 { b"one" } else { b"two" });
+        let task = TaskId { job: JobId(0), index: number };
+        let result = if number == 1 { b"one" } else { b"two" };
         let summary = ResultSummary { bytes: 3, crc: crc32fast::hash(result), compute_us: 0 };
         let kept = Kept { task, attempt: attempt(number), host: HostId(0), process: None, summary };
         Entry::Manager { record: ManagerRecord::Kept(kept), at_ms: 0 }
@@ -265,7 +268,8 @@ mod tests {
 
     /// Downloads a log from a cursor on. Returns the entries and cursors, and the results of attempts 1 and 2.
     fn download(log: &[(Record, &str)], from: u64, until: u64) -> (Vec<Added>, [Option<String>; 2]) {
-        let (directory, mut past) = (tempfile::tempdir().unwrap(), Past::default());
+        let directory = tempfile::tempdir().unwrap();
+        let mut past = Past::default();
         let spool = spool_of(directory.path());
         spool.prepare().unwrap();
         past.add(Entry::Downloaded { from, until }, true);
@@ -277,7 +281,8 @@ mod tests {
     }
 
     fn interleaved() -> [(Record, &'static str); 6] {
-        let (first, second) = (entries(&[Entry::CancelRequested, kept(1)]), entries(&[kept(2)]));
+        let first = entries(&[Entry::CancelRequested, kept(1)]);
+        let second = entries(&[kept(2)]);
         [(Record::Empty, ""), output(1, 0, "one"), output(2, 0, "tw"), first, output(2, 2, "o"), second]
     }
 
@@ -298,7 +303,8 @@ mod tests {
 
     #[test]
     fn a_resumed_download_does_not_repeat_a_result_that_the_user_has_retried() {
-        let (directory, mut past) = (tempfile::tempdir().unwrap(), Past::default());
+        let directory = tempfile::tempdir().unwrap();
+        let mut past = Past::default();
         past.add(Entry::Downloaded { from: 0, until: 1 }, true);
         past.retried_attempts.insert(attempt(1));
         let mut assembler = Assembler::new(&spool_of(directory.path()), &past);
@@ -321,7 +327,9 @@ mod tests {
 
     #[test]
     fn the_output_of_a_failed_attempt_survives_until_the_end_of_its_task_arrives() {
-        let (task, host, reason) = (TaskId { job: JobId(0), index: 1 }, HostId(0), String::new());
+        let task = TaskId { job: JobId(0), index: 1 };
+        let host = HostId(0);
+        let reason = String::new();
         let record = ManagerRecord::AttemptFailed { task, attempt: attempt(1), host, reason, is_its_own: true };
         let log = [output(1, 0, "one"), entries(&[Entry::Manager { record, at_ms: 0 }]), entries(&[kept(1)])];
         assert_eq!(download(&log, 0, 0).1[0].as_deref(), Some("one"));

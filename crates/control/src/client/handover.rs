@@ -99,7 +99,7 @@ impl Client {
                     "cannot detach batch {}: its state takes more than half the lease to upload",
                     self.batch.id
                 );
-                Error::here(problem).with_remedy("try again when the running tasks have less output")
+                Error::local(problem).with_hint("try again when the running tasks have less output")
             })??;
             Ok(())
         };
@@ -151,16 +151,16 @@ impl Client {
     fn lock_handover(&self) -> Result<lock::Handover, Error> {
         let id = &self.batch.id;
         let lock = lock::Handover::start(&self.batch.path)?;
-        let lock = lock.map_err(|other| Error::asked(format!("batch {id} is already being detached by {other}")))?;
+        let lock = lock.map_err(|other| Error::usage(format!("batch {id} is already being detached by {other}")))?;
         match Detached::of(&self.batch.path) {
-            Some(_) => Err(Error::asked(format!("batch {id} is already detached"))),
+            Some(_) => Err(Error::usage(format!("batch {id} is already detached"))),
             None => Ok(lock),
         }
     }
 
     fn check_unfinished(&self) -> Result<(), Error> {
         match EndMark::read(&self.batch.path) {
-            Some(_) => Err(Error::asked(format!("cannot detach batch {}: it has finished", self.batch.id))),
+            Some(_) => Err(Error::usage(format!("cannot detach batch {}: it has finished", self.batch.id))),
             None => Ok(()),
         }
     }
@@ -173,7 +173,7 @@ impl Client {
         }
         let problem = format!("cannot detach batch {}: its tasks on this machine may still be running", self.batch.id);
         let hint = format!("run '{}' first, then detach the batch", self.batch.command("resume --detach"));
-        Err(Error::asked(problem).with_remedy(hint))
+        Err(Error::usage(problem).with_hint(hint))
     }
 
     async fn start_daemons(
@@ -186,7 +186,8 @@ impl Client {
         let daemons = Daemons::start(&self.transport, &specification.batch.cluster, report).await?;
         // Neither a killed client nor a host that reboots removes what is uploaded from now on.
         daemons.record(&specification.batch.cluster).set_leftover(&self.batch.path, &daemons.hosts());
-        let (batch, uploaded) = (self.batch.path.clone(), HashSet::new());
+        let batch = self.batch.path.clone();
+        let uploaded = HashSet::new();
         let mut handover = Handover {
             batch,
             specification,
@@ -205,8 +206,8 @@ impl Client {
     async fn ask_manager(&self, request: &Request) -> Result<(), Error> {
         let cannot = |problem: &str| format!("cannot detach batch {}: {problem}", self.batch.id);
         if self.is_directory_in_use() && !mailbox::exists(&self.batch.path) {
-            let error = Error::asked(cannot("it is run by an older version of Titan"));
-            return Err(error.with_remedy("interrupt that process, then detach the batch"));
+            let error = Error::usage(cannot("it is run by an older version of Titan"));
+            return Err(error.with_hint("interrupt that process, then detach the batch"));
         }
         let response = self.request_handover_step(request).await;
         match response.map_err(|error| Error { problem: cannot(&error.problem), ..error })? {
@@ -214,7 +215,7 @@ impl Client {
             Some(Err(refusal)) => Err(Error { problem: cannot(&refusal.problem), ..refusal.into() }),
             None => {
                 self.check_unfinished()?;
-                Err(Error::asked(cannot("the process that ran it has exited")).with_remedy("run the command again"))
+                Err(Error::usage(cannot("the process that ran it has exited")).with_hint("run the command again"))
             }
         }
     }
@@ -305,8 +306,8 @@ impl Handover {
         if let (Some(first), 1) = (inputs.missing.first(), batch.jobs.len())
             && !std::mem::replace(&mut self.has_reported_missing, true)
         {
-            let (count, first) =
-                (counted(inputs.missing.len() as u64, "missing input"), printable(&first.to_string_lossy()));
+            let count = counted(inputs.missing.len() as u64, "missing input");
+            let first = printable(&first.to_string_lossy());
             report(&format!("tasks will fail because of {count}, starting with '{first}'"));
         }
         sources.extend(Source::inputs(&inputs)?.into_iter().filter(|source| self.uploaded.insert(source.clone())));
@@ -327,7 +328,8 @@ fn lease_of(Specification { batch, .. }: &Specification) -> Duration {
 
 /// Copies into `outgoing` what the next manager needs of a batch directory, and returns the state in that copy.
 fn assemble_state(batch: &Path, specification: &Specification, outgoing: &Path) -> io::Result<Past> {
-    let (_, results) = (fs::remove_dir_all(outgoing), outgoing.join(PARTIAL_RESULTS));
+    let _ = fs::remove_dir_all(outgoing);
+    let results = outgoing.join(PARTIAL_RESULTS);
     make_folders(&results)?;
     specification.write(outgoing)?;
     if batch.join(STDIN).exists() {
@@ -339,7 +341,8 @@ fn assemble_state(batch: &Path, specification: &Specification, outgoing: &Path) 
         link_tree(&batch.join(name), &outgoing.join(name))?;
     }
     fs::copy(batch.join(journal::FILE), outgoing.join(journal::FILE))?;
-    let (mut past, mut ended) = (Past::default(), HashSet::new());
+    let mut past = Past::default();
+    let mut ended = HashSet::new();
     let copy = Journal::open(titan_wal::open_file(&outgoing.join(journal::FILE))?, |entry, _| {
         ended.extend(ended_attempt(&entry));
         past.add(entry, true);

@@ -167,7 +167,8 @@ impl Client {
 
     /// Removes a batch from its hosts, and makes it local again. Returns the hosts that may still have a copy.
     pub async fn release(&self, detached: &Detached) -> Vec<String> {
-        let (mut detached, mut unreachable) = (detached.clone(), None);
+        let mut detached = detached.clone();
+        let mut unreachable = None;
         // Another process may have added a host since the record was read, or do so meanwhile.
         let unreachable = loop {
             let has_more = |now: &Detached| now.secret == detached.secret && now.workers.len() > detached.workers.len();
@@ -185,8 +186,11 @@ impl Client {
     /// Removes the copies that [`Client::release`] or a failed handover has left. Returns the hosts that are still unreachable.
     pub async fn remove_leftovers(&self) -> Vec<String> {
         // In this order, so that daemons that are about to be committed are never taken for leftovers.
-        let (path, mut remaining) = (&self.batch.path, Vec::new());
-        let (leftovers, handover, owner) = (Detached::leftovers(path), lock::handover(path), Detached::of(path));
+        let path = &self.batch.path;
+        let mut remaining = Vec::new();
+        let leftovers = Detached::leftovers(path);
+        let handover = lock::handover(path);
+        let owner = Detached::of(path);
         for mut leftover in leftovers {
             if handover.is_some() || owner.as_ref().is_some_and(|owner| owner.secret == leftover.secret) {
                 continue;
@@ -218,24 +222,26 @@ impl Client {
 /// Finds a batch that another machine has started, by a prefix of its ID, on one of these hosts.
 pub async fn find(cluster: &Cluster, prefix: &str) -> Result<(Origin, Detached), Error> {
     let transport: Arc<dyn Transport> = Arc::new(Direct);
-    let mut problem =
-        Error::asked("no host specified").with_remedy("specify one of the batch's hosts with --hosts HOST");
+    let mut problem = Error::usage("no host specified").with_hint("specify one of the batch's hosts with --hosts HOST");
     for host in &cluster.hosts {
-        let (replicas, ssh, adopted) = (vec![host.clone()], cluster.ssh.clone(), Some(prefix.to_owned()));
+        let replicas = vec![host.clone()];
+        let ssh = cluster.ssh.clone();
+        let adopted = Some(prefix.to_owned());
         let mut detached =
             Detached { replicas, workers: Vec::new(), ssh, secret: 0, adopted, protocol: Protocol::Raft };
         let mut found = RaftGroup::new(&transport, &detached)?.origin().await;
         if found.is_err()
             && let Ok(origin) = LegacyGroup::new(&transport, &detached)?.origin().await
         {
-            (found, detached.protocol) = (Ok(origin), Protocol::Legacy);
+            found = Ok(origin);
+            detached.protocol = Protocol::Legacy;
         }
         match found {
             Ok(origin) => {
                 detached.adopted = Some(origin.id.to_string());
                 return Ok((origin, detached));
             }
-            Err(error) => problem = Error::asked(format!("{}: {error}", host.name)),
+            Err(error) => problem = Error::usage(format!("{}: {error}", host.name)),
         }
     }
     Err(problem)
@@ -244,7 +250,7 @@ pub async fn find(cluster: &Cluster, prefix: &str) -> Result<(Origin, Detached),
 fn unavailable(detached: &Detached, problem: &Unavailable) -> Error {
     let hosts = printable(&detached.replica_names().join(", "));
     match problem {
-        Unavailable::Gone => Error::here(problem),
-        _ => Error::here(problem).with_remedy(format!("try again when a majority of these hosts is up: {hosts}")),
+        Unavailable::Gone => Error::local(problem),
+        _ => Error::local(problem).with_hint(format!("try again when a majority of these hosts is up: {hosts}")),
     }
 }

@@ -64,13 +64,13 @@ impl Connectivity {
                         "cannot start {count} manager replicas: the largest group of hosts that can all reach each other has only {}",
                         counted(group.len() as u64, "host")
                     );
-                    return Err(Error::asked(problem).with_remedy(format!("lower --managers, or {OPEN_PORTS}")));
+                    return Err(Error::usage(problem).with_hint(format!("lower --managers, or {OPEN_PORTS}")));
                 }
             },
             Placement::Hosts(names) => self.ids_of(names)?,
         };
         if replicas.len() > MAX_REPLICAS {
-            return Err(Error::asked(format!("a batch can have at most {MAX_REPLICAS} manager replicas")));
+            return Err(Error::usage(format!("a batch can have at most {MAX_REPLICAS} manager replicas")));
         }
         let mut pairs = replicas.iter().flat_map(|from| replicas.iter().map(move |to| (*from, *to)));
         match pairs.find_map(|(from, to)| Some((from, to, self.problem(from, to)?))) {
@@ -78,8 +78,8 @@ impl Connectivity {
             Some((from, to, problem)) => {
                 let problem =
                     format!("{} and {} cannot connect to each other: {problem}", self.host(from), self.host(to));
-                Err(Error::asked(printable(&problem))
-                    .with_remedy(format!("{OPEN_PORTS}; behind NAT, set the host's 'advertise' key")))
+                Err(Error::usage(printable(&problem))
+                    .with_hint(format!("{OPEN_PORTS}; behind NAT, set the host's 'advertise' key")))
             }
         }
     }
@@ -88,7 +88,7 @@ impl Connectivity {
         let mut ids = Vec::new();
         for name in names {
             let id = self.ids().find(|id| self.host(*id) == name).ok_or_else(|| {
-                Error::asked(format!(
+                Error::usage(format!(
                     "cannot run a manager replica on '{}': the host is down or not part of the batch",
                     printable(name)
                 ))

@@ -82,7 +82,10 @@ impl RaftGroup {
     {
         let mut calls = JoinSet::new();
         for (index, host) in hosts.enumerate() {
-            let (connector, name, host, call) = (self.connector.clone(), self.name(host), host.clone(), call.clone());
+            let connector = self.connector.clone();
+            let name = self.name(host);
+            let host = host.clone();
+            let call = call.clone();
             calls.spawn(async move {
                 (index, (host.name.clone(), connector.call(&host, &name, &call).await.map_err(Into::into)))
             });
@@ -96,7 +99,9 @@ impl RaftGroup {
         for host in self.detached.hosts() {
             let restart = restarts.entry(host.name.clone()).or_default();
             if restart.is_empty() || restart.try_join_next().is_some() {
-                let (connector, name, host) = (self.connector.clone(), self.name(host), host.clone());
+                let connector = self.connector.clone();
+                let name = self.name(host);
+                let host = host.clone();
                 restart.spawn(boxed(async move {
                     loop {
                         let is_up = connector.call::<bool>(&host, &name, &Call::Start).await.is_ok();
@@ -113,10 +118,13 @@ impl RaftGroup {
     async fn poll(&self) -> Result<(Connection, ReplicaStatus, SortedMap<String, String>), Unavailable> {
         let mut calls = JoinSet::new();
         for host in &self.detached.replicas {
-            let (connector, name, host) = (self.connector.clone(), self.name(host), host.clone());
+            let connector = self.connector.clone();
+            let name = self.name(host);
+            let host = host.clone();
             calls.spawn(async move { (describe(&connector, &host, &name).await, host.name) });
         }
-        let (mut poll, mut needs_start) = (Poll { best: None, problems: SortedMap::new() }, false);
+        let mut poll = Poll { best: None, problems: SortedMap::new() };
+        let mut needs_start = false;
         let mut deadline = Deadline::after(self.detached.ssh.start_timeout * 2);
         while let Ok(Some(Ok((answer, host)))) = deadline.run(calls.join_next()).await {
             match answer {
@@ -196,7 +204,8 @@ impl RaftGroup {
     async fn stream(&self, from: u64, items: &mpsc::Sender<Item>) -> Result<(), Unavailable> {
         let (Connection { mut link }, first, problems) = self.poll().await?;
         wire::send(&mut *link.writer, &Call::Follow { from }).await?;
-        let (mut had_leader_at, mut has_received) = (Instant::now(), false);
+        let mut had_leader_at = Instant::now();
+        let mut has_received = false;
         loop {
             let followed = match wire::receive(&mut *link.reader, FOLLOW_TIMEOUT).await {
                 Ok(followed) => followed,

@@ -85,7 +85,7 @@ impl Client {
             let response = match self.owner() {
                 // A batch can be cancelled without a manager, so it does not matter whether that request has arrived.
                 Owner::Nobody if !wait.was_sent() || *request == Request::Cancel => return Ok(None),
-                Owner::Nobody => return Err(Error::here("it stopped before it responded")),
+                Owner::Nobody => return Err(Error::local("it stopped before it responded")),
                 Owner::Handover(_) => None,
                 Owner::Process(_) => self.request_locally(request, wait).await?,
                 Owner::Hosts(detached) => {

@@ -46,12 +46,13 @@ impl Client {
 
     async fn take_snapshot(&self, detached: &Detached) -> Result<Snapshot, Error> {
         let cannot = |problem: &dyn std::fmt::Display| {
-            Error::of_hosts(format!("cannot query the batch's manager replicas: {problem}"))
+            Error::hosts(format!("cannot query the batch's manager replicas: {problem}"))
         };
         let replicas = self.replicas(detached)?;
         let live = self.reporting_silence(replicas.status()).await.map_err(|problem| cannot(&problem))?;
         let snapshot = Snapshot { path: self.batch.path.join(format!("snapshot-{}", std::process::id())) };
-        let (spool, mut past) = (spool_of(&snapshot.path), Past::default());
+        let spool = spool_of(&snapshot.path);
+        let mut past = Past::default();
         spool.prepare()?;
         spool.retain_output();
         fs::copy(self.batch.path.join(journal::FILE), snapshot.path.join(journal::FILE))?;
@@ -61,13 +62,14 @@ impl Client {
             overlap.add(&entry);
             past.add(entry, is_sure);
         })
-        .map_err(Error::here)?;
+        .map_err(Error::local)?;
         live.write(&snapshot.path)?;
         if past.ended.is_some_and(|end| end.is_final) {
             return Ok(snapshot);
         }
         past.downloaded.0 = overlap.start();
-        let (mut assembler, applied) = (Assembler::new(&spool, &past), past.downloaded.1);
+        let mut assembler = Assembler::new(&spool, &past);
+        let applied = past.downloaded.1;
         loop {
             let (sender, mut items) = mpsc::channel(MAX_QUEUED);
             let following = replicas.follow(assembler.next, sender);

@@ -45,7 +45,7 @@ impl<'c> Wait<'c> {
     pub(super) async fn run<T>(&self, exchange: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
         let result = tokio::select! {
             biased;
-            () = self.interrupted() => Err(Error::here("interrupted")),
+            () = self.interrupted() => Err(Error::local("interrupted")),
             result = exchange => result,
             error = self.timed_out() => Err(error),
         };
@@ -89,12 +89,14 @@ impl<'c> Wait<'c> {
     }
 
     async fn timed_out(&self) -> Error {
-        let (mut progress, batch) = (self.sends.subscribe(), &self.client.batch);
+        let mut progress = self.sends.subscribe();
+        let batch = &self.client.batch;
         while Deadline::after(NOTICE_DELAY).run(progress.changed()).await.is_ok() {}
         let owner = self.client.owner();
         let limit = response_timeout(&owner);
         if let Some(user) = &self.client.user {
-            let (id, name) = (&batch.id, name_of(&owner));
+            let id = &batch.id;
+            let name = name_of(&owner);
             (user.notify)(&format!("batch {id}: no response from {name} yet; waiting up to {} s", limit.as_secs()));
         }
         let mut remaining = limit - NOTICE_DELAY;
@@ -107,7 +109,7 @@ impl<'c> Wait<'c> {
             Some(_) => "if that process is suspended, continue it with 'fg' or 'kill -CONT'; then try again".to_owned(),
             None => format!("check the hosts with: {}", batch.command("status")),
         };
-        Error::here(format!("no response from {} for {} s{cause}", name_of(&owner), limit.as_secs())).with_remedy(hint)
+        Error::local(format!("no response from {} for {} s{cause}", name_of(&owner), limit.as_secs())).with_hint(hint)
     }
 
     fn with_outcome(&self, error: Error) -> Error {
@@ -116,7 +118,7 @@ impl<'c> Wait<'c> {
         }
         let problem = format!("{}; the request was already sent, and may or may not take effect", error.problem);
         let hint = format!("before you repeat the command, check: {}", self.client.batch.command("logs"));
-        Error { problem, ..error }.with_remedy(hint)
+        Error { problem, ..error }.with_hint(hint)
     }
 }
 
@@ -200,7 +202,8 @@ mod tests {
     async fn failure(user: Option<User>, exchange: impl AsyncFnOnce(&Wait<'_>)) -> (String, u64) {
         let batches = tempfile::tempdir().unwrap();
         let batch = Store::at(batches.path()).create(&Specification::default(), Default::default()).unwrap();
-        let (client, started) = (Client { user, ..Client::new(&batch.stored()) }, Instant::now());
+        let client = Client { user, ..Client::new(&batch.stored()) };
+        let started = Instant::now();
         let wait = Wait::new(&client);
         let result = wait.run::<()>(async {
             exchange(&wait).await;

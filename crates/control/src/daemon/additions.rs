@@ -26,7 +26,8 @@ pub(super) async fn add(
     encoded: &[u8],
     call_manager: impl Future<Output = Option<Response>>,
 ) -> io::Result<Option<Response>> {
-    let (_adding, Addition { id, node }) = (daemon.adding.lock().await, decode(encoded)?);
+    let _adding = daemon.adding.lock().await;
+    let Addition { id, node } = decode(encoded)?;
     let before = Membership::clone(&*daemon.membership()?);
     let is_repeated = before.node(id).is_some_and(|known| known.certificate == node.certificate);
     if !is_repeated {

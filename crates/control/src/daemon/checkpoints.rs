@@ -49,7 +49,8 @@ impl<'a> Replicator<'a> {
 
     fn replace(&self, task: TaskId, create: impl FnOnce(&Path) -> io::Result<()>) {
         let base = self.daemon.directory.base();
-        let (path, new) = (checkpoints::path(&base, task), base.join("checkpoint.new"));
+        let path = checkpoints::path(&base, task);
+        let new = base.join("checkpoint.new");
         let _ = fs::remove_file(&new);
         match make_folders(folder_of(&path)).and_then(|()| create(&new)).and_then(|()| fs::rename(&new, &path)) {
             Ok(()) => self.pending.values().for_each(|pending| pending.send_modify(|tasks| tasks.extend([task]))),

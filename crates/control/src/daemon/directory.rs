@@ -205,7 +205,8 @@ mod tests {
 
     #[test]
     fn a_batch_whose_handover_was_not_committed_is_not_found() {
-        let ((_temporary, root), [membership]) = (root_with(&[]), memberships("k3f9"));
+        let (_temporary, root) = root_with(&[]);
+        let [membership] = memberships("k3f9");
         root.directory("staged").stage(&membership).unwrap();
         assert_eq!(root.find_batch("k3f9", |_| true).unwrap_err().to_string(), "this host has no batch k3f9");
     }

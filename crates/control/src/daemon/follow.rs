@@ -37,7 +37,8 @@ async fn send(to: &Mutex<impl AsyncWrite + Unpin>, item: &Followed) -> io::Resul
 /// Sends each notification before the records that were committed after it: a client stops reading at the batch's end.
 async fn send_events(daemon: &Daemon, mut position: u64, to: &Mutex<impl AsyncWrite + Unpin>) -> io::Result<()> {
     let raft = daemon.raft()?;
-    let (mut state, mut notifications) = (raft.state(), daemon.notifications.subscribe());
+    let mut state = raft.state();
+    let mut notifications = daemon.notifications.subscribe();
     let host_states: Vec<Vec<u8>> =
         lock(&daemon.leading).iter().flat_map(|it| it.host_states.values().cloned()).collect();
     for notification in host_states {

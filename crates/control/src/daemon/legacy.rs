@@ -85,7 +85,8 @@ fn find_batch(prefix: &str) -> io::Result<String> {
 /// Returns a cached executable of Titan 0.2.0. Among several builds, the last one uploaded before the handover comes first.
 fn find_executable(directory: &Path) -> io::Result<PathBuf> {
     let modified = |path: &Path| fs::metadata(path).map_or(0, |metadata| metadata.mtime());
-    let (mut agents, handed_over_at) = (cached_agents(), modified(&directory.join(MEMBERSHIP_FILE)));
+    let mut agents = cached_agents();
+    let handed_over_at = modified(&directory.join(MEMBERSHIP_FILE));
     titan_collections::sort_by_key(&mut agents, |agent| {
         (modified(agent) > handed_over_at, modified(agent).abs_diff(handed_over_at))
     });

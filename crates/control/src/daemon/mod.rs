@@ -178,7 +178,8 @@ impl Daemon {
 
     /// Waits until neither a client nor a leader has been in contact for too long.
     async fn unneeded(&self) {
-        let (mut last_contact, mut last_touched) = (Instant::now(), Instant::now());
+        let mut last_contact = Instant::now();
+        let mut last_touched = Instant::now();
         loop {
             sleep(IDLE_TIMEOUT / 3).await;
             if last_touched.elapsed() >= RETENTION / 90 {
@@ -216,7 +217,8 @@ impl Daemon {
 
     /// Acts on the news that the handover is committed. Returns false if the daemon knew that.
     fn start(&self) -> io::Result<bool> {
-        let (membership, mut raft_network) = (self.membership()?, lock(&self.raft_network));
+        let membership = self.membership()?;
+        let mut raft_network = lock(&self.raft_network);
         if self.is_started() {
             return Ok(false);
         }
@@ -227,7 +229,9 @@ impl Daemon {
         // Without the mark, the next process waits to be told again.
         let _ = self.directory.mark_started();
         if membership.is_replica(membership.id) {
-            let (id, replicas, seed) = (membership.id, membership.replicas.clone(), RandomState::new().hash_one(0));
+            let id = membership.id;
+            let replicas = membership.replicas.clone();
+            let seed = RandomState::new().hash_one(0);
             let environment = RaftEnvironment {
                 directory: self.directory.clone(),
                 system: Arc::clone(&self.system),
@@ -252,9 +256,11 @@ impl Daemon {
 
     /// Makes a call on all other daemons at once, and returns those that failed.
     async fn call_all(self: &Arc<Self>, call: &Call) -> io::Result<Unreached> {
-        let (membership, mut calls) = (self.membership()?, JoinSet::new());
+        let membership = self.membership()?;
+        let mut calls = JoinSet::new();
         for id in membership.ids().filter(|id| *id != membership.id) {
-            let (daemon, call) = (Arc::clone(self), call.clone());
+            let daemon = Arc::clone(self);
+            let call = call.clone();
             calls.spawn(async move { (id, wire::within(PEER_TIMEOUT, daemon.call_peer::<()>(id, &call)).await) });
         }
         Ok(calls
@@ -275,7 +281,8 @@ impl Daemon {
 
     /// Removes the batch from all hosts, and returns those on which it succeeded.
     async fn remove_all(self: &Arc<Self>) -> io::Result<Vec<String>> {
-        let (membership, unreached) = (self.membership()?, self.call_all(&Call::Remove).await?);
+        let membership = self.membership()?;
+        let unreached = self.call_all(&Call::Remove).await?;
         self.remove();
         Ok(membership.ids().filter(|id| !unreached.contains_key(id)).map(|id| membership.host(id)).collect())
     }

@@ -224,7 +224,8 @@ mod tests {
     async fn a_caller_that_does_not_speak_tls_gets_at_most_an_alert() {
         let (server, peer, address) = two_daemons().await;
         for _ in 0..=MAX_HANDSHAKES {
-            let (mut caller, mut answer) = (TcpStream::connect(address).await.unwrap(), Vec::new());
+            let mut caller = TcpStream::connect(address).await.unwrap();
+            let mut answer = Vec::new();
             caller.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
             let _ = caller.read_to_end(&mut answer).await;
             assert!(matches!(answer[..], [] | [21, _, _, _, _, _, _]), "{answer:?}");

@@ -193,7 +193,8 @@ fn relocate(batch: Batch, membership: &Membership, work: &Path) -> Batch {
     for job in jobs.iter_mut().filter(|job| matches!(job.values, Values::Lists(_))) {
         job.values = Values::Given;
     }
-    let (folder, root) = (copy_of(&batch.folder), copy_of(&batch.root));
+    let folder = copy_of(&batch.folder);
+    let root = copy_of(&batch.root);
     let rules = Rules { wait_for_hosts: Some(WAIT_FOR_HOSTS), reuses: false, ..batch.rules };
     let printing = Printing { on_finish: batch.printing.on_finish, ..Printing::default() };
     Batch { folder, root, cluster, jobs, rules, printing, ..batch }

@@ -45,8 +45,8 @@ async fn revive(daemon: &Arc<Daemon>, backoffs: &mut SortedMap<NodeId, Backoff>)
     if due.is_empty() || *daemon.is_removed.borrow() {
         return Ok(());
     }
-    let (membership, cluster) =
-        (daemon.membership()?, recovery::read_specification(&daemon.directory.base())?.batch.cluster);
+    let membership = daemon.membership()?;
+    let cluster = recovery::read_specification(&daemon.directory.base())?.batch.cluster;
     let hosts: Vec<Host> =
         daemon_hosts(&cluster).into_iter().filter(|host| matches!(host.reach, Reach::Ssh { .. })).collect();
     // Keys, configuration files and jump hosts belong to the machine that started the batch.
@@ -57,7 +57,9 @@ async fn revive(daemon: &Arc<Daemon>, backoffs: &mut SortedMap<NodeId, Backoff>)
         backoffs.entry(id).or_insert(Backoff { delay: PROBE_INTERVAL, until: Instant::now() + REFUSED_BACKOFF });
         let Some(node) = membership.node(id) else { continue };
         let Some(host) = hosts.iter().find(|host| host.name == node.host) else { continue };
-        let (connector, host, name) = (connector.clone(), host.clone(), node.daemon.clone());
+        let connector = connector.clone();
+        let host = host.clone();
+        let name = node.daemon.clone();
         logins.spawn(boxed(async move { (id, connector.call::<bool>(&host, &name, &Call::Start).await) }));
     }
     for (id, outcome) in logins.join_all().await {

@@ -113,7 +113,8 @@ async fn reply<T: Serialize>(to: &mut Stream, result: io::Result<T>) -> io::Resu
 
 /// Returns the leader, if it is another replica and a client is asking. Calls are forwarded only once.
 fn other_leader(daemon: &Daemon, caller: Caller) -> io::Result<Option<NodeId>> {
-    let (id, leader) = (daemon.membership()?.id, daemon.raft()?.state().borrow().leader);
+    let id = daemon.membership()?.id;
+    let leader = daemon.raft()?.state().borrow().leader;
     Ok(leader.filter(|leader| *leader != id && caller == Caller::Client))
 }
 
@@ -126,7 +127,8 @@ pub(super) async fn describe(daemon: &Daemon, caller: Caller) -> io::Result<Repl
         }
         None => lock(&daemon.leading).as_ref().and_then(|leading| serde_json::to_vec(leading.live.as_ref()?).ok()),
     };
-    let (membership, state) = (daemon.membership()?, daemon.raft()?.state().borrow().clone());
+    let membership = daemon.membership()?;
+    let state = daemon.raft()?.state().borrow().clone();
     let hosts = |ids: &[NodeId]| ids.iter().map(|id| membership.host(*id)).collect();
     Ok(ReplicaStatus {
         host: membership.host(membership.id),
@@ -140,7 +142,8 @@ pub(super) async fn describe(daemon: &Daemon, caller: Caller) -> io::Result<Repl
 }
 
 async fn summarize(daemon: &Daemon) -> io::Result<Vec<u8>> {
-    let (base, raft) = (daemon.directory.base(), daemon.raft()?);
+    let base = daemon.directory.base();
+    let raft = daemon.raft()?;
     let summarize = move || {
         let mut history = History::default();
         recovery::replay(&base, &raft, |entry| history.add(entry))?;
@@ -188,7 +191,8 @@ async fn origin(daemon: &Daemon, to: &mut Stream) -> io::Result<()> {
 }
 
 async fn upload(daemon: &Daemon, caller: Caller, stream: &mut Stream) -> io::Result<()> {
-    let (_uploading, incoming) = (daemon.uploading.lock().await, daemon.directory.incoming());
+    let _uploading = daemon.uploading.lock().await;
+    let incoming = daemon.directory.incoming();
     let _ = fs::remove_dir_all(&incoming);
     let received = transfer::receive(stream, &incoming).await?;
     let mut storing = std::pin::pin!(async {
@@ -211,7 +215,8 @@ async fn upload(daemon: &Daemon, caller: Caller, stream: &mut Stream) -> io::Res
 
 /// Any replica may become the leader, so each one needs all files.
 async fn copy_to_replicas(daemon: &Daemon, incoming: &Path) -> io::Result<()> {
-    let (membership, sources) = (daemon.membership()?, Source::below(incoming, Path::new(""))?);
+    let membership = daemon.membership()?;
+    let sources = Source::below(incoming, Path::new(""))?;
     for &id in membership.replicas.iter().filter(|id| **id != membership.id) {
         let copied = async { connection::upload(&mut daemon.platform.connect(id).await?, &sources).await };
         let cannot = |error| format!("cannot copy files to the manager replica on {}: {error}", membership.host(id));

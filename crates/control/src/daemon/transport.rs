@@ -41,7 +41,8 @@ impl ThroughDaemons {
     }
 
     async fn open(&self, host: &str, start: AgentStart) -> io::Result<Stream> {
-        let (membership, platform) = (self.daemon.membership()?, &self.daemon.platform);
+        let membership = self.daemon.membership()?;
+        let platform = &self.daemon.platform;
         match membership.id_of_host(host).ok_or_else(|| io::Error::other("the host is not part of the batch"))? {
             id if id == membership.id => platform.open_agent(start).await,
             id => {
@@ -82,9 +83,11 @@ impl Launcher for AgentLauncher {
             // A new connection displaces the one that the agent has, which may be the next leader's.
             self.daemons.leadership.lease().await;
             let agent = self.daemons.open(name, start).await.map_err(|error| LaunchError::no_daemon(&error))?;
-            let ((mut from_agent, to_agent), (writer, unsent)) = (split(agent), duplex(BUFFER_BYTES));
+            let (mut from_agent, to_agent) = split(agent);
+            let (writer, unsent) = duplex(BUFFER_BYTES);
             let (reader, mut received) = duplex(BUFFER_BYTES);
-            let (mut relay, leadership) = (JoinSet::new(), self.daemons.leadership.clone());
+            let mut relay = JoinSet::new();
+            let leadership = self.daemons.leadership.clone();
             relay.spawn(boxed(async move {
                 let sending = async {
                     // What the agent has sent is still read after a write has failed.
@@ -96,7 +99,9 @@ impl Launcher for AgentLauncher {
                     () = sending => {}
                 }
             }));
-            let (reader, writer, guard) = (Box::new(reader), Box::new(writer), Box::new(Relay(relay)));
+            let reader = Box::new(reader);
+            let writer = Box::new(writer);
+            let guard = Box::new(Relay(relay));
             Ok(Link { reader, writer, stderr: StderrTail::read(empty()), guard, stats: LaunchStats::default() })
         })
     }

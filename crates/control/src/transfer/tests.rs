@@ -42,9 +42,11 @@ async fn copy(sources: &[Source], to: &Path) {
 
 #[tokio::test]
 async fn files_directories_and_links_arrive_with_their_modes_and_times() {
-    let (local, remote) = (tempdir().unwrap(), tempdir().unwrap());
+    let local = tempdir().unwrap();
+    let remote = tempdir().unwrap();
     let content: Vec<u8> = (0..=250).cycle().take(2 * PIECE_BYTES + 1).collect();
-    let (script, modified) = (local.path().join("a/run"), SystemTime::UNIX_EPOCH + Duration::from_secs(1_000_000_000));
+    let script = local.path().join("a/run");
+    let modified = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000_000_000);
     write(&script, &content);
     File::open(&script).unwrap().set_modified(modified).unwrap();
     fs::set_permissions(&script, Permissions::from_mode(0o755)).unwrap();
@@ -63,7 +65,8 @@ async fn files_directories_and_links_arrive_with_their_modes_and_times() {
 
 #[tokio::test]
 async fn an_input_that_is_a_link_arrives_as_its_target() {
-    let (local, remote) = (tempdir().unwrap(), tempdir().unwrap());
+    let local = tempdir().unwrap();
+    let remote = tempdir().unwrap();
     let input = local.path().join("link");
     write(&local.path().join("target"), "content");
     symlink(local.path().join("target"), &input).unwrap();
@@ -80,7 +83,8 @@ async fn an_input_that_is_a_link_arrives_as_its_target() {
 #[tokio::test]
 async fn paths_and_links_that_leave_the_destination_are_refused() {
     let root = tempdir().unwrap();
-    let (destination, outside) = (root.path().join("in"), root.path().join("x").display().to_string());
+    let destination = root.path().join("in");
+    let outside = root.path().join("x").display().to_string();
     let files = ["../x", "a/../../x", "", &outside].map(file);
     for header in files.into_iter().chain([link("up", ".."), link("a/up", "../.."), link("absolute", &outside)]) {
         let bytes = encode(std::slice::from_ref(&header)).await;
@@ -111,7 +115,8 @@ async fn a_write_error_is_reported_after_the_rest_was_read() {
 
 #[tokio::test]
 async fn an_incomplete_upload_is_an_error_of_the_connection() {
-    let (remote, bytes) = (tempdir().unwrap(), encode(&[file("a")]).await);
+    let remote = tempdir().unwrap();
+    let bytes = encode(&[file("a")]).await;
     for length in 0..bytes.len() {
         assert!(receive(&mut &bytes[..length], remote.path()).await.is_err(), "{length}");
     }

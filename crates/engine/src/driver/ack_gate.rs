@@ -40,7 +40,8 @@ mod tests {
     use super::*;
 
     fn gate() -> (AckGate, watch::Sender<Committed>, watch::Sender<bool>) {
-        let (log, pause) = (watch::Sender::new(Ok(0)), watch::Sender::new(false));
+        let log = watch::Sender::new(Ok(0));
+        let pause = watch::Sender::new(false);
         (AckGate { committed: log.subscribe(), is_paused: pause.subscribe() }, log, pause)
     }
 

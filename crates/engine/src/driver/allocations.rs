@@ -100,7 +100,9 @@ impl Allocations {
     pub(crate) fn join(&mut self, host: HostId, worker: WorkerId, capacity: &Capacity) {
         for pool in &mut self.0 {
             if let Some(member) = pool.members.iter_mut().find(|member| member.host == host) {
-                (member.worker, member.idle_since, member.slots) = (Some(worker), None, capacity.slots);
+                member.worker = Some(worker);
+                member.idle_since = None;
+                member.slots = capacity.slots;
                 member.joined_at = (!member.wanted.borrow().is_adopted).then(Instant::now);
                 // The demand may have been withdrawn while the agent was joining.
                 member.wanted.send_modify(|wanted| (wanted.is_wanted, wanted.is_adopted) = (true, false));
@@ -146,7 +148,8 @@ impl Pool {
         if self.members.iter().all(|member| member.idle.is_none() && is_spent(member)) {
             return self.members.iter_mut().filter_map(|member| member.release(true)).collect();
         }
-        let (mut events, mut has_idle) = (Vec::new(), false);
+        let mut events = Vec::new();
+        let mut has_idle = false;
         for member in &mut self.members {
             let Some(idle) = member.idle else { continue };
             let is_over = match member.worker {
@@ -202,7 +205,8 @@ mod tests {
     use titan_config::cluster::slurm::Asked;
 
     fn allocated(nodes: u32) -> (Allocations, Vec<watch::Sender<Wanted>>) {
-        let (mut allocations, like) = (Allocations::default(), Host::new("slurm", Reach::Local));
+        let mut allocations = Allocations::default();
+        let like = Host::new("slurm", Reach::Local);
         let hosts = Asked::parse("-c 2").unwrap().hosts(&like, nodes);
         let wanted = hosts.iter().zip(0..).map(|(host, id)| allocations.add(HostId(id), host).unwrap()).collect();
         (allocations, wanted)

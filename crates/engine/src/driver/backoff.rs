@@ -49,7 +49,8 @@ impl History {
     pub(crate) fn on_session_ended(&mut self, lived: Duration) {
         self.has_joined = true;
         if lived > STABLE_SESSION {
-            (self.streak, self.short_sessions) = (None, 0);
+            self.streak = None;
+            self.short_sessions = 0;
         } else {
             self.short_sessions += 1;
         }
@@ -158,7 +159,8 @@ mod tests {
 
     #[test]
     fn a_host_that_was_there_is_no_stranger() {
-        let (now, waits) = (Instant::now(), RetryPolicy { waits_at_start: true, ..USUAL });
+        let now = Instant::now();
+        let waits = RetryPolicy { waits_at_start: true, ..USUAL };
         assert_eq!(
             History::default().next_wait(now, LaunchErrorKind::Rejected, waits),
             None,

@@ -125,8 +125,10 @@ impl Connection {
         let mut out: Vec<u8> = Vec::new();
         let mut written = 0;
         // The log position that `out` acknowledges, and the bytes that were read while it was held back.
-        let (mut acknowledged, mut held_bytes) = (0, 0);
-        let (mut stopping, mut has_commands) = (false, true);
+        let mut acknowledged = 0;
+        let mut held_bytes = 0;
+        let mut stopping = false;
+        let mut has_commands = true;
         let mut last_liveness = self.now();
         // Idle time is counted in ticks, not measured, so that time this machine spent suspended is not blamed on the
         // agent.
@@ -140,7 +142,8 @@ impl Connection {
             }
             if written == out.len() {
                 out = self.state.session.poll_transmit(self.now()).unwrap_or_default();
-                (written, acknowledged) = (0, self.results.log_position());
+                written = 0;
+                acknowledged = self.results.log_position();
                 if out.is_empty() && self.state.session.said_goodbye() {
                     return Ok(End::Stopped);
                 }
@@ -183,7 +186,8 @@ impl Connection {
                 Step::WriteFailed(end) => return self.drain(reader, &mut last_liveness).await.and(Err(end)),
                 Step::Read(length) => {
                     self.throttle.on_read(length);
-                    (idle_ticks, held_bytes) = (0, held_bytes + length);
+                    idle_ticks = 0;
+                    held_bytes += length;
                     self.traffic.received_bytes += length as u64;
                     self.receive(&mut last_liveness).await?;
                 }
@@ -353,7 +357,8 @@ impl Connection {
 
     /// Handles all frames that are complete.
     async fn receive(&mut self, last_liveness: &mut Timestamp) -> Result<(), End> {
-        let (mut messages, mut frames) = (Vec::new(), 0);
+        let mut messages = Vec::new();
+        let mut frames = 0;
         let received = self.take_frames(&mut messages, &mut frames, last_liveness).await;
         self.emit_messages(&mut messages).await;
         received?;
@@ -415,7 +420,8 @@ impl Connection {
     async fn emit_messages(&mut self, messages: &mut Vec<ToManager>) {
         self.results.settle();
         if !messages.is_empty() {
-            let (messages, traffic) = (take(messages), take(&mut self.traffic));
+            let messages = take(messages);
+            let traffic = take(&mut self.traffic);
             self.emit(HostEvent::Messages { worker: self.worker, messages, traffic }).await;
         }
     }

@@ -113,8 +113,8 @@ impl Driver<'_> {
     }
 
     fn find_tasks(&self, names: &[String]) -> Result<Vec<TaskId>, Refusal> {
-        let (jobs, counts): (_, Vec<u32>) =
-            (self.job_names(), self.recorder.manager.jobs().map(|job| job.tasks).collect());
+        let jobs = self.job_names();
+        let counts: Vec<u32> = self.recorder.manager.jobs().map(|job| job.tasks).collect();
         let tasks_of = |job: JobId| counts[job.0 as usize];
         let mut tasks = SortedSet::new();
         for name in names {

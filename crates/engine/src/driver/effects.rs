@@ -129,10 +129,12 @@ impl Driver<'_> {
     fn start(&mut self, worker: WorkerId, attempt: AttemptId, task: TaskId, tried: u32) {
         let superseded = self.services.superseded.remove(&attempt);
         let Some(connected) = self.connections.get(&worker) else { return };
-        let (is_local, is_serial) = (connected.is_local, connected.slots == 1);
+        let is_local = connected.is_local;
+        let is_serial = connected.slots == 1;
         self.recorder.sink.begun(attempt, task);
         let source = superseded.as_ref().unwrap_or(&self.sources[task.job.0 as usize]);
-        let (identity, files) = (source.identity(task.index), source.files(task.index));
+        let identity = source.identity(task.index);
+        let files = source.files(task.index);
         match source.part(task.index) {
             Part::Command(command) => {
                 let has_shared_inputs = source.has_shared_inputs();

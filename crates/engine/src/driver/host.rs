@@ -88,11 +88,13 @@ impl HostTask {
     }
 
     async fn supervise(&self) {
-        let (mut stop, mut network) = (self.common.stop.clone(), self.common.network.clone());
+        let mut stop = self.common.stop.clone();
+        let mut network = self.common.network.clone();
         let mut history = History::default();
         let mut next: Option<Agent> = None;
         let mut unreported = None;
-        let (is_resumed, is_permanent) = (self.common.epoch > Epoch(1), self.wanted.is_none());
+        let is_resumed = self.common.epoch > Epoch(1);
+        let is_permanent = self.wanted.is_none();
         // True if a disconnected agent may be running: one from an earlier epoch, or one whose connection broke.
         let mut may_be_running = is_resumed && is_permanent;
         let mut needs_recovery = is_resumed && !is_permanent;

@@ -270,8 +270,10 @@ impl<'a> Driver<'a> {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut refreshes = interval(REFRESH_INTERVAL);
         refreshes.set_missed_tick_behavior(MissedTickBehavior::Skip);
-        let (mut host_events, mut fed) = (Vec::new(), Vec::new());
-        let (mut workers_dropped_at, mut halt_deadline) = (None, None);
+        let mut host_events = Vec::new();
+        let mut fed = Vec::new();
+        let mut workers_dropped_at = None;
+        let mut halt_deadline = None;
         while !self.is_over() {
             let wake = self.recorder.manager.next_wake().map(|wake| self.recorder.clock.instant(wake));
             let stop_deadline = workers_dropped_at.or(self.stop_requested_at).map(|at| at + self.settings.stop_timeout);

@@ -109,7 +109,8 @@ impl HostTask {
         let Hello { build, target, cores, .. } = hello;
         let joined = Joined { build, target, cores, slots: capacity.slots, took, stats: link.stats, remarks };
         let releases_at_start = self.release_count();
-        let (is_local, is_alone) = (self.launcher.is_local(), self.is_alone(hello.is_alone) && held.len() < MAX_HELD);
+        let is_local = self.launcher.is_local();
+        let is_alone = self.is_alone(hello.is_alone) && held.len() < MAX_HELD;
         self.emit(HostEvent::Joined { host: self.id, worker, capacity, commands, joined, is_local, is_alone, held })
             .await;
         let started_at = Instant::now();
@@ -183,7 +184,8 @@ impl HostTask {
             drop(link);
             match self.reconnect(&mut connection, id, &reason).await {
                 Ok(agent) => {
-                    (link, connection.decoder) = (agent.link, agent.decoder);
+                    link = agent.link;
+                    connection.decoder = agent.decoder;
                     // The hello is a sign of life. The next heartbeat may come after the manager has given up.
                     self.emit(HostEvent::Heard { worker, traffic: Traffic::default() }).await;
                     self.emit(HostEvent::Notification(Notification::Back { host: self.id })).await;
@@ -200,7 +202,8 @@ impl HostTask {
         let mut is_reported = false;
         // A launch that started before a network change may wait for a reply that cannot arrive, so it is restarted.
         // One that started after the change (`is_fresh`) is left alone.
-        let (mut network, mut is_fresh) = (self.common.network.clone(), false);
+        let mut network = self.common.network.clone();
+        let mut is_fresh = false;
         loop {
             network.forget();
             let launched = async {

@@ -286,7 +286,8 @@ impl Shared {
             own.entries.push(Entry { kind, ..Entry::directory(VERSION_STORE.to_vec()) });
         }
         if let Some(archive) = checkpoint {
-            let (text, place) = (archive.into_os_string().into_vec(), Some(CHECKPOINT_ARCHIVE.to_vec()));
+            let text = archive.into_os_string().into_vec();
+            let place = Some(CHECKPOINT_ARCHIVE.to_vec());
             let view = View::of_inputs(vec![Input { text, is_glob: false, anchor: 0, place }]);
             own.append(Arc::clone(self).read(task, view, is_local, 1).await?);
         }
@@ -318,7 +319,8 @@ impl Shared {
         let shared = Arc::clone(&self);
         let _permit = shared.readers.acquire().await;
         let read = move || {
-            let (inputs, mut reads) = (view.local_inputs(&self.root), 1);
+            let inputs = view.local_inputs(&self.root);
+            let mut reads = 1;
             loop {
                 // A missing file that was named explicitly is an error. One that was only discovered may have been
                 // renamed since the previous pass, so later passes take only files that stay in place.

@@ -259,7 +259,9 @@ mod tests {
     }
 
     fn completed(number: u32, host: HostId) -> Notification {
-        let (task, attempt, compute) = (task(number / 10), attempt(number), Duration::ZERO);
+        let task = task(number / 10);
+        let attempt = attempt(number);
+        let compute = Duration::ZERO;
         Notification::Manager(Report::Completed { task, attempt, host, compute, process: None })
     }
 
@@ -336,15 +338,13 @@ mod tests {
         let now = Instant::now();
         timeline.changes_left = 2;
         timeline.wasted_left = 0;
-        let (away, quarantined) = (
-            Notification::Away { host: HOST, reason: String::new() },
-            Notification::Manager(Report::Quarantined {
-                host: OTHER,
-                faults: 1,
-                reason: String::new(),
-                span: Duration::ZERO,
-            }),
-        );
+        let away = Notification::Away { host: HOST, reason: String::new() };
+        let quarantined = Notification::Manager(Report::Quarantined {
+            host: OTHER,
+            faults: 1,
+            reason: String::new(),
+            span: Duration::ZERO,
+        });
         assert_eq!(timeline.on_notification(now, &away), [Aside::Away(HOST)]);
         assert_eq!(timeline.sample(&Counts::default(), vec!["a".to_owned()]), [Aside::Waits(vec!["a".to_owned()])]);
         assert_eq!(timeline.on_notification(now, &quarantined), []);

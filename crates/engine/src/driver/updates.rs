@@ -77,7 +77,8 @@ impl Driver<'_> {
         if self.stop_requested_at.is_some() {
             return Err(Refusal::new("the batch is stopping"));
         }
-        let (batch, mut updates) = (self.services.batch, Vec::new());
+        let batch = self.services.batch;
+        let mut updates = Vec::new();
         for Change { job, service } in changes {
             let current = self.services.versions.get(&job).filter(|current| current.service.name == service.name);
             let current =

@@ -76,7 +76,8 @@ impl<'a> Ready<'a> {
         events: mpsc::Sender<HostEvent>,
         added: Vec<RequestId>,
     ) -> Result<Hosts<'a>, Error> {
-        let (pause, stop) = (watch::Sender::new(false), watch::Sender::new(false));
+        let pause = watch::Sender::new(false);
+        let stop = watch::Sender::new(false);
         let journal = self.directory.journal().clone();
         let cluster = &self.batch.cluster;
         let launching = self.launching();
@@ -108,7 +109,9 @@ impl<'a> Ready<'a> {
             next_worker: Arc::new(AtomicU32::new(0)),
             ports: self.batch.jobs.iter().filter_map(|job| job.service.as_ref()).flat_map(fixed_ports).collect(),
         });
-        let (batch, transport, share) = (self.batch, Arc::clone(&self.options.transport), cluster.local_share_bytes());
+        let batch = self.batch;
+        let transport = Arc::clone(&self.options.transport);
+        let share = cluster.local_share_bytes();
         let task = move |id, host: &Host, wanted, common| HostTask {
             id,
             wanted,
@@ -120,7 +123,8 @@ impl<'a> Ready<'a> {
             launcher: transport.launcher(host, &cluster.ssh),
             common,
         };
-        let (mut tasks, mut allocations) = (Vec::new(), Allocations::default());
+        let mut tasks = Vec::new();
+        let mut allocations = Allocations::default();
         for host in &cluster.hosts {
             let id =
                 HostId(self.hosts.iter().position(|name| *name == host.name).expect("all hosts are among them") as u32);
@@ -140,7 +144,9 @@ impl<'a> Ready<'a> {
 
     /// Returns a function that prepares to reach a cluster. Its second argument tells several such clusters apart.
     fn launching(&self) -> impl Fn(&Cluster, &str) -> Result<Arc<Launching>, Error> + use<'a> {
-        let (batch, directory, lease) = (self.batch, self.directory, self.scheduler.lease);
+        let batch = self.batch;
+        let directory = self.directory;
+        let lease = self.scheduler.lease;
         let transport = Arc::clone(&self.options.transport);
         let has_commands = self.jobs.iter().any(|job| matches!(job.spec.work, Work::Command(_)));
         move |cluster, suffix| {
@@ -184,8 +190,8 @@ fn check_addition(batch: &Batch, works: &[Work], host: &Host) -> Result<(), Erro
     } else {
         return Ok(());
     };
-    Err(Error::asked(problem)
-        .with_remedy("interrupt the batch, and run 'titan resume' with the hosts that it should use"))
+    Err(Error::usage(problem)
+        .with_hint("interrupt the batch, and run 'titan resume' with the hosts that it should use"))
 }
 
 /// Returns the directory, unless it is the current one.

@@ -31,7 +31,7 @@ pub(super) fn check_jobs(batch: &Batch, jobs: &[ReadyJob]) -> Result<(), Error> 
         "job '{}': the environment variables and the setup command together exceed the 1 MiB message size limit",
         spec.name
     );
-    Err(Error::asked(problem).with_remedy("put large data in a file, and upload the file with --base or 'inputs'"))
+    Err(Error::usage(problem).with_hint("put large data in a file, and upload the file with --base or 'inputs'"))
 }
 
 /// Rejects a job whose chunks are byte ranges of a file that has changed.
@@ -40,7 +40,7 @@ pub(super) fn check_split_file(batch: &Batch, job: JobId) -> Result<(), Error> {
     let metadata = std::fs::metadata(batch.root.join(path)).map_err(|error| InputError::unreadable(path, error));
     let checked = metadata.and_then(|metadata| Ok(version.check(path, &metadata)?));
     checked.map_err(|error| {
-        Error::from(error).with_remedy("restore the file and its modification time, or start a new batch")
+        Error::from(error).with_hint("restore the file and its modification time, or start a new batch")
     })
 }
 
@@ -51,8 +51,8 @@ fn check_venv(batch: &Batch) -> Result<(), Error> {
     if !hosts.into_iter().any(|host| jobs.clone().any(|job| titan_project::python::may_run_on(job, host))) {
         return Ok(());
     }
-    let error = Error::asked("cannot install a Python environment (--venv) in Kubernetes pods");
-    Err(error.with_remedy("use an image that contains the packages"))
+    let error = Error::usage("cannot install a Python environment (--venv) in Kubernetes pods");
+    Err(error.with_hint("use an image that contains the packages"))
 }
 
 /// Rejects tasks that may outlast every host's allocation.
@@ -70,7 +70,7 @@ fn check_time(batch: &Batch, spec: &JobSpec) -> Result<(), Error> {
                 spec.name,
                 human_duration(timeout)
             );
-            Err(Error::asked(problem).with_remedy("request a longer time limit, or lower --timeout"))
+            Err(Error::usage(problem).with_hint("request a longer time limit, or lower --timeout"))
         }
         _ => Ok(()),
     }

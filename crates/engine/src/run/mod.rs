@@ -119,7 +119,7 @@ impl<'a> Ready<'a> {
         ready.snapshot = Snapshot::open(batch, directory.path()).map_err(Arc::new);
         for (job, ready_job) in batch.jobs.iter().zip(&mut ready.jobs) {
             if let (true, Work::Command(command)) = (job.has_venv, &mut ready_job.spec.work) {
-                command.venv = ready.snapshot.as_ref().map_err(Error::asked)?.venv;
+                command.venv = ready.snapshot.as_ref().map_err(Error::usage)?.venv;
             }
         }
         for (job, id) in batch.jobs.iter().zip((0..).map(JobId)) {
@@ -229,7 +229,8 @@ impl<'a> Ready<'a> {
         'a: 'f,
     {
         Box::pin(async move {
-            let (directory, committer) = (self.directory, self.local_committer());
+            let directory = self.directory;
+            let committer = self.local_committer();
             let (sink, outputs) = self.delivering_sinks(&committer, reporter)?;
             let (requester, requests) = Requester::channel();
             let run = self.drive(observer, sink, committer.committed.clone(), requests, endings);
@@ -329,7 +330,7 @@ impl<'a> Ready<'a> {
             let problem = format!("cannot resume batch {}: the task list has changed", self.directory.id());
             let remedy =
                 "start a new batch, because either the titan binary or a file that the batch reads has changed";
-            return Err(Error::asked(problem).with_remedy(remedy));
+            return Err(Error::usage(problem).with_hint(remedy));
         }
         let previous = self.past.epoch;
         let began = Entry::Began {
@@ -373,7 +374,8 @@ impl<'a> Ready<'a> {
         let snapshot = std::mem::replace(&mut self.snapshot, Ok(Snapshot::default()));
         let staging = Staging::new(self.batch.root.clone(), self.directory, snapshot, committed, identifies);
         let checkpoints = staging.checkpoints().clone();
-        let (config, is_cancelled) = (self.manager_config(), self.past.is_cancel_requested);
+        let config = self.manager_config();
+        let is_cancelled = self.past.is_cancel_requested;
         let added = self.past.added_hosts.iter().map(|host| host.request).collect();
         let warnings = std::mem::take(&mut self.past.warnings);
         let manager = Manager::resumed(config.clone(), std::mem::take(&mut self.past));
@@ -389,7 +391,8 @@ impl<'a> Ready<'a> {
             reuse: self.options.reuse,
         };
         drop(self.jobs);
-        let (jobs, inputs) = (Jobs { sources, staging, services }, Inputs { hosts: events, fed, requests });
+        let jobs = Jobs { sources, staging, services };
+        let inputs = Inputs { hosts: events, fed, requests };
         Ok(Driver::new(recorder, self.directory, settings, jobs, hosts, inputs, warnings)
             .run(specs, is_cancelled, endings)
             .await)
@@ -410,7 +413,8 @@ impl<'a> Ready<'a> {
             return Ok((Remaining::Closed, None));
         }
         if lists.splitting.is_some() {
-            let (last, intake) = (self.past.last_values(job).and_then(Chunk::from_values), self.directory.intake());
+            let last = self.past.last_values(job).and_then(Chunk::from_values);
+            let intake = self.directory.intake();
             let unfinished = self.past.unfinished_values(job).filter_map(Chunk::from_values);
             if let Some(intake) = intake {
                 intake.restore_chunks(last.as_ref(), unfinished);

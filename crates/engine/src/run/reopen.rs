@@ -47,7 +47,8 @@ pub(super) fn unfinished_work(batch: &Batch, directory: &BatchDir, past: &mut Pa
 
 /// Reopens the tasks that were cancelled, are retried, or have lost their results.
 pub(super) fn stopped_tasks(directory: &BatchDir, past: &mut Past, retries_failed: bool) {
-    let (spool, reopened) = (directory.spool(), past.reopen_stopped(retries_failed));
+    let spool = directory.spool();
+    let reopened = past.reopen_stopped(retries_failed);
     // A failure that was printed in part is finished first, or the next result would continue its last line.
     let started = cursors::started_results(directory.path());
     past.superseded.retain(|task, end| started.contains(&(*task, end.attempt)) && spool.has(*task));

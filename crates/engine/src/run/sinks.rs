@@ -29,7 +29,8 @@ impl Ready<'_> {
     }
 
     pub(super) fn committer(&self, began_ms: Option<u64>) -> Arc<Committer> {
-        let (job_names, feeding) = (self.job_names(), self.batch.jobs_feeding_others());
+        let job_names = self.job_names();
+        let feeding = self.batch.jobs_feeding_others();
         let order = task_order(self.batch.jobs.iter().zip(job_names.iter().map(|job| job.group)));
         let extends_snapshot = began_ms.is_some() && self.batch.has_inheriting_jobs();
         let is_download = began_ms.is_some() && Detached::of(self.directory.path()).is_some();
@@ -44,7 +45,8 @@ impl Ready<'_> {
         committer: &Arc<Committer>,
         mut reporter: Box<dyn Reporter>,
     ) -> io::Result<(SinkThread, Option<Outputs>)> {
-        let (outputs, outlet) = (self.outputs(&*reporter)?, self.outlet(committer));
+        let outputs = self.outputs(&*reporter)?;
+        let outlet = self.outlet(committer);
         let sinks = self.job_ids().map(|job| self.sink(job, &outlet, outputs.as_ref())).collect::<io::Result<_>>()?;
         let printer =
             reporter.console().map(|(console, limits)| self.printer(console).map(|printer| (printer, limits)));
@@ -52,7 +54,8 @@ impl Ready<'_> {
     }
 
     fn printer(&self, console: Box<dyn Console>) -> io::Result<Printer> {
-        let (past, output) = (&self.past, &self.batch.printing.tasks);
+        let past = &self.past;
+        let output = &self.batch.printing.tasks;
         let is_result = |task, attempt| {
             past.superseded.get(&task).is_some_and(|end| end.attempt == attempt)
                 || (past.has_ended(task)
@@ -64,7 +67,8 @@ impl Ready<'_> {
 
     /// Returns sinks that write only the files which later jobs need.
     pub(super) fn deferred_sinks(&self, committer: &Arc<Committer>) -> io::Result<Vec<Box<dyn JobSink>>> {
-        let (outlet, spool) = (self.outlet(committer), self.directory.spool());
+        let outlet = self.outlet(committer);
+        let spool = self.directory.spool();
         let feeding = &committer.project.feeding;
         if !feeding.is_empty() {
             // The leader's copy of the project exists only if inputs were uploaded.
@@ -103,7 +107,8 @@ impl Ready<'_> {
         let has_stdout = run.outputs.values().any(|target| *target == Target::Stdout);
         let stdout = if has_stdout { Some(reporter.stdout()?) } else { None };
         let batch = self.directory.id().to_string();
-        let (targets, folder) = (run.outputs.clone(), self.batch.folder.clone());
+        let targets = run.outputs.clone();
+        let folder = self.batch.folder.clone();
         Ok(Some(Outputs::new(targets, folder, batch, self.directory.temporaries(), stdout)))
     }
 

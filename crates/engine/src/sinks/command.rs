@@ -92,7 +92,8 @@ impl CommandSink {
     pub(crate) fn new(outlet: &Outlet<'_>, number: usize, tasks: Arc<dyn JobTasks>) -> io::Result<Self> {
         let job = JobId(number as u32);
         let placed = outlet.past.placed_of(job);
-        let (told_before, spool) = (outlet.past.told(job), outlet.directory.spool());
+        let told_before = outlet.past.told(job);
+        let spool = outlet.directory.spool();
         let mut kept = KeptOutput::new(outlet.directory.path(), spool.clone())?;
         // The titan process that reported these tasks ended before it could remove their results.
         let left = if told_before.is_empty() { Vec::new() } else { spool.long_results() };
@@ -215,7 +216,8 @@ impl CommandSink {
         let collision = commit.notes.iter().filter(|_| files.has_declared_outputs()).find_map(|(_, note)| {
             let NoteKind::Renamed { taken, other: Some(other), .. } = note else { return None };
             let whose = if other.job == task.job { "" } else { " of another job" };
-            let (path, number) = (printable(&String::from_utf8_lossy(taken)), u64::from(other.index) + 1);
+            let path = printable(&String::from_utf8_lossy(taken));
+            let number = u64::from(other.index) + 1;
             Some(format!("output {path} was already written by task {number}{whose}"))
         });
         Ok((commit, collision))

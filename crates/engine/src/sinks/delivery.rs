@@ -83,7 +83,8 @@ impl Delivery {
         announced: &mut mpsc::UnboundedReceiver<Vec<Announcement>>,
     ) -> io::Result<Vec<SinkReport>> {
         let aborted = || io::Error::other("the batch was aborted");
-        let (mut received, mut stalled) = (VecDeque::new(), None);
+        let mut received = VecDeque::new();
+        let mut stalled = None;
         while !self.shared.is_stopped.load(Ordering::Relaxed) {
             let step = match if stalled.is_some() { Ok(Step::Idle) } else { self.step() } {
                 Err(error) if is_disk_unwritable(&error) && self.reporter.can_deliver_later() => {

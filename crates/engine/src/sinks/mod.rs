@@ -203,8 +203,8 @@ impl SinkThread {
         let (announcements, announced) = mpsc::unbounded_channel();
         let (sender, events) = mpsc::unbounded_channel();
         let (printer, limits) = printer.unzip();
-        let (follows, can_deliver_later) =
-            (printer.as_ref().is_some_and(Printer::is_live), reporter.can_deliver_later());
+        let follows = printer.as_ref().is_some_and(Printer::is_live);
+        let can_deliver_later = reporter.can_deliver_later();
         let backlog = limits.map(|limits| Mutex::new(Backlog::new(limits)));
         let shared = Arc::new(Shared { backlog, is_stopped: false.into(), is_output_whole: false.into() });
         let delivery = Delivery::new(sinks, reporter, printer, directory.spool(), Arc::clone(&shared), sender);

@@ -71,7 +71,8 @@ impl Outputs {
             let convert = |()| Format::of(&named_as).map_or(Ok(()), |format| format.convert(&temporary));
             let content =
                 encoder.map_or(Ok(()), Encoder::finish).and_then(convert).and_then(|()| content_at(&temporary));
-            let (content, declared) = (content.map_err(|error| named(&named_as, &error))?, Declared::ByName);
+            let content = content.map_err(|error| named(&named_as, &error))?;
+            let declared = Declared::ByName;
             changes.files.push(NewFile { temporary, path: named_as, destination: target, anchor, content, declared });
         }
         for target in self.targets.values() {
@@ -107,7 +108,8 @@ impl Outputs {
     fn create_file(&self, named_as: &Path) -> io::Result<Box<dyn Write + Send>> {
         let target = follow_symlink(&at(&self.folder, named_as));
         // Two processes may download the same batch concurrently.
-        let (number, process) = (lock(&self.written).len(), std::process::id());
+        let number = lock(&self.written).len();
+        let process = std::process::id();
         let temporary = temporary_beside(&target, &self.batch, &format!("-{number}-{process}"));
         let make = || OpenOptions::new().write(true).create_new(true).open(&temporary);
         let file = self.temporaries.make(&temporary, make).map_err(|error| named(named_as, &error))?;

@@ -166,7 +166,8 @@ impl RunsSink {
     }
 
     fn tasks_of(&self, number: u32) -> impl Iterator<Item = TaskId> + use<> {
-        let (job, group) = (self.job, self.runs.group());
+        let job = self.job;
+        let group = self.runs.group();
         (number * group..(number + 1) * group).map(move |index| TaskId { job, index })
     }
 
@@ -192,7 +193,8 @@ impl JobSink for RunsSink {
     /// Adds a task to its run. The last task puts the run's output in its place.
     fn commit(&mut self, task: TaskId) -> io::Result<Option<String>> {
         let group = self.runs.group();
-        let (number, index) = (task.index / group, task.index % group);
+        let number = task.index / group;
+        let index = task.index % group;
         let mut run = self.take_run(number);
         let added = match self.reuse.files_of(task) {
             Some(files) => self.take_over(task, &files).and(self.count_down(number, &mut run)),
@@ -205,7 +207,8 @@ impl JobSink for RunsSink {
 
     fn ended(&mut self, end: TaskEnd, _at_ms: u64, _reporter: &mut dyn Reporter) -> io::Result<()> {
         let group = self.runs.group();
-        let (number, index) = (end.task.index / group, end.task.index % group);
+        let number = end.task.index / group;
+        let index = end.task.index % group;
         let mut run = self.take_run(number);
         // A completed task was already added by `commit`, unless an earlier titan process committed it.
         if !self.told.remove(&end.task.index) {

@@ -107,7 +107,8 @@ impl Encoder {
         // In a group of its own it doesn't get a terminal's Ctrl-C, which is for titan.
         command.process_group(0).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
         let mut child = command.spawn().map_err(|error| io::Error::other(format!("cannot run {ENCODER}: {error}")))?;
-        let (stdin, stderr) = (child.stdin.take(), child.stderr.take());
+        let stdin = child.stdin.take();
+        let stderr = child.stderr.take();
         let (say, said) = mpsc::channel();
         let listen = move || {
             let mut bytes = Vec::new();

@@ -69,7 +69,8 @@ impl FileSummary {
         let kept = leftovers.totals(|host| !pods.contains(host));
         let deleted = leftovers.totals(|host| pods.contains(host));
         let undelivered = std::fs::read_dir(directory.join(UNDELIVERED)).map_or(0, Iterator::count) as u64;
-        let (backups, mut paths) = (directory.join(REPLACED), SortedSet::new());
+        let backups = directory.join(REPLACED);
+        let mut paths = SortedSet::new();
         let _ = archive::list(&backups, b"", &mut paths);
         let metadata = |root: &Path, path: &[u8]| root.join(path_of(path)).symlink_metadata();
         let files = paths.into_iter().filter(|path| metadata(&backups, path).is_ok_and(|it| !it.is_dir()));
@@ -227,7 +228,10 @@ fn describe(LeftoverTotals { tasks, files, bytes, hosts, example }: &LeftoverTot
         1..=3 => printable(&Vec::from_iter(hosts.iter().cloned()).join(", ")),
         count => counted(count as u64, "host"),
     };
-    let (such_as, example) = (if *files == 1 { ":" } else { ", such as" }, printable(example));
-    let (files, bytes, tasks) = (counted(*files, "file"), human_size(*bytes), counted(*tasks, "task"));
+    let such_as = if *files == 1 { ":" } else { ", such as" };
+    let example = printable(example);
+    let files = counted(*files, "file");
+    let bytes = human_size(*bytes);
+    let tasks = counted(*tasks, "task");
     Some(format!("{files} ({bytes}) of {tasks} on {hosts}{such_as} {example}"))
 }

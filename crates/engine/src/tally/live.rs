@@ -119,8 +119,8 @@ pub fn live(tally: &Tally, manager: &Manager, label: impl Fn(TaskId) -> String) 
         count: kind.tasks.len() as u64,
         tasks: kind.tasks.iter().take(MAX_FAILED).map(|task| label(*task)).collect(),
     });
-    let (lease_wait, gpu_wait) =
-        (manager.lease_wait().map(|wait| describe(tally, &wait)), describe_gpu_wait(tally, manager));
+    let lease_wait = manager.lease_wait().map(|wait| describe(tally, &wait));
+    let gpu_wait = describe_gpu_wait(tally, manager);
     let blocked =
         lease_wait.clone().or_else(|| gpu_wait.clone().or_else(|| manager.obstacle()).filter(|_| counts.running == 0));
     Live {

@@ -105,7 +105,9 @@ impl Tally {
         self.retries = past.retries();
         for (host, id) in self.hosts.iter_mut().zip((0..).map(HostId)) {
             let counts = past.host_counts(id);
-            (host.done, host.failed_attempts, host.faults) = (counts.completed, counts.failed_attempts, counts.faults);
+            host.done = counts.completed;
+            host.failed_attempts = counts.failed_attempts;
+            host.faults = counts.faults;
         }
     }
 
@@ -129,7 +131,8 @@ impl Tally {
             Notification::Joined { host, joined } => {
                 let tally = self.host(*host);
                 tally.state = HostState::Healthy;
-                (tally.has_joined, tally.is_hopeless) = (true, false);
+                tally.has_joined = true;
+                tally.is_hopeless = false;
                 tally.slots = joined.slots;
                 tally.sent_bytes += joined.stats.sent_bytes.unwrap_or(0);
             }
@@ -289,7 +292,9 @@ impl Tally {
             kind.hosts.extend(end.host);
         } else if self.failures.len() < MAX_FAILURE_KINDS {
             let hosts = end.host.into_iter().collect();
-            let (reason, is_varied, tasks) = (reason.clone(), false, vec![end.task]);
+            let reason = reason.clone();
+            let is_varied = false;
+            let tasks = vec![end.task];
             self.kinds.insert(like, self.failures.len());
             self.failures.push(FailureKind { is_cancelled, reason, is_varied, tasks, hosts });
         }
@@ -308,7 +313,8 @@ impl Tally {
     /// Takes over what the user has set for hosts, also under earlier managers.
     pub fn observe(&mut self, controls: &Controls) {
         for (host, id) in self.hosts.iter_mut().zip((0..).map(HostId)) {
-            (host.is_drained, host.is_declared_dead) = (controls.drained.contains(&id), controls.down.contains(&id));
+            host.is_drained = controls.drained.contains(&id);
+            host.is_declared_dead = controls.down.contains(&id);
             host.slots = controls.slots.get(&id).copied().unwrap_or(host.slots);
         }
     }
@@ -382,10 +388,14 @@ mod tests {
 
     #[test]
     fn waiting_for_a_busy_slot_is_not_transfer_time() {
-        let (mut tally, second) = (Tally::new(["a".to_owned()]), Duration::from_secs(1));
+        let mut tally = Tally::new(["a".to_owned()]);
+        let second = Duration::from_secs(1);
         let start = Instant::now();
-        (tally.first_start, tally.last_end) = (Some(start), Some(start + 10 * second));
-        (tally.hosts[0].slots, tally.compute, tally.turnaround) = (2, 18 * second, 40 * second);
+        tally.first_start = Some(start);
+        tally.last_end = Some(start + 10 * second);
+        tally.hosts[0].slots = 2;
+        tally.compute = 18 * second;
+        tally.turnaround = 40 * second;
         let Division { compute, transfer, .. } = tally.division(start + 10 * second);
         assert_eq!((compute, transfer), (9 * second, second));
     }

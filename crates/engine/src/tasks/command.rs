@@ -137,7 +137,8 @@ impl JobTasks for CommandTasks {
 
     fn part(&self, index: u32) -> Part {
         self.table().inspect(|table| table.stop_waiting(index));
-        let (filled, number) = (self.filled(index), self.number(index));
+        let filled = self.filled(index);
+        let number = self.number(index);
         let values = filled.as_deref().unwrap_or_default();
         Part::Command(Box::new(CommandTask {
             words: if filled.is_some() { words_of(&self.job.run, values, number) } else { Vec::new() },
@@ -165,12 +166,15 @@ impl JobTasks for CommandTasks {
         if !self.leaves_only_files {
             return None;
         }
-        let (values, number) = (array.values(index), self.number(index));
+        let values = array.values(index);
+        let number = self.number(index);
         let outputs = self.files(index).map(|files| files.outputs).unwrap_or_default();
         let outputs: Vec<_> =
             outputs.iter().map(|output| (&output.pattern, output.folder.as_os_str().as_bytes())).collect();
-        let (words, env) = (words_of(&self.job.run, &values, number), self.env(&values, number, true));
-        let (folder, stdin) = (self.folder(&values, number), self.stdin(&values, number));
+        let words = words_of(&self.job.run, &values, number);
+        let env = self.env(&values, number, true);
+        let folder = self.folder(&values, number);
+        let stdin = self.stdin(&values, number);
         let identity = identity_of(&("command", words, env, folder, stdin, &self.job.setup, outputs));
         Some(self.served_by.map_or(identity, |services| identity_of(&(identity, services))))
     }
@@ -228,7 +232,8 @@ pub fn command_line(job: &Job, values: &[Vec<u8>], number: u64) -> Vec<u8> {
 /// Returns a shell command that prints a chunk of a file.
 fn chunk_command(path: &Path, Chunk { header_bytes, body }: &Chunk) -> Vec<u8> {
     let file = shell::for_paste(&[path.as_os_str().as_bytes().to_vec()]);
-    let (from, limit) = (format!("tail -c +{} <", body.start + 1), format!(" | head -c {}", body.end - body.start));
+    let from = format!("tail -c +{} <", body.start + 1);
+    let limit = format!(" | head -c {}", body.end - body.start);
     let body = [from.as_bytes(), &file, limit.as_bytes()].concat();
     match header_bytes {
         0 => body,

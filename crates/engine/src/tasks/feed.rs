@@ -136,7 +136,8 @@ async fn feed(
 ) -> Result<bool, FeedError> {
     for values in source.after(marks)? {
         faults::checkpoint();
-        let (values, task) = (values?, TaskId { job, index: table.added() });
+        let values = values?;
+        let task = TaskId { job, index: table.added() };
         check(task.index, &values)?;
         journal.write([Entry::Taken { task, values: values.clone() }], None);
         tokio::select! {

@@ -43,7 +43,7 @@ impl KernelRuns {
     /// Plans all runs, or if there are very many only the first ones and the last.
     pub fn new(job: &Job) -> Result<Self, Error> {
         let (Run::Kernels { kernel, options }, Values::Array(array)) = (&job.run, &job.values) else {
-            return Err(Error::asked(format!("job '{}' is not a kernel job", job.name)));
+            return Err(Error::usage(format!("job '{}' is not a kernel job", job.name)));
         };
         let mut runs = Self {
             name: job.name.clone(),
@@ -65,7 +65,8 @@ impl KernelRuns {
                 Error { problem: format!("job '{}', run {number}: {}", runs.name, error.problem), ..error }
             })?;
             if index == 0 {
-                (runs.group, runs.first) = (plan.tasks(), plan.params());
+                runs.group = plan.tasks();
+                runs.first = plan.params();
             }
             runs.task_memory_bytes = runs.task_memory_bytes.max(plan.task_memory_bytes());
         }
@@ -74,12 +75,14 @@ impl KernelRuns {
     }
 
     fn check_count(&self) -> Result<(), Error> {
-        let (count, group, name) = (self.array.count(), u64::from(self.group), &self.name);
+        let count = self.array.count();
+        let group = u64::from(self.group);
+        let name = &self.name;
         if count.saturating_mul(group) < u64::from(u32::MAX) {
             return Ok(());
         }
         let problem = format!("job '{name}' has too many tasks: {count} array values with {group} tasks each");
-        Err(Error::asked(problem).with_remedy("use fewer tiles, or split the job into several batches"))
+        Err(Error::usage(problem).with_hint("use fewer tiles, or split the job into several batches"))
     }
 
     /// Returns the number of tasks of all runs.
@@ -103,7 +106,8 @@ impl KernelRuns {
 
     /// Returns the options of a run, as a person would type them.
     pub fn options(&self, run: u32) -> BTreeMap<String, String> {
-        let (values, number) = (self.array.values(run), u64::from(self.array.position(run)) + 1);
+        let values = self.array.values(run);
+        let number = u64::from(self.array.position(run)) + 1;
         let text = |option: &Pattern| plain_number(String::from_utf8_lossy(&option.text(&values, number)).into_owned());
         let mut options: BTreeMap<String, String> =
             self.options.iter().map(|(name, option)| (name.clone(), text(option))).collect();
@@ -115,7 +119,8 @@ impl KernelRuns {
 
     /// Returns the output that a run leaves.
     pub(crate) fn leaves(&self, run: u32) -> Result<Output, PathError> {
-        let (values, number) = (self.array.values(run), u64::from(self.array.position(run)) + 1);
+        let values = self.array.values(run);
+        let number = u64::from(self.array.position(run)) + 1;
         Output::new(&self.leaves.text(&values, number), false)
     }
 
@@ -134,7 +139,8 @@ impl KernelRuns {
 
     pub(crate) fn plan(&self, run: u32) -> Result<Box<dyn Plan>, Error> {
         let outputs = BTreeSet::from([self.output().name.to_owned()]);
-        let (mut options, path) = (self.options(run), self.target(run));
+        let mut options = self.options(run);
+        let path = self.target(run);
         if let Target::Film(_) = Target::of(self.output().kind, path.clone()) {
             options.insert(Request::ENCODED.to_owned(), String::new());
         }
@@ -146,19 +152,19 @@ impl KernelRuns {
         }
         if run > 0 && plan.tasks() != self.group {
             let problem = format!("this run has {} tasks, but the first run has {}", plan.tasks(), self.group);
-            return Err(Error::asked(problem).with_remedy("use the same number of tasks for every run of a job"));
+            return Err(Error::usage(problem).with_hint("use the same number of tasks for every run of a job"));
         }
         Ok(plan)
     }
 }
 
 pub(super) fn find(name: &str) -> Result<&'static dyn Kernel, Error> {
-    kernels::find(name).ok_or_else(|| Error::asked(format!("unknown kernel '{name}'")))
+    kernels::find(name).ok_or_else(|| Error::usage(format!("unknown kernel '{name}'")))
 }
 
 /// Makes the error for options that a kernel refuses.
 pub(super) fn planless(error: kernels::OptionError) -> Error {
-    Error { remedy: error.hint.clone(), ..Error::asked(error) }
+    Error { remedy: error.hint.clone(), ..Error::usage(error) }
 }
 
 impl JobTasks for KernelRuns {

@@ -176,8 +176,10 @@ impl<S: Scheduler> Durable<S> {
     }
 
     async fn wait_until_running(&self, launching: &Launching, on_pending: OnPending<'_>) -> Result<(), LaunchError> {
-        let (mut polling, mut has_submitted) = (Polling::new(on_pending), false);
-        let (mut failing_since, mut last_cause) = (None, String::new());
+        let mut polling = Polling::new(on_pending);
+        let mut has_submitted = false;
+        let mut failing_since = None;
+        let mut last_cause = String::new();
         loop {
             if self.current().is_none() && self.may_have_unknown.load(Ordering::Relaxed) {
                 self.adopt(launching).await?;
@@ -195,7 +197,8 @@ impl<S: Scheduler> Durable<S> {
                 Ok(JobState::Pending(reason)) => reason.into_iter().for_each(|reason| polling.report(reason)),
                 Ok(JobState::Retrying { problem, cause, hint }) => {
                     last_cause = cause.map_or(last_cause, |cause| format!(": {cause}"));
-                    let (limit, since) = (launching.ssh.start_timeout, failing_since.get_or_insert_with(Instant::now));
+                    let limit = launching.ssh.start_timeout;
+                    let since = failing_since.get_or_insert_with(Instant::now);
                     let Some(remaining) = limit.checked_sub(since.elapsed()) else {
                         self.release(launching).await;
                         let reason = format!("{problem} within {} s{last_cause}", limit.as_secs());

@@ -97,7 +97,8 @@ fn local(launching: &Launching, script: &str) -> tokio::process::Command {
 }
 
 async fn run_locally(launching: &Launching, script: &str, input: &str) -> Result<Output, LaunchError> {
-    let (cannot_run, piped) = (|error| LaunchError::no_program(SHELL, &error), std::process::Stdio::piped);
+    let cannot_run = |error| LaunchError::no_program(SHELL, &error);
+    let piped = std::process::Stdio::piped;
     let mut command = local(launching, script);
     let mut child =
         command.stdin(piped()).stdout(piped()).stderr(piped()).kill_on_drop(true).spawn().map_err(cannot_run)?;

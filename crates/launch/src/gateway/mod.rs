@@ -77,9 +77,11 @@ impl Gateway {
         writer: impl AsyncWrite + Send + Unpin + 'static,
         guard: impl Send + 'static,
     ) -> Self {
-        let ((mux, outbox), mut connection) = (Mux::new(), JoinSet::new());
+        let (mux, outbox) = Mux::new();
+        let mut connection = JoinSet::new();
         let exits: Arc<Mutex<HashMap<u32, watch::Sender<Exit>>>> = Arc::default();
-        let (running, waiting) = (mux.clone(), Arc::clone(&exits));
+        let running = mux.clone();
+        let waiting = Arc::clone(&exits);
         connection.spawn(boxed(async move {
             let on_control = |control| {
                 if let Control::Exited { process, code } = control {
@@ -97,7 +99,8 @@ impl Gateway {
 
     /// Runs a script of `sh`. If the connection is lost, its streams end.
     pub(super) async fn start(self: &Arc<Self>, script: String) -> Process {
-        let (id, (exited, exit)) = (self.next_process.fetch_add(1, Ordering::Relaxed), watch::channel(None));
+        let id = self.next_process.fetch_add(1, Ordering::Relaxed);
+        let (exited, exit) = watch::channel(None);
         let [(stdin, to_stdin), (stdout, from_stdout), (stderr, from_stderr)] = [(); 3].map(|()| duplex(BUFFER_BYTES));
         let guard = ProcessGuard { gateway: Arc::clone(self), id, exit };
         lock(&self.exits).insert(id, exited);
@@ -166,7 +169,8 @@ impl LinkGuard for ProcessGuard {
 impl Drop for ProcessGuard {
     fn drop(&mut self) {
         self.forget();
-        let (mux, process) = (self.gateway.mux.clone(), self.id);
+        let mux = self.gateway.mux.clone();
+        let process = self.id;
         // Without a runtime, the connection is closed as well.
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             runtime.spawn(boxed(async move { mux.send(Control::Stop { process }).await }));
@@ -183,7 +187,8 @@ mod tests {
 
     fn connected() -> (Arc<Gateway>, JoinHandle<()>) {
         let (client, server) = duplex(4 << 10);
-        let ((reader, writer), (from_client, to_client)) = (split(client), split(server));
+        let (reader, writer) = split(client);
+        let (from_client, to_client) = split(server);
         (Arc::new(Gateway::new(reader, writer, ())), tokio::spawn(server::serve(from_client, to_client)))
     }
 

@@ -94,7 +94,8 @@ impl Mux {
         id: StreamId,
         mut source: R,
     ) -> impl Future<Output = ()> + use<R> {
-        let (credit, frames) = (Arc::new(Semaphore::new(WINDOW_BYTES)), self.frames.clone());
+        let credit = Arc::new(Semaphore::new(WINDOW_BYTES));
+        let frames = self.frames.clone();
         lock(&self.streams).insert(id, Stream::Outgoing { credit: Arc::clone(&credit) });
         async move {
             let mut buffer = vec![0; CHUNK_BYTES];
@@ -115,7 +116,8 @@ impl Mux {
         id: StreamId,
         mut sink: W,
     ) -> impl Future<Output = ()> + use<W> {
-        let ((chunks, mut received), frames) = (mpsc::unbounded_channel(), self.frames.clone());
+        let (chunks, mut received) = mpsc::unbounded_channel();
+        let frames = self.frames.clone();
         let window = Arc::new(Semaphore::new(WINDOW_BYTES));
         lock(&self.streams).insert(id, Stream::Incoming { chunks, window: Arc::clone(&window) });
         async move {

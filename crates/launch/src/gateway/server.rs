@@ -26,8 +26,8 @@ pub fn main() -> ExitCode {
     let served = tokio::runtime::Builder::new_current_thread().enable_all().build().and_then(|runtime| {
         runtime.block_on(async {
             // Unchecked, because ssh may give sockets instead of pipes.
-            let (stdin, stdout) =
-                (std::io::stdin().as_fd().try_clone_to_owned()?, std::io::stdout().as_fd().try_clone_to_owned()?);
+            let stdin = std::io::stdin().as_fd().try_clone_to_owned()?;
+            let stdout = std::io::stdout().as_fd().try_clone_to_owned()?;
             rustix::io::ioctl_fionbio(&stdin, true)?;
             rustix::io::ioctl_fionbio(&stdout, true)?;
             serve(pipe::Receiver::from_owned_fd_unchecked(stdin)?, pipe::Sender::from_owned_fd_unchecked(stdout)?)
@@ -41,7 +41,8 @@ pub fn main() -> ExitCode {
 /// Runs the client's processes until the connection is lost, then stops them.
 pub(super) async fn serve(reader: impl AsyncRead + Unpin, writer: impl AsyncWrite + Unpin) {
     let (mux, outbox) = Mux::new();
-    let (mut stops, mut processes) = (HashMap::new(), JoinSet::new());
+    let mut stops = HashMap::new();
+    let mut processes = JoinSet::new();
     let on_control = |control| match control {
         Control::Start { process, script } => {
             while processes.try_join_next().is_some() {}

@@ -83,7 +83,8 @@ fn start_after(lines: &str, shell: &[&str], home: &Path, fast_span: Duration, ch
             ["mark", "got"] => {}
             _ => continue,
         }
-        let (upload, mut piece) = (upload.as_mut().unwrap(), Vec::new());
+        let upload = upload.as_mut().unwrap();
+        let mut piece = Vec::new();
         upload.fast_span = fast_span;
         runtime.block_on(upload.next(&mut piece)).unwrap();
         change(&mut piece);
@@ -114,7 +115,8 @@ fn an_agent_that_another_host_installs_during_the_upload_is_replaced_only_if_it_
     for shell in shells() {
         for (content, is_kept) in [(agent_content(), true), (b"damaged".to_vec(), false)] {
             let home = tempfile::tempdir().unwrap();
-            let (cache, other) = (home.path().join(".cache/titan"), home.path().join("other"));
+            let cache = home.path().join(".cache/titan");
+            let other = home.path().join("other");
             let installed = cache.join(format!("agent-{}", agent().hash));
             std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&cache).unwrap();
             std::fs::write(home.path().join("content"), content).unwrap();
@@ -155,7 +157,8 @@ fn an_agent_that_arrives_damaged_is_told_and_goes() {
 /// The `head` of BusyBox reads ahead like this.
 #[test]
 fn a_head_that_reads_ahead_takes_it_too() {
-    let (home, bin) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let home = tempfile::tempdir().unwrap();
+    let bin = tempfile::tempdir().unwrap();
     let head = "#!/bin/sh\nf=$(mktemp)\nwhile [ $(wc -c <$f) -lt $2 ]; do dd bs=65536 count=1 2>/dev/null >>$f; done\n\
                 /usr/bin/head -c $2 $f\nrm $f\n";
     write_program(&bin.path().join("head"), head);
@@ -176,7 +179,8 @@ fn an_agent_that_does_not_arrive_whole_is_told_and_goes() {
 /// The host's environment may have variables with the names that the script uses.
 #[test]
 fn where_there_is_no_place_nothing_of_the_users_goes() {
-    let (home, bin) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let home = tempfile::tempdir().unwrap();
+    let bin = tempfile::tempdir().unwrap();
     let df = "#!/bin/sh\nprintf 'head\\nfs 100 90 10 90%% /\\n'\n";
     write_program(&bin.path().join("df"), df);
     let theirs = home.path().join("theirs");
@@ -194,7 +198,8 @@ fn where_there_is_no_place_nothing_of_the_users_goes() {
 fn each_way_of_giving_a_time_limit_will_do() {
     let old = "[ \"$1\" = -t ] || exit 127\necho old >>\"$0.log\"\nshift\n";
     for (name, check) in [("new", "[ \"$1\" != -t ] || exit 125\necho new >>\"$0.log\"\n"), ("old", old)] {
-        let (home, bin) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let home = tempfile::tempdir().unwrap();
+        let bin = tempfile::tempdir().unwrap();
         write_program(&bin.path().join("timeout"), &format!("#!/bin/sh\n{check}exec /usr/bin/timeout \"$@\"\n"));
         let path = format!("PATH='{}':$PATH\n", bin.path().display());
         for shell in shells() {
@@ -212,7 +217,8 @@ fn a_host_with_only_busybox_takes_an_agent_and_gives_up_a_stalled_upload() {
     if !titan_prerequisites::has_programs(&["busybox"]) {
         return;
     }
-    let (home, bin) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let home = tempfile::tempdir().unwrap();
+    let bin = tempfile::tempdir().unwrap();
     for tool in ["sh", "timeout", "head"] {
         std::os::unix::fs::symlink(titan_prerequisites::find("busybox").unwrap(), bin.path().join(tool)).unwrap();
     }
@@ -271,7 +277,8 @@ fn a_missing_loader_is_told_by_whatever_is_sh() {
 /// BusyBox may come without `cksum`.
 #[test]
 fn a_host_without_cksum_takes_an_agent_too() {
-    let (home, bin) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let home = tempfile::tempdir().unwrap();
+    let bin = tempfile::tempdir().unwrap();
     for tool in ["sh", "uname", "id", "ls", "mkdir", "df", "chmod", "rm", "mv", "head", "wc", "gzip", "timeout"] {
         let path = std::env::var_os("PATH").unwrap();
         let found = std::env::split_paths(&path).map(|folder| folder.join(tool)).find(|file| file.is_file()).unwrap();

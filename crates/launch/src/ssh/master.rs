@@ -40,7 +40,8 @@ impl Master {
         config: UserConfig,
         launching: &Launching,
     ) -> Result<Self, LaunchError> {
-        let (directory, name) = (launching.control()?, unique_name());
+        let directory = launching.control()?;
+        let name = unique_name();
         let mut master = Self { socket: directory.file(&name), process: None };
         let attempt = Login::new(destination, config, &launching.ssh, directory.file(&format!("{name}.log")));
         let banner = directory.file(&format!("{name}.banner"));
@@ -60,7 +61,8 @@ impl Master {
         config: &UserConfig,
         options: &SshOptions,
     ) -> Result<Self, LaunchError> {
-        let (directory, name) = (process_directory(options)?, unique_name());
+        let directory = process_directory(options)?;
+        let name = unique_name();
         let mut master = Self { socket: directory.file(&name), process: None };
         let mut command = Command::new(SSH);
         // ssh leaves the terminal after the login, but the ssh of a jump host does not.

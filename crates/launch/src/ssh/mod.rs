@@ -52,8 +52,10 @@ impl Ssh {
     }
 
     async fn open(&self, launching: &Launching) -> Result<Shell, LaunchError> {
-        let (destination, options) = (&self.destination, &launching.ssh);
-        let (config, access) = (destination.user_config(options).await?, Access::of(destination, options));
+        let destination = &self.destination;
+        let options = &launching.ssh;
+        let config = destination.user_config(options).await?;
+        let access = Access::of(destination, options);
         if self.control == Control::User {
             return user::open(destination, config, launching).await;
         }
@@ -68,7 +70,8 @@ impl Ssh {
             Some(refusal) => refusal,
             None => {
                 let permit = launching.gates.enter(&config.gate(), options.max_logins).await;
-                let (begun, started) = (Instant::now(), Master::start(destination, config.clone(), launching).await);
+                let begun = Instant::now();
+                let started = Master::start(destination, config.clone(), launching).await;
                 drop(permit);
                 match started {
                     Ok(master) => {

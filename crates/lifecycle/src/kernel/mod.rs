@@ -32,7 +32,7 @@ pub fn plan(run: &KernelRun) -> Result<Box<dyn Plan>, Error> {
     let bytes = plan.params().len();
     if bytes > MAX_MESSAGE_BYTES / 2 {
         let problem = format!("the kernel parameters are too large to send ({bytes} bytes)");
-        return Err(Error::asked(problem));
+        return Err(Error::usage(problem));
     }
     Ok(plan)
 }
@@ -44,16 +44,17 @@ pub fn targets_writable(run: &KernelRun, folder: &Path) -> Result<(), Error> {
         let Some(path) = target.path() else { continue };
         if let Some(other) = places.insert(outputs::place_of(&folder.join(path)), name) {
             let problem = format!("--{other} and --{name} both write to {}", path.display());
-            return Err(Error::asked(problem).with_remedy("use a different path for each output"));
+            return Err(Error::usage(problem).with_hint("use a different path for each output"));
         }
-        outputs::check(target, folder).map_err(|reason| Error::asked(format!("--{name}: {reason}")))?;
+        outputs::check(target, folder).map_err(|reason| Error::usage(format!("--{name}: {reason}")))?;
     }
     Ok(())
 }
 
 /// Refuses tasks that need more memory than any slot has, if all hosts are this machine. This is known before any agent runs.
 pub fn local_memory(plan: &dyn Plan, cluster: &Cluster) -> Result<(), Error> {
-    let (needed, share) = (plan.task_memory_bytes(), cluster.local_share_bytes());
+    let needed = plan.task_memory_bytes();
+    let share = cluster.local_share_bytes();
     let fits = |host: &Host| match host.reach {
         Reach::Local => {
             let slots = u64::from(host.slots.resolve(titan_platform::machine::cores()));
@@ -65,5 +66,5 @@ pub fn local_memory(plan: &dyn Plan, cluster: &Cluster) -> Result<(), Error> {
         return Ok(());
     }
     let problem = format!("a task needs {} of memory, but no local slot has that much", human_size(needed));
-    Err(Error::asked(problem).with_remedy(plan.smaller_tasks_hint()))
+    Err(Error::usage(problem).with_hint(plan.smaller_tasks_hint()))
 }

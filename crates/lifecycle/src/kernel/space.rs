@@ -31,7 +31,8 @@ pub fn check(plan: &dyn Plan, batch: &Path, run: &KernelRun, folder: &Path) -> R
         }
         let free = filesystem.f_bavail.saturating_mul(filesystem.f_frsize);
         if free < *bytes {
-            let (needed, free) = (human_size(*bytes), human_size(free));
+            let needed = human_size(*bytes);
+            let free = human_size(free);
             let problem = format!("not enough disk space in {}: {free} free, up to {needed} needed", folder.display());
             let outputs: Vec<String> = run.outputs.keys().map(|name| format!("--{name}")).collect();
             let hint = format!(
@@ -40,7 +41,7 @@ pub fn check(plan: &dyn Plan, batch: &Path, run: &KernelRun, folder: &Path) -> R
                 plan.smaller_batch_hint(),
                 outputs.join(" and "),
             );
-            return Err(Error::here(problem).with_remedy(hint));
+            return Err(Error::local(problem).with_hint(hint));
         }
     }
     Ok(())

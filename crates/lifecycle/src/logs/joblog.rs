@@ -125,7 +125,9 @@ pub fn read(path: &Path) -> io::Result<Vec<Line>> {
 fn parse(line: &[u8]) -> Option<Line> {
     let columns: Vec<&[u8]> = line.splitn(COLUMNS, |byte| *byte == b'\t').collect();
     let number = |column: usize| std::str::from_utf8(columns.get(column)?).ok()?.trim().parse::<i64>().ok();
-    let (sequence, exit, signal) = (u64::try_from(number(0)?).ok()?, number(EXITVAL)?, number(SIGNAL)?);
+    let sequence = u64::try_from(number(0)?).ok()?;
+    let exit = number(EXITVAL)?;
+    let signal = number(SIGNAL)?;
     Some(Line { sequence, ran_well: exit == 0 && signal == 0, command: columns.get(COLUMNS - 1)?.to_vec() })
 }
 

@@ -18,7 +18,9 @@ const MAX_SHOWN_BYTES: usize = 1 << 20;
 
 /// Returns the line of JSON for a task of that batch, with the task's output.
 pub fn json_line(record: &TaskRecord, batch: &str, spool: &Spool) -> io::Result<String> {
-    let (mut stdout, mut stderr, mut is_truncated) = (Vec::new(), Vec::new(), false);
+    let mut stdout = Vec::new();
+    let mut stderr = Vec::new();
+    let mut is_truncated = false;
     record.each_piece(spool, |channel, bytes| {
         let stream = if channel == Channel::Stdout { &mut stdout } else { &mut stderr };
         let room = MAX_SHOWN_BYTES - stream.len();

@@ -125,7 +125,9 @@ fn begin_table(folder: &Path) -> io::Result<File> {
 
 /// Returns the complete rows of a table, without its header.
 fn rows_of(table: &[u8]) -> Vec<&[u8]> {
-    let (mut rows, mut begin, mut in_quotes) = (Vec::new(), 0, false);
+    let mut rows = Vec::new();
+    let mut begin = 0;
+    let mut in_quotes = false;
     for (at, byte) in table.iter().enumerate() {
         match byte {
             b'"' => in_quotes = !in_quotes,

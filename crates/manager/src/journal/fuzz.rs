@@ -18,7 +18,8 @@ fn groups() -> Vec<Vec<Entry>> {
 
 /// Makes a file in which some frames were synced before the next was written.
 fn file(payloads: &[Vec<u8>]) -> Vec<u8> {
-    let (mut file, mut synced) = (FORMAT.header().to_vec(), 0);
+    let mut file = FORMAT.header().to_vec();
+    let mut synced = 0;
     for payload in payloads {
         FORMAT.encode(file.len() as u64, synced, payload, &mut file);
         synced = if draw::one_in(2) { file.len() as u64 } else { synced };

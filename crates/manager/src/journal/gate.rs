@@ -129,8 +129,8 @@ mod tests {
     #[test]
     fn what_stops_an_attempt_waits_behind_its_start() {
         let start = || send(ToAgent::Start { attempt: ATTEMPT, task: TASK, tried: 1, part: Part::OfJob });
-        let (cancel, recall) =
-            (|| send(ToAgent::Cancel { attempt: ATTEMPT }), || send(ToAgent::Recall { attempt: ATTEMPT }));
+        let cancel = || send(ToAgent::Cancel { attempt: ATTEMPT });
+        let recall = || send(ToAgent::Recall { attempt: ATTEMPT });
         assert_eq!(Gate::new(0).pass(1, start()), Some(start()), "one manager after the other has the same disk");
         let mut gate = Gate::new(0).holding_starts();
         assert_eq!([gate.pass(1, start()), gate.pass(1, recall()), gate.pass(1, cancel())], [None, None, None]);
@@ -156,7 +156,8 @@ mod tests {
     #[test]
     fn what_waits_goes_in_order_even_when_what_follows_needs_nothing() {
         let mut gate = Gate::new(0);
-        let (commit, discard) = (Effect::Commit { task: TASK }, Effect::Discard { attempt: ATTEMPT });
+        let commit = Effect::Commit { task: TASK };
+        let discard = Effect::Discard { attempt: ATTEMPT };
         assert_eq!(gate.pass(1, commit.clone()), None);
         assert_eq!(gate.pass(0, discard.clone()), None);
         gate.note_durable(1);

@@ -202,7 +202,10 @@ impl Past {
                 let has_parted = self.ended.is_some_and(|ended| ended.verdict.end != End::NoWorkers);
                 // A manager on a host may have had a higher epoch than this machine's next one.
                 self.epoch = self.epoch.max(epoch);
-                (self.boot, self.hosts, self.names, self.ended) = (boot, hosts, jobs, None);
+                self.boot = boot;
+                self.hosts = hosts;
+                self.names = jobs;
+                self.ended = None;
                 self.plan.get_or_insert(plan);
                 self.reopen_stopped(retries_failed);
                 // An agent that couldn't be reached at the end has heard no goodbye: what it runs isn't over.
@@ -270,7 +273,8 @@ impl Past {
             Record::Given { task, attempt, host } => drop(self.given.insert(attempt, (task, host))),
             Record::Saved(Saved::Retries { task, state }) => {
                 let task = self.task(task);
-                (task.tried, task.failures) = (state.finished_attempts, state.failures);
+                task.tried = state.finished_attempts;
+                task.failures = state.failures;
             }
             Record::Saved(_) => {}
             Record::HostFault { host } => self.host_counts.entry(host).or_default().faults += 1,
@@ -289,7 +293,8 @@ impl Past {
                 self.superseded.remove(&kept.task);
                 let task = self.task(kept.task);
                 task.tried += 1;
-                (task.state, task.is_sure) = (PastState::Kept(Box::new(kept)), is_sure);
+                task.state = PastState::Kept(Box::new(kept));
+                task.is_sure = is_sure;
             }
             Record::AttemptFailed { task, attempt, host, is_its_own, .. } => {
                 self.host_counts.entry(host).or_default().failed_attempts += u64::from(is_its_own);
@@ -308,7 +313,8 @@ impl Past {
                 }
                 let task = self.task(end.task);
                 let kept = if let PastState::Kept(kept) = &task.state { Some(**kept) } else { None };
-                (task.tried, task.is_sure) = (end.attempts, is_sure);
+                task.tried = end.attempts;
+                task.is_sure = is_sure;
                 task.state = PastState::Ended(Box::new(PastTaskEnd { end, summary, is_told: false, kept }));
             }
         }

@@ -90,7 +90,8 @@ impl Manager {
     }
 
     fn adopt(&mut self, worker: WorkerId, Held { attempt, task, state, .. }: Held) {
-        let (has_ended, is_wanted) = (state == HeldState::Ended, self.may_continue(task, worker));
+        let has_ended = state == HeldState::Ended;
+        let is_wanted = self.may_continue(task, worker);
         let is_invalid = attempt.epoch >= self.config.epoch || self.workers.attempts().contains_key(&attempt);
         if is_invalid || (has_ended && (!is_wanted || self.recovery.has_counted(attempt))) {
             return self.effects.push(Effect::Send { worker, message: ToAgent::Forget { attempt } });
@@ -116,7 +117,8 @@ impl Manager {
         }
         self.make_live(attempt);
         if let Some(since) = since {
-            let (host, elapsed) = (self.workers[&worker].host, self.now.since(since));
+            let host = self.workers[&worker].host;
+            let elapsed = self.now.since(since);
             self.effects.push(Effect::Report(Report::Adopted { task, attempt, host, elapsed }));
             self.save(Saved::Running { attempt, elapsed });
             self.effects.extend(self.missed_stop(task, attempt).map(|message| Effect::Send { worker, message }));

@@ -75,7 +75,8 @@ impl Manager {
 
     fn check_capacity(&self, worker: &Worker) {
         let mut used = Used::default();
-        let (mut asked, host) = (0, worker.host);
+        let mut asked = 0;
+        let host = worker.host;
         for attempt in worker.attempts.iter().filter(|attempt| !self.workers.attempt(**attempt).has_ended) {
             let task = self.workers.attempt(*attempt).task;
             let request = &self.jobs[task.job].spec.request;

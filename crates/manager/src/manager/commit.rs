@@ -22,7 +22,8 @@ impl Manager {
         let Some(&kept) = self.jobs.commits().get(&task) else { return };
         let Some(reason) = problem else { return self.complete(kept) };
         let Kept { host, process, .. } = kept;
-        let (attempt, wait) = (self.jobs[task].failures + 1, Duration::ZERO);
+        let attempt = self.jobs[task].failures + 1;
+        let wait = Duration::ZERO;
         let report = Report::AttemptFailed { task, host, reason: reason.clone(), attempt, of: attempt, wait, process };
         self.effects.push(Effect::Report(report));
         self.fail_task(task, reason, Some(kept.into()));

@@ -72,7 +72,8 @@ impl Manager {
         self.jobs[task].failures += 1;
         let spec = &self.jobs[task.job].spec;
         let retries = if self.services.is_retired(task.job) || loses_work { 0 } else { spec.retries };
-        let (attempt, of) = (self.jobs[task].failures, retries.saturating_add(1));
+        let attempt = self.jobs[task].failures;
+        let of = retries.saturating_add(1);
         let wait = if attempt < of { retry_wait(spec, attempt, process.is_some()) } else { Duration::ZERO };
         self.retries.note_failure(tried, (!wait.is_zero()).then_some(self.now + wait));
         let report = Report::AttemptFailed { task, host, reason: reason.to_owned(), attempt, of, wait, process };

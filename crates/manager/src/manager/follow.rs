@@ -32,7 +32,8 @@ impl Manager {
             }
             Record::Saved(Saved::Retries { task, state }) if self.is_open(*task) => {
                 let task = &mut self.jobs[*task];
-                (task.tried, task.failures) = (state.finished_attempts, state.failures);
+                task.tried = state.finished_attempts;
+                task.failures = state.failures;
                 return self.effects.push(Effect::Record(record));
             }
             _ => return self.effects.push(Effect::Record(record)),
@@ -70,7 +71,8 @@ impl Manager {
     /// Returns the report of a failed attempt. It comes from the log, because nobody may have been attached at the time.
     fn count_followed_failure(&mut self, task: TaskId, host: HostId, reason: String) -> Report {
         self.jobs[task].failures += 1;
-        let (attempt, of) = (self.jobs[task].failures, self.jobs[task.job].spec.retries.saturating_add(1));
+        let attempt = self.jobs[task].failures;
+        let of = self.jobs[task.job].spec.retries.saturating_add(1);
         let wait = if attempt < of { retry_wait(&self.jobs[task.job].spec, attempt, true) } else { Duration::ZERO };
         Report::AttemptFailed { task, host, reason, attempt, of, wait, process: None }
     }

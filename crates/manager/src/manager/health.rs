@@ -132,7 +132,8 @@ impl Manager {
         let lost = self.workers.remove(worker)?;
         let host = lost.host;
         self.queue.request_review();
-        let (mut given_back, mut held) = (0, SortedSet::new());
+        let mut given_back = 0;
+        let mut held = SortedSet::new();
         let cut_off = self.cut_off(&lost);
         for &attempt in &lost.attempts {
             let cut = cut_off.as_ref().filter(|(whole, _)| self.ran_for_most_of(*whole, self.workers.attempt(attempt)));

@@ -25,7 +25,9 @@ pub struct LeaseWait {
 impl Manager {
     /// Returns the tasks that wait for the lease of a silent or lost agent, if there are any.
     pub fn lease_wait(&self) -> Option<LeaseWait> {
-        let (mut hosts, mut tasks, mut until) = (SortedSet::new(), SortedSet::new(), self.now);
+        let mut hosts = SortedSet::new();
+        let mut tasks = SortedSet::new();
+        let mut until = self.now;
         for hold in self.fencing.reported_leases() {
             hosts.insert(hold.host);
             tasks.extend(&hold.tasks);
@@ -39,7 +41,8 @@ impl Manager {
                 until = until.max(self.workers.session_end(worker, &self.config, self.now) + BEYOND_LEASE);
             }
         }
-        let (hosts, tasks) = (hosts.into_iter().collect(), tasks.len() as u64);
+        let hosts = hosts.into_iter().collect();
+        let tasks = tasks.len() as u64;
         (tasks > 0).then(|| LeaseWait { hosts, tasks, remaining: until.since(self.now) })
     }
 

@@ -11,7 +11,8 @@ use crate::state::jobs::{Dependent, Gate, Job, Turn, Wait};
 
 impl Manager {
     pub(super) fn on_submit(&mut self, spec: JobSpec) {
-        let (tasks, closed) = (spec.tasks, spec.closed);
+        let tasks = spec.tasks;
+        let closed = spec.closed;
         self.queue.add_job(&spec);
         let job = self.jobs.add(spec, self.recovery.schedule(), &self.services);
         let Job { spec, unusable, .. } = &self.jobs[job];

@@ -77,7 +77,8 @@ impl Manager {
         if self.has_finished() {
             return;
         }
-        (self.now, self.effects) = (now, std::mem::take(effects));
+        self.now = now;
+        self.effects = std::mem::take(effects);
         let is_tick = event == Event::Tick;
         self.release_holds(|hold| hold.until <= now);
         while let Some(task) = self.retries.pop_due(now) {

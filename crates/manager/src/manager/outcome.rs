@@ -152,7 +152,8 @@ impl Manager {
                 self.give_back(tried);
             }
             Outcome::Failed { fault: fault @ (Fault::Busy | Fault::Preempted), .. } => {
-                let (Tried { task, attempt, host, .. }, is_preempted) = (tried, fault == Fault::Preempted);
+                let Tried { task, attempt, host, .. } = tried;
+                let is_preempted = fault == Fault::Preempted;
                 if !is_preempted {
                     self.never_began(task, attempt);
                 }

@@ -116,7 +116,8 @@ impl Manager {
         self.services.ids().filter_map(|job| {
             let (index, reason) =
                 self.services.update(job)?.failures.first_key_value().filter(|_| self.is_updating(job))?;
-            let (name, number) = (&self.jobs[job].spec.name, u64::from(*index) + 1);
+            let name = &self.jobs[job].spec.name;
+            let number = u64::from(*index) + 1;
             Some(format!("the update of {name} is stopped because replica {number} failed: {reason}"))
         })
     }

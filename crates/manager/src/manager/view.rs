@@ -174,7 +174,8 @@ impl Manager {
                 }
                 names
             };
-            let (whole, each) = (names(false), names(true));
+            let whole = names(false);
+            let each = names(true);
             let down = self.services.first_down(&job.spec.after);
             // A job whose tasks all run waits for nothing.
             let has_waiting = || self.queue.heads().any(|task| task.job == id);
@@ -202,7 +203,8 @@ impl Manager {
             }
         }
         for task in self.queue.heads().filter(|task| self.services.contains(task.job) && self.is_served(task.job)) {
-            let (job, asked) = (&self.jobs[task.job].spec, what_is_asked(&self.jobs[task.job].spec.request));
+            let job = &self.jobs[task.job].spec;
+            let asked = what_is_asked(&self.jobs[task.job].spec.request);
             if !asked.is_empty() && waits.len() < MOST_TOLD && self.find_replica_worker(task).is_none() {
                 waits.push(format!("{} is waiting for a host with enough free resources ({asked})", job.name));
             }

@@ -49,7 +49,8 @@ fn find(controller: &str, memberships: &str, mounts: &str) -> Vec<PathBuf> {
 fn mount_of<'m>(line: &'m str, controller: Option<&str>) -> Option<(&'m str, &'m Path)> {
     let (before, after) = line.split_once(" - ")?;
     let mut fields = before.split(' ').skip(3);
-    let (root, mount) = (fields.next()?, Path::new(fields.next()?));
+    let root = fields.next()?;
+    let mount = Path::new(fields.next()?);
     let mut kind = after.split(' ');
     let is_it = match controller {
         None => kind.next() == Some("cgroup2"),

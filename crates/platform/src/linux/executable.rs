@@ -110,7 +110,8 @@ unsafe extern "C" fn add_object(info: *mut libc::dl_phdr_info, _size: usize, obj
     // SAFETY: `objects` is the value that `libraries` passed. The C library keeps `info`, its headers and the segments that they
     // describe valid during the call. Both the name and the content of PT_INTERP end with NUL.
     unsafe {
-        let (info, objects) = (&*info, &mut *objects.cast::<Objects>());
+        let info = &*info;
+        let objects = &mut *objects.cast::<Objects>();
         let path_at = |text| PathBuf::from(OsStr::from_bytes(CStr::from_ptr(text).to_bytes()));
         // The first object is the program.
         if !std::mem::replace(&mut objects.has_seen_program, true) {
@@ -159,8 +160,8 @@ mod tests {
     #[test]
     fn a_library_for_this_cpu_is_replaced_with_its_baseline() {
         let directory = tempfile::tempdir().unwrap();
-        let (optimized, plain) =
-            (directory.path().join("glibc-hwcaps/x86-64-v3/libz.so.1"), directory.path().join("libz.so.1"));
+        let optimized = directory.path().join("glibc-hwcaps/x86-64-v3/libz.so.1");
+        let plain = directory.path().join("libz.so.1");
         assert_eq!(baseline(&optimized), optimized);
         fs::write(&plain, "").unwrap();
         assert_eq!(baseline(&optimized), plain);

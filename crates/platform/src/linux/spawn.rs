@@ -88,7 +88,8 @@ fn clone(child: &mut Child<'_>, flag: c_int) -> io::Result<(Pid, Option<OwnedFd>
     // SAFETY: only the child uses the stack, which is large enough. This thread is suspended until the child has executed the program
     // or exited (CLONE_VFORK), so `child` outlives its use. The fifth argument is written only with CLONE_PIDFD.
     let pid = unsafe {
-        let (top, none) = (stack.0.as_mut_ptr_range().end.cast::<c_void>(), ptr::null_mut::<c_void>());
+        let top = stack.0.as_mut_ptr_range().end.cast::<c_void>();
+        let none = ptr::null_mut::<c_void>();
         let flags = libc::CLONE_VM | libc::CLONE_VFORK | flag | libc::SIGCHLD;
         libc::clone(run_child, top, flags, ptr::from_mut(child).cast(), &raw mut pidfd, none, none)
     };

@@ -148,7 +148,8 @@ fn stat_of(pid: Pid) -> Option<Stat> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     let mut fields = stat.rsplit_once(") ")?.1.split_ascii_whitespace();
     let state = fields.next()?;
-    let (is_zombie, is_busy) = (matches!(state, "Z" | "X"), matches!(state, "R" | "D"));
+    let is_zombie = matches!(state, "Z" | "X");
+    let is_busy = matches!(state, "R" | "D");
     // A process that is just going has -1 here.
     let group = parse_pid(fields.nth(1)?)?;
     let leads_session = fields.next().and_then(parse_pid) == Some(pid);
@@ -178,7 +179,8 @@ fn own_orphans() -> Vec<Pid> {
         let _ = FILE.set(file);
     }
     let Some(file) = FILE.get() else { return Vec::new() };
-    let (mut text, mut piece) = (Vec::new(), [0; 4 << 10]);
+    let mut text = Vec::new();
+    let mut piece = [0; 4 << 10];
     while let Ok(length @ 1..) = file.read_at(&mut piece, text.len() as u64) {
         text.extend_from_slice(&piece[..length]);
     }

@@ -75,7 +75,8 @@ pub(crate) mod descriptors {
 
     /// Marks all descriptors but the standard streams as close-on-exec. This is async-signal-safe.
     pub fn close_others_on_exec() {
-        let (mut number, mut last_open) = (3, 2);
+        let mut number = 3;
+        let mut last_open = 2;
         while number - last_open <= MAX_GAP {
             if crate::descriptors::close_on_exec(number) {
                 last_open = number;

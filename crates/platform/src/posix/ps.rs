@@ -49,7 +49,9 @@ fn run() -> io::Result<Table> {
 fn parse(line: &str) -> Option<Entry> {
     let mut fields = line.split_ascii_whitespace();
     let mut next_pid = || fields.next()?.parse().ok().filter(|pid| *pid > 0).and_then(Pid::from_raw);
-    let (pid, parent, group) = (next_pid()?, next_pid(), next_pid()?);
+    let pid = next_pid()?;
+    let parent = next_pid();
+    let group = next_pid()?;
     let resident_kib: u64 = fields.next()?.parse().ok()?;
     let state = fields.next().filter(|state| !state.starts_with(['Z', 'X']))?;
     // macOS prints the whole path.

@@ -43,7 +43,8 @@ pub(super) struct Backups {
 
 impl Backups {
     pub(super) fn new(directory: &Path) -> Self {
-        let (store, (originals, unsynced, copied_bytes)) = (VersionStore::of_batch(directory), Default::default());
+        let store = VersionStore::of_batch(directory);
+        let (originals, unsynced, copied_bytes) = Default::default();
         Self { directory: directory.to_owned(), store, originals, unsynced, copied_bytes }
     }
 

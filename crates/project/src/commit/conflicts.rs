@@ -147,7 +147,8 @@ impl<'a> Judge<'a> {
     }
 
     fn plan_file(&mut self, file: &NewFile) -> Planned {
-        let (observed, decision) = (Observed::at(&file.destination), self.decide(file));
+        let observed = Observed::at(&file.destination);
+        let decision = self.decide(file);
         self.note_conflict(file, &decision);
         (decision, observed)
     }
@@ -259,8 +260,8 @@ impl<'a> Judge<'a> {
             return write(replaced(None, may_be_edited), false);
         }
         let existing = self.examine(&file.path, &file.destination, metadata);
-        let (is_symlink, is_independent) =
-            (existing.metadata.is_symlink(), matches!(existing.author, Author::Independent(_)));
+        let is_symlink = existing.metadata.is_symlink();
+        let is_independent = matches!(existing.author, Author::Independent(_));
         let is_unseen = existing.author == Author::User && existing.is_base != Some(true);
         let is_same_kind = existing.metadata.is_file() || (is_symlink && file.content.is_symlink());
         let is_same = existing.content.and_then(PlacedContent::blob) == file.content.blob();

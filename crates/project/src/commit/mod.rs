@@ -163,7 +163,9 @@ impl Committer {
         let notes = remarks.map(|(path, remark)| (path, NoteKind::Remark(remark))).collect();
         let mut changes = ChangeSet { notes, ..ChangeSet::default() };
         for &ReusedFile { ref file, attributes, ref stored } in &reused.files {
-            let (path, anchor, content) = (path_of(&file.path).to_owned(), file.anchor, file.content);
+            let path = path_of(&file.path).to_owned();
+            let anchor = file.anchor;
+            let content = file.content;
             let destination = at(&self.project.root, &path);
             let logged = attributes.filter(|_| self.project.has_dependencies());
             changes.notes.extend(logged.map(|it| (file.path.clone(), NoteKind::Attributes(it))));
@@ -172,7 +174,8 @@ impl Committer {
                 changes.others.push(file.clone());
                 continue;
             };
-            let (current, temporary) = (content_at(&destination)?, self.temporary_for(&destination));
+            let current = content_at(&destination)?;
+            let temporary = self.temporary_for(&destination);
             self.temporaries.make(&temporary, || versions::restore(stored, &temporary, attributes))?;
             // The task that wrote the current version is likely to be reused next.
             self.backups.store(current, &destination)?;
@@ -303,7 +306,8 @@ impl Committer {
         let notes = commit.notes.iter().cloned().map(|(path, kind)| OutputNote { task, path, kind });
         let mut entries: Vec<Entry> = notes.filter(|note| versions.add_note(note)).map(Entry::Output).collect();
         versions.add_files(task, &commit.files);
-        let (mut part, mut bytes) = (Vec::new(), 0);
+        let mut part = Vec::new();
+        let mut bytes = 0;
         for file in &commit.files {
             bytes += file.path.len();
             part.push(file.clone());

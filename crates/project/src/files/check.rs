@@ -68,8 +68,10 @@ impl OutputCheck {
     /// Returns `None` if the task has no output files.
     pub fn new(files: &TaskFiles) -> Option<Self> {
         // An output of a synced task is not sent if it is unchanged.
-        let (outputs, seen) = (files.outputs.clone(), vec![files.is_synced; files.outputs.len()]);
-        let (splitter, reader) = (Splitter::default(), EntryReader::default());
+        let outputs = files.outputs.clone();
+        let seen = vec![files.is_synced; files.outputs.len()];
+        let splitter = Splitter::default();
+        let reader = EntryReader::default();
         (!outputs.is_empty()).then_some(Self {
             outputs,
             splitter,

@@ -67,7 +67,8 @@ impl Repository {
 /// Translates a line of a `.gitignore` for the `ignore` crate, which would read braces as alternatives.
 pub(super) fn translate_pattern(line: &str) -> String {
     let line = CLASSES.iter().fold(line.to_owned(), |line, (class, range)| line.replace(class, range));
-    let (mut pattern, mut is_escaped) = (String::new(), false);
+    let mut pattern = String::new();
+    let mut is_escaped = false;
     for character in line.chars() {
         if !is_escaped && matches!(character, '{' | '}') {
             pattern.push('\\');

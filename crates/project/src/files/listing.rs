@@ -238,7 +238,8 @@ impl Walk {
             return Err(InputError::SpecialFile(shown(text)));
         };
         if self.links == OuterLinks::Refuse && local.is_outer_link() {
-            let (link, target) = (shown(text), shown(fs::read_link(path).map_err(missing)?.as_os_str().as_bytes()));
+            let link = shown(text);
+            let target = shown(fs::read_link(path).map_err(missing)?.as_os_str().as_bytes());
             return Err(InputError::OuterLink { link, target });
         }
         if local.kind == LocalKind::Folder {

@@ -107,7 +107,8 @@ struct Walk {
 
 fn list_project(root: &Path, excludes: Gitignore, own: &[PathBuf]) -> Result<Listed, InputError> {
     let root = fs::canonicalize(root).map_err(|source| InputError::ProjectRoot { path: root.to_owned(), source })?;
-    let (own, (tracked, needed, listed)) = (own.iter().flat_map(fs::canonicalize).collect(), Default::default());
+    let own = own.iter().flat_map(fs::canonicalize).collect();
+    let (tracked, needed, listed) = Default::default();
     let mut walk = Walk { root: root.clone(), excludes, own, tracked, needed, listed };
     // Outside a repository, only the ignore files of the project itself count.
     let levels = root.ancestors().position(|above| Repository::at(above).is_some()).unwrap_or(0);
@@ -179,7 +180,8 @@ impl Walk {
     }
 
     fn judge(&self, path: &Path, is_directory: bool, parent: Verdict, rules: &Rules) -> Verdict {
-        let (place, name) = (self.place_of(path), path.file_name().unwrap_or_default().as_bytes());
+        let place = self.place_of(path);
+        let name = path.file_name().unwrap_or_default().as_bytes();
         let is_own = is_temporary(name) || self.own.iter().any(|own| own == path);
         if is_own || self.excludes.matched(path_of(place), is_directory).is_ignore() {
             return Verdict::Excluded;
@@ -207,8 +209,10 @@ impl Walk {
 
     /// Lists one entry of a directory. Returns its verdict if it is a directory that has to be read.
     fn visit(&mut self, entry: &fs::DirEntry, parent: Verdict, rules: &Rules) -> Result<Option<Verdict>, InputError> {
-        let (path, is_directory) = (entry.path(), entry.file_type().is_ok_and(|kind| kind.is_dir()));
-        let (place, verdict) = (self.place_of(&path), self.judge(&path, is_directory, parent, rules));
+        let path = entry.path();
+        let is_directory = entry.file_type().is_ok_and(|kind| kind.is_dir());
+        let place = self.place_of(&path);
+        let verdict = self.judge(&path, is_directory, parent, rules);
         let is_sent = match verdict {
             Verdict::Sent | Verdict::Forced => true,
             Verdict::Ignored | Verdict::Cache => is_directory && self.needed.contains(place),

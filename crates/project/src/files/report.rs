@@ -49,7 +49,8 @@ pub struct OutputReport {
 impl OutputReport {
     /// Older files are looked for only if the batch `has_finished`, since its tasks may yet replace them.
     pub fn new(versions: &Versions, root: &Path, has_finished: bool) -> Self {
-        let (mut report, mut search) = (Self::default(), StaleSearch::new(root, versions));
+        let mut report = Self::default();
+        let mut search = StaleSearch::new(root, versions);
         for (&(task, ref path), note) in &versions.misplaced {
             match note.clone() {
                 NoteKind::Renamed { saved_as, taken, other } => {

@@ -37,7 +37,8 @@ impl<'a> StaleSearch<'a> {
             true => pattern.known_folder(),
             false => without_escapes(&pattern.text),
         };
-        let (prefix, mut directories) = (pattern.literal_prefix(), vec![top]);
+        let prefix = pattern.literal_prefix();
+        let mut directories = vec![top];
         while let Some(directory) = directories.pop().filter(|_| self.comparisons < MAX_COMPARISONS) {
             let list = || unwritten_entries(self.root, &directory, self.versions);
             let entries = self.listings.entry(directory.clone()).or_insert_with(list).range(prefix.to_vec()..);

@@ -77,7 +77,8 @@ impl View {
         let written = written.filter(|(_, version)| files.is_synced || !version.is_cached());
         for (path, &Version { anchor, .. }) in written.filter(|(path, it)| added.insert((*path, it.anchor))) {
             for (rank, version) in self.select(versions, task, path).into_iter().enumerate() {
-                let (source, anchor) = (version.written_at(path), anchor as usize);
+                let source = version.written_at(path);
+                let anchor = anchor as usize;
                 // Versions that conflict with the first appear under the names that they have in the project.
                 let place = match version.location {
                     _ if rank == 0 => path[anchor..].to_vec(),
@@ -172,7 +173,8 @@ impl View {
             let cache = parents(path).find(|above| self.inherited.contains_key(&Entry::cache_mark(above).place));
             remark(Remark::ContestedCache, cache.or_else(|| parents(path).next()).unwrap_or(path));
         }
-        let (mut inherited, mut implied) = (SortedMap::new(), self.output_directories.clone());
+        let mut inherited = SortedMap::new();
+        let mut implied = self.output_directories.clone();
         for (place, (source, version @ Version { content, .. })) in &self.inherited {
             let attributes = self.attributes_in_project(root, source).or(version.attributes);
             let local = locate(place, root, source, &Version { attributes, ..version.clone() }, contents)?;
@@ -214,7 +216,8 @@ fn is_match(pattern: &OutputPattern, path: &[u8]) -> bool {
 /// are several if independent tasks have written the path; the first is then the one that the project has.
 fn newest<'v>(versions: &'v Versions, task: TaskId, path: &Key) -> Vec<&'v Version> {
     let jobs: Vec<_> = versions.predecessors_at(task, path).collect();
-    let (mut newest, mut replaced) = (Vec::new(), SortedSet::new());
+    let mut newest = Vec::new();
+    let mut replaced = SortedSet::new();
     for (position, tasks) in jobs.iter().enumerate() {
         for (author, version) in versions.of_path(path, tasks) {
             let is_replaced = jobs[position + 1..].iter().any(|later| {
@@ -266,7 +269,8 @@ fn locate(
         Some(Attributes { mode, mtime_ns }) => Local { mode, mtime_ns, ..local },
         None => local,
     };
-    let (source, directory) = (&at(root, path_of(written_at)), Entry::directory(place.to_vec()));
+    let source = &at(root, path_of(written_at));
+    let directory = Entry::directory(place.to_vec());
     if contents.store.is_outdated(version.task, written_at) {
         let metadata = if version.content.is_symlink() { source.symlink_metadata() } else { source.metadata() };
         return if metadata.is_ok() { read(source, metadata) } else { Ok(removal(place)) };

@@ -27,13 +27,15 @@ struct Build<'a> {
 
 /// Installs the package in `source` into `site`. It is editable if tasks have its source.
 pub(super) async fn install(context: &Context<'_>, source: &Path, site: &Path) -> Result<(), Error> {
-    let (dependencies, target, scratch) = (context.dependencies, &context.target, context.scratch.join("build"));
+    let dependencies = context.dependencies;
+    let target = &context.target;
+    let scratch = context.scratch.join("build");
     let _ = fs::remove_dir_all(&scratch);
     make_folders(&scratch)?;
     let found = context.uv(&["python", "find", "--no-project", target.minor_version()]).run().await;
     let python = found.map_or_else(|_| dependencies.python_request(), |path| path.trim().to_owned());
-    let (build, project) =
-        (Build { context, source, site, scratch: &scratch, python }, read_toml(&source.join(PROJECT))?);
+    let build = Build { context, source, site, scratch: &scratch, python };
+    let project = read_toml(&source.join(PROJECT))?;
     let is_sent = source.starts_with(&dependencies.root);
     // An editable install of meson-python runs the compiler on import.
     let built = match is_sent && text(&project, "build-system.build-backend") != Some("mesonpy") {
@@ -65,8 +67,9 @@ impl Build<'_> {
 
     /// uv reuses its last build of a package that a requirements file names, and rebuilds one that an argument names.
     async fn editable(&self) -> Result<(), Error> {
-        let (install, file) = (self.pip_install().python(&self.python), self.scratch.join("editable.in"));
-        let inner = self.source.strip_prefix(&self.context.dependencies.directory).map_err(Error::here)?;
+        let install = self.pip_install().python(&self.python);
+        let file = self.scratch.join("editable.in");
+        let inner = self.source.strip_prefix(&self.context.dependencies.directory).map_err(Error::local)?;
         write_file(&file, format!("-e ./{}", inner.display()).as_bytes())?;
         install.clone().arg("-r").arg(file).run_with_backends().await?;
         // Any edit can change the version or the set of modules. Compiling is too slow to repeat for every batch.

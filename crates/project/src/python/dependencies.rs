@@ -54,7 +54,7 @@ pub struct Dependencies {
 
 impl Dependencies {
     pub fn read(root: &Path) -> Result<Self, Error> {
-        let root = fs::canonicalize(root).map_err(|error| Error::asked(named(root, &error)))?;
+        let root = fs::canonicalize(root).map_err(|error| Error::usage(named(root, &error)))?;
         let nearest = root.ancestors().find(|above| above.join(PROJECT).is_file());
         for directory in [root.as_path()].into_iter().chain(nearest) {
             let found = Self::read_directory(&root, directory)?;
@@ -66,7 +66,7 @@ impl Dependencies {
             Some(lock) => lock.hint(),
             None => format!("list the dependencies in {REQUIREMENTS}, for example with 'pip freeze'"),
         };
-        Err(Error::asked(format!(
+        Err(Error::usage(format!(
             "cannot build a Python environment: found no {LOCK}, {REQUIREMENTS} or {PROJECT} with a [project] table, \
              and no {SETUP}, in {}; {hint}",
             root.display()
@@ -104,7 +104,7 @@ impl Dependencies {
 
         let foreign_lock = if is_locked { None } else { ForeignLock::read(directory) };
         let invalid = |error| {
-            Error::asked(format!("{PROJECT}: invalid requires-python: {error}").lines().next().unwrap_or_default())
+            Error::usage(format!("{PROJECT}: invalid requires-python: {error}").lines().next().unwrap_or_default())
         };
         let directories = [directory, &directory.join(&workspace.root)];
         let venv = directories.into_iter().find_map(LocalVenv::find);
@@ -191,7 +191,7 @@ impl Dependencies {
                 }
                 _ => "the host has no python3".to_owned(),
             };
-            Error::asked(problem).with_remedy(
+            Error::usage(problem).with_hint(
                 "install it there, for example with 'uv python install', or load it with the host's 'setup' key",
             )
         })
@@ -231,14 +231,15 @@ struct HashedFiles {
 
 /// Hashes these paths and the local files that they refer to: included requirements, wheels, and the metadata of local packages.
 fn hash_files(root: &Path, mut pending: Vec<PathBuf>) -> Result<HashedFiles, Error> {
-    let (mut hashes, mut has_directories) = (SortedMap::new(), false);
+    let mut hashes = SortedMap::new();
+    let mut has_directories = false;
     while let Some(path) = pending.pop().filter(|_| hashes.len() < MAX_FILES) {
         let Ok(real) = fs::canonicalize(root.join(&path)) else { continue };
         if real.is_dir() {
             has_directories = true;
             pending.extend([PROJECT, SETUP, "setup.cfg"].map(|name| path.join(name)));
         } else if real.is_file() && !hashes.contains_key(&real) {
-            let content = fs::read(&real).map_err(|error| Error::asked(named(&path, &error)))?;
+            let content = fs::read(&real).map_err(|error| Error::usage(named(&path, &error)))?;
             has_directories |=
                 ["file:", "@ .", "@ /"].iter().any(|url| memchr::memmem::find(&content, url.as_bytes()).is_some());
             if is_requirements_file(&path) {

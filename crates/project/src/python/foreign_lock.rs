@@ -29,7 +29,8 @@ pub(super) struct ForeignLock {
 impl ForeignLock {
     pub(super) fn read(directory: &Path) -> Option<Self> {
         let file = [POETRY, PIPENV].into_iter().find(|file| directory.join(file).is_file())?;
-        let (mut lock, path) = (Self { file, ..Self::default() }, directory.join(file));
+        let mut lock = Self { file, ..Self::default() };
+        let path = directory.join(file);
         let read = if file == POETRY { lock.read_poetry(&path) } else { lock.read_pipenv(&path) };
         lock.skipped.extend(read.err().map(|error| format!("any package ({})", error.problem)));
         lock.skipped.dedup();
@@ -54,7 +55,8 @@ impl ForeignLock {
     }
 
     pub(super) fn warning(&self) -> Option<String> {
-        let (file, skipped) = (self.file, printable(&self.skipped.join(", ")));
+        let file = self.file;
+        let skipped = printable(&self.skipped.join(", "));
         if !self.outdated.is_empty() {
             let names = printable(&self.outdated.join(", "));
             return Some(format!("using {file}, which does not match the Pipfile for {names}; run 'pipenv lock'"));
@@ -82,7 +84,7 @@ impl ForeignLock {
     }
 
     fn read_pipenv(&mut self, path: &Path) -> Result<(), Error> {
-        let lock: serde_json::Value = serde_json::from_slice(&fs::read(path)?).map_err(Error::asked)?;
+        let lock: serde_json::Value = serde_json::from_slice(&fs::read(path)?).map_err(Error::usage)?;
         for (name, package) in lock["default"].as_object().into_iter().flatten() {
             let field = |key: &str| package[key].as_str();
             let requirement = match (field("git").zip(field("ref")), field("path").or(field("file")), field("version"))

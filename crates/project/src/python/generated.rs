@@ -10,11 +10,13 @@ const MAX_PLAIN_DIRECTORIES: u32 = 2;
 const NATIVE_SOURCES: [&str; 13] = ["c", "cc", "cpp", "cxx", "h", "hpp", "cu", "cuh", "f", "f90", "pyx", "pxd", "rs"];
 
 pub(super) fn modules(source: &Path) -> Vec<PathBuf> {
-    let (mut found, mut pending) = (Vec::new(), vec![(source.to_owned(), MAX_PLAIN_DIRECTORIES)]);
+    let mut found = Vec::new();
+    let mut pending = vec![(source.to_owned(), MAX_PLAIN_DIRECTORIES)];
     while let Some((directory, plain_directories)) = pending.pop() {
         for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
             let Ok(kind) = entry.file_type() else { continue };
-            let (path, name) = (entry.path(), entry.file_name().to_string_lossy().into_owned());
+            let path = entry.path();
+            let name = entry.file_name().to_string_lossy().into_owned();
             let is_generated = match name.split_once('.') {
                 Some((module, "py")) => module.trim_end_matches('_').rsplit('_').next() == Some("version"),
                 Some((_, suffix)) => suffix == "abi3.so" || (suffix.starts_with("cpython-") && suffix.ends_with("so")),

@@ -29,8 +29,10 @@ const UNHASHED: [&str; 3] = ["RECORD", "direct_url.json", "uv_cache.json"];
 
 /// Builds the layer of a batch, and returns its directory.
 pub(super) async fn build(context: &Context<'_>, packages: &[PathBuf], batch: &str) -> Result<PathBuf, Error> {
-    let (root, top) = (&context.dependencies.root, context.scratch.join("layer"));
-    let (layers, mut sources) = (top.join(LAYERS), Vec::new());
+    let root = &context.dependencies.root;
+    let top = context.scratch.join("layer");
+    let layers = top.join(LAYERS);
+    let mut sources = Vec::new();
     let layer = layers.join("new");
     make_folders(&top.join("bin"))?;
     for (index, package) in packages.iter().enumerate() {
@@ -43,7 +45,7 @@ pub(super) async fn build(context: &Context<'_>, packages: &[PathBuf], batch: &s
         if let Ok(inner) = package.strip_prefix(root) {
             relocate(&site, &root.to_string_lossy())?;
             for module in generated::modules(package) {
-                let copy = layer.join("generated").join(module.strip_prefix(root).map_err(Error::here)?);
+                let copy = layer.join("generated").join(module.strip_prefix(root).map_err(Error::local)?);
                 make_folders(&copy.with_file_name(""))?;
                 fs::copy(module, copy)?;
             }

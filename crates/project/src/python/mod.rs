@@ -70,7 +70,7 @@ impl From<Error> for Failure {
 impl From<HelperError> for Failure {
     fn from(error: HelperError) -> Self {
         match error {
-            HelperError::Failed(reason) => Self::Fatal(Error::asked(reason)),
+            HelperError::Failed(reason) => Self::Fatal(Error::usage(reason)),
             HelperError::Launch(_) | HelperError::Lost(_) => Self::Unreachable(error),
         }
     }
@@ -193,10 +193,11 @@ impl<'a> Installation<'a> {
         if !self.dependencies.matches(self.key) {
             let problem =
                 "the dependency files have changed since the batch started, and the host lacks the old environment";
-            return Err(Error::asked(problem).with_remedy("resume with --inputs new").into());
+            return Err(Error::usage(problem).with_hint("resume with --inputs new").into());
         }
         let lock = artifacts.lock().await?;
-        let (file, version) = (self.dependencies.file_names(), version(&python));
+        let file = self.dependencies.file_names();
+        let version = version(&python);
         (self.progress)(&format!("{}: installing the packages of {file} for Python {version}", host.name));
         let tries_itself = has_uv && (!lock.has_local_files || matches!(host.reach, Reach::Local));
         if !tries_itself || !install_locked(&mut helper, &lock.text).await? {
@@ -239,14 +240,15 @@ async fn install_locked(helper: &mut Helper, lock: &str) -> Result<bool, HelperE
 
 /// Sends the contents of a directory into the environment's `site-packages`.
 async fn send(helper: &mut Helper, directory: &Path) -> Result<(), Failure> {
-    let ((sender, mut parts), directory) = (mpsc::channel(READ_AHEAD), PathBuf::from(directory));
+    let (sender, mut parts) = mpsc::channel(READ_AHEAD);
+    let directory = PathBuf::from(directory);
     let pack =
         move || archive::pack_all(&directory, &mut |part| sender.blocking_send(part).map_err(std::io::Error::other));
     let packing = tokio::task::spawn_blocking(pack);
     while let Some(part) = parts.recv().await {
         helper.send(&Request::Data(part.into())).await?;
     }
-    Ok(packing.await.map_err(Error::here)?.map_err(Error::here)?)
+    Ok(packing.await.map_err(Error::local)?.map_err(Error::local)?)
 }
 
 fn version(python: &Python) -> String {

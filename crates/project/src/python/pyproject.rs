@@ -16,9 +16,9 @@ pub(super) fn read_toml(path: &Path) -> Result<Value, Error> {
         Ok(text) => text
             .parse()
             .map(Value::Table)
-            .map_err(|error: toml::de::Error| Error::asked(format!("{}: {}", path.display(), error.message()))),
+            .map_err(|error: toml::de::Error| Error::usage(format!("{}: {}", path.display(), error.message()))),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Value::Table(Table::new())),
-        Err(error) => Err(Error::asked(named(path, &error))),
+        Err(error) => Err(Error::usage(named(path, &error))),
     }
 }
 

@@ -48,7 +48,8 @@ pub(super) async fn resolve(context: &Context<'_>) -> Result<Lock, Error> {
 }
 
 async fn resolve_with_fallbacks(context: &Context<'_>) -> Result<Lock, Error> {
-    let (dependencies, command) = (context.dependencies, complete_command(context, EDITABLE)?);
+    let dependencies = context.dependencies;
+    let command = complete_command(context, EDITABLE)?;
     if dependencies.files == [LOCK] {
         return parse(context, &command.run().await?);
     }
@@ -76,8 +77,8 @@ async fn resolve_with_fallbacks(context: &Context<'_>) -> Result<Lock, Error> {
         && !error.problem.contains("Failed to fetch")
         && let Ok(resolved) = compile_command(context)?.run_with_backends().await
     {
-        let (files, hint) =
-            (dependencies.files.join(" and "), hint.map(|hint| format!("; {hint}")).unwrap_or_default());
+        let files = dependencies.files.join(" and ");
+        let hint = hint.map(|hint| format!("; {hint}")).unwrap_or_default();
         (context.warn)(&format!("using only the requirements in {files}, because {}{hint}", error.problem));
         return parse(context, &resolved);
     }
@@ -137,9 +138,10 @@ fn lock_directory(context: &Context<'_>) -> io::Result<PathBuf> {
 }
 
 fn parse(context: &Context<'_>, resolved: &str) -> Result<Lock, Error> {
-    let (dependencies, directory) = (context.dependencies, &lock_directory(context)?);
+    let dependencies = context.dependencies;
+    let directory = &lock_directory(context)?;
     let mut lock: Table =
-        resolved.parse().map_err(|error| Error::here(format!("cannot parse the output of uv: {error}")))?;
+        resolved.parse().map_err(|error| Error::local(format!("cannot parse the output of uv: {error}")))?;
     let mut local_packages: Vec<_> =
         dependencies.is_package.then(|| dependencies.directory.clone()).into_iter().collect();
     let mut has_local_files = false;

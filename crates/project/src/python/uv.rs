@@ -73,14 +73,14 @@ impl<'a> Uv<'a> {
         }
         let output = uv.env("UV_NO_WRAP", "1").stdin(Stdio::null()).kill_on_drop(true).output().await;
         let output = output.map_err(|error| match error.kind() {
-            io::ErrorKind::NotFound => Error::asked("uv is not installed on this machine")
-                .with_remedy("install it, for example with 'pipx install uv'"),
-            _ => Error::here(format!("cannot run uv: {error}")),
+            io::ErrorKind::NotFound => Error::usage("uv is not installed on this machine")
+                .with_hint("install it, for example with 'pipx install uv'"),
+            _ => Error::local(format!("cannot run uv: {error}")),
         })?;
         match output.status.success() {
             true => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
             false => {
-                Err(Error::asked(format!("uv failed: {}", error_message(&String::from_utf8_lossy(&output.stderr)))))
+                Err(Error::usage(format!("uv failed: {}", error_message(&String::from_utf8_lossy(&output.stderr)))))
             }
         }
     }
@@ -91,7 +91,8 @@ fn error_message(stderr: &str) -> String {
     let lines: Vec<&str> = stderr.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
     let first = lines.iter().position(|line| line.starts_with("error:") || line.starts_with('×')).unwrap_or(0);
     let mut parts = lines[first..].splitn(2, |line| ["[stdout]", "[stderr]"].contains(line));
-    let (message, build_output) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
+    let message = parts.next().unwrap_or_default();
+    let build_output = parts.next().unwrap_or_default();
     let cause = build_output.iter().take_while(|line| !line.starts_with("hint:")).last();
     let text = |line: &&str| {
         line.trim_start_matches("error:").trim_start_matches(['×', '╰', '├', '│', '─', '▶', ' ']).to_owned()

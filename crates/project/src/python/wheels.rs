@@ -15,7 +15,8 @@ const BUILD_HINT: &str = "require a version that has a wheel for the host, or ru
 
 /// Returns a directory with the contents of `site-packages`.
 pub(super) async fn unpack(context: &Context<'_>, lock: &Lock) -> Result<PathBuf, Error> {
-    let ([file, packages], target) = (["pylock.toml", "packages"].map(|it| context.scratch.join(it)), &context.target);
+    let [file, packages] = ["pylock.toml", "packages"].map(|it| context.scratch.join(it));
+    let target = &context.target;
     make_folders(&packages)?;
     write_file(&file, lock.text.as_bytes())?;
     let install = context.uv(&["pip", "install", "--link-mode", "hardlink", "-r"]).arg(file).target(target);
@@ -28,7 +29,7 @@ pub(super) async fn unpack(context: &Context<'_>, lock: &Lock) -> Result<PathBuf
     let native: Vec<String> = native_builds(&packages).map(|(package, _)| package).collect();
     if !native.is_empty() {
         let problem = format!("no wheel for {target}, and not pure Python: {}", native.join(", "));
-        return Err(Error::asked(problem).with_remedy(BUILD_HINT));
+        return Err(Error::usage(problem).with_hint(BUILD_HINT));
     }
     let _ = fs::remove_file(packages.join(".lock"));
     Ok(packages)

@@ -95,7 +95,8 @@ impl OutputHistory {
 impl Snapshot {
     /// Compares the snapshot with the files as they are now.
     pub fn changes(&self, batch: &Batch, directory: &Path, past: &Past) -> Result<InputChanges, InputError> {
-        let (mut changes, outputs) = (InputChanges::default(), outputs(past));
+        let mut changes = InputChanges::default();
+        let outputs = outputs(past);
         for set in &self.sets {
             let current = list_job(batch, &batch.jobs[set.jobs[0].0 as usize], Some(directory))?.files;
             let mut current: SortedMap<Vec<u8>, Local> =
@@ -156,7 +157,8 @@ pub fn modified_task_inputs(batch: &Batch, past: &Past) -> SortedSet<Vec<u8>> {
     };
     let inputs = batch.jobs.iter().filter(|job| job.service.is_none()).flat_map(|job| &job.inputs).filter_map(fixed);
     let files = inputs.flat_map(|input| listing::list(&batch.root, &[input]).unwrap_or_default());
-    let (outputs, began_ns) = (outputs(past), past.began_ms.cast_signed().saturating_add(1).saturating_mul(1_000_000));
+    let outputs = outputs(past);
+    let began_ns = past.began_ms.cast_signed().saturating_add(1).saturating_mul(1_000_000);
     let is_modified = |local: &Local| matches!(local.kind, LocalKind::File { stamp } if stamp.changed_ns > began_ns);
     files
         .filter(|local| past.began_ms > 0 && is_modified(local) && !outputs.contains(&local.place[..]))

@@ -160,7 +160,8 @@ impl Snapshot {
     /// Describes a job's files for an agent. A local agent reads them where they are.
     pub fn listing(&self, job: JobId, root: &Path, directory: &Path, is_local: bool) -> Listing {
         let data: Arc<Path> = directory.join(SNAPSHOT).join(DATA).into();
-        let (mut listing, store) = (ListingBuilder::default(), VersionStore::of_batch(directory));
+        let mut listing = ListingBuilder::default();
+        let store = VersionStore::of_batch(directory);
         for File { place, mode, mtime_ns, kind } in self.set(job).into_iter().flat_map(|set| &set.files) {
             let entry = |kind| Entry { place: place.clone(), mode: *mode, mtime_ns: *mtime_ns, kind };
             let (kind, blob) = match kind {

@@ -59,7 +59,8 @@ pub fn take(
             }
         }
     }
-    let (new, current) = (directory.join(SNAPSHOT).with_added_extension("new"), directory.join(SNAPSHOT));
+    let new = directory.join(SNAPSHOT).with_added_extension("new");
+    let current = directory.join(SNAPSHOT);
     let cannot_store = |source| InputError::Snapshot { path: new.clone(), source };
     let take = || {
         make_folders(&new).map_err(cannot_store)?;
@@ -100,7 +101,9 @@ fn store<'f>(
     let mut files: Vec<(&Local, Stamp)> = files.filter_map(stamped).collect();
     // Empty files come first of all: they cost nothing, and may be the logs of this very batch.
     titan_collections::sort_by_key(&mut files, |(local, stamp)| (stamp.bytes > 0, !is_source(local), stamp.bytes));
-    let (mut data, mut offset, mut stored) = (BufWriter::new(make_file(path).map_err(cannot_store)?), 0, Stored::new());
+    let mut data = BufWriter::new(make_file(path).map_err(cannot_store)?);
+    let mut offset = 0;
+    let mut stored = Stored::new();
     let fits_whole = files.iter().map(|(_, stamp)| stamp.bytes).sum::<u64>() <= MAX_STORED_BYTES;
     let mut data_bytes = 0;
     for (local, stamp) in files {

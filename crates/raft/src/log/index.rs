@@ -69,7 +69,8 @@ impl Index {
             }
             _ if is_first => return Err(corrupt(frame.offset)),
             Some(Change::Vote { term, vote }) if (self.term..=MAX_COUNTER).contains(&term) => {
-                (self.term, self.vote) = (term, vote);
+                self.term = term;
+                self.vote = vote;
             }
             Some(Change::Commit { index }) if index <= self.entries.len() as u64 => {
                 self.committed = self.committed.max(index);

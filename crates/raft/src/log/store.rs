@@ -39,7 +39,8 @@ impl Store {
     pub(crate) fn open(log: Arc<Log>, config: &Config) -> io::Result<Self> {
         let files = log.files();
         let index = log.index();
-        let (log_bytes, data_bytes) = (index.log_bytes, index.data_bytes);
+        let log_bytes = index.log_bytes;
+        let data_bytes = index.data_bytes;
         drop(index);
         // The log is cut first, so that it never refers to missing data.
         let mut writer = Writer::open(files.log.clone(), FORMAT, log_bytes)?;
@@ -68,7 +69,8 @@ impl Store {
     pub(crate) fn persist(&mut self, hard_state: &HardState, entries: Vec<Entry>) -> io::Result<()> {
         let &HardState { term, vote, commit, .. } = hard_state;
         let index = self.log.index();
-        let (has_new_vote, synced_data_bytes) = ((index.term, index.vote) != (term, vote), index.data_bytes);
+        let has_new_vote = (index.term, index.vote) != (term, vote);
+        let synced_data_bytes = index.data_bytes;
         drop(index);
         if has_new_vote {
             self.writer.append(&Change::Vote { term, vote }.encode());
@@ -83,7 +85,10 @@ impl Store {
         self.has_synced_since_tick = true;
 
         let mut index = self.log.index();
-        (index.term, index.vote, index.log_bytes, index.data_bytes) = (term, vote, log_bytes, self.data_bytes);
+        index.term = term;
+        index.vote = vote;
+        index.log_bytes = log_bytes;
+        index.data_bytes = self.data_bytes;
         if let Some(first) = entries.first() {
             index.entries.truncate(first.index as usize - 1);
             index.entries.extend(locations);
@@ -115,7 +120,8 @@ impl Store {
     }
 
     fn append_entry(&mut self, entry: &Entry) -> io::Result<Location> {
-        let (header, body) = (self.store_part(&entry.context)?, self.store_part(&entry.data)?);
+        let header = self.store_part(&entry.context)?;
+        let body = self.store_part(&entry.data)?;
         let change = Change::Entry { index: entry.index, term: entry.term, header: header.clone(), body: body.clone() };
         let offset = self.writer.written();
         Ok(Location::new(entry.term, offset, self.writer.append(&change.encode()), &header, &body))

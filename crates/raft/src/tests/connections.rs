@@ -35,7 +35,8 @@ async fn a_follower_that_is_cut_off_costs_a_few_mebibytes_and_catches_up() {
     let group = Group::running(3, 0);
     let (leader, leadership) = group.next_leader().await;
     commit(&leadership, &[record(0, 0)]).await.unwrap();
-    let (follower, raft) = (group.ids[1], group.raft(leader));
+    let follower = group.ids[1];
+    let raft = group.raft(leader);
     group.isolate(follower);
     for number in 1..=60 {
         commit(&leadership, &[record(number, 512 << 10)]).await.unwrap();

@@ -15,7 +15,8 @@ async fn holds_lease(leadership: &Leadership) -> bool {
 #[tokio::test(start_paused = true)]
 async fn the_first_replica_of_a_new_group_leads_at_once_and_replicates_in_order() {
     for size in 1..=5 {
-        let (group, started) = (Group::running(size, 0), Instant::now());
+        let group = Group::running(size, 0);
+        let started = Instant::now();
         let (leader, leadership) = group.next_leader().await;
         patiently(leadership.lease()).await;
         assert_eq!(leader, group.ids[0]);

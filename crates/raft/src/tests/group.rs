@@ -79,14 +79,16 @@ impl Environment for Host {
     }
 
     fn connect(&self, to: ReplicaId) -> BoxFuture<'_, io::Result<Stream>> {
-        let (from, shared) = (self.id, self.network.clone());
+        let from = self.id;
+        let shared = self.network.clone();
         let mut network = self.network.lock();
         let stream = network.running.get(&to).cloned().map(|raft| {
-            let ((client, near), (far, server)) = (tokio::io::duplex(CHUNK_BYTES), tokio::io::duplex(CHUNK_BYTES));
+            let (client, near) = tokio::io::duplex(CHUNK_BYTES);
+            let (far, server) = tokio::io::duplex(CHUNK_BYTES);
             while network.tasks.try_join_next().transpose().unwrap().is_some() {}
             network.tasks.spawn(async move {
-                let ((near_reader, near_writer), (far_reader, far_writer)) =
-                    (tokio::io::split(near), tokio::io::split(far));
+                let (near_reader, near_writer) = tokio::io::split(near);
+                let (far_reader, far_writer) = tokio::io::split(far);
                 let (served, ..) = tokio::join!(
                     raft.serve(from, Box::new(server)),
                     forward(&shared, from, to, near_reader, far_writer),
@@ -209,7 +211,8 @@ impl Group {
 
     /// Waits until all running replicas have committed what `leader` has, and returns those records.
     pub(crate) async fn converge(&self, leader: ReplicaId) -> Vec<Record> {
-        let (committed, records) = (self.state(leader).committed, self.records(leader));
+        let committed = self.state(leader).committed;
+        let records = self.records(leader);
         for id in self.running_ids() {
             self.wait_for(id, |state| state.committed >= committed).await;
             assert!(self.records(id).starts_with(&records), "the log of replica {id} differs");
@@ -223,7 +226,8 @@ impl Group {
     }
 
     pub(crate) fn entries(&self, id: ReplicaId, from: usize) -> Vec<Record> {
-        let (raft, mut records) = (self.raft(id), Vec::new());
+        let raft = self.raft(id);
+        let mut records = Vec::new();
         loop {
             let batch = raft.read((from + records.len()) as u64, 4 << 10).unwrap();
             if batch.is_empty() {

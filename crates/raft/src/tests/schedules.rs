@@ -33,7 +33,8 @@ struct Schedule {
 
 impl Schedule {
     async fn inject_fault(&mut self) {
-        let (group, random) = (&mut self.group, &mut self.random);
+        let group = &mut self.group;
+        let random = &mut self.random;
         let id = random.pick(&group.ids);
         match random.between(0, 23) {
             0 => group.isolate(id),
@@ -130,7 +131,8 @@ fn run(seed: u64) -> (Vec<(Duration, ReplicaId)>, Vec<Record>) {
     println!("seed {seed}");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
     runtime.block_on(async {
-        let (mut random, started) = (Random::new(seed), Instant::now());
+        let mut random = Random::new(seed);
+        let started = Instant::now();
         let group = Group::running(random.pick(&[1, 2, 3, 3, 3, 5]), seed);
         let mut schedule = Schedule {
             group,

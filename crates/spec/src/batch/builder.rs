@@ -127,7 +127,8 @@ impl JobBuilder {
 
     /// Like [`Self::build`], but returns every error, and as much of the job as is valid.
     pub(crate) fn build_partial(self, front_end: FrontEnd) -> (Job, Vec<JobError>) {
-        let (mut job, mut errors) = (self.job, Vec::new());
+        let mut job = self.job;
+        let mut errors = Vec::new();
         let mut reject = |option, problem| errors.push(JobError { option, problem });
 
         if self.idempotent.is_some() && job.rerun.is_some() {

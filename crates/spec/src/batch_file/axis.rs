@@ -182,7 +182,8 @@ fn range(section: &mut Section<'_, '_>) -> Option<Set> {
         );
         return None;
     }
-    let (first, last) = (first as i64, last as i64);
+    let first = first as i64;
+    let last = last as i64;
     let direction = if last < first { -1 } else { 1 };
     let step = match section.value("step").map(Spanned::get_ref) {
         None => direction,

@@ -106,7 +106,8 @@ fn check_program(entry: &Entry, base: &Path, problems: &mut Problems) {
         }
     };
     if is_file && !entry.job.has_shared_inputs() && !entry.job.inputs.iter().any(is_given) {
-        let (shown, name) = (printable(&String::from_utf8_lossy(&program)), &entry.job.name);
+        let shown = printable(&String::from_utf8_lossy(&program));
+        let name = &entry.job.name;
         let message = format!("'{shown}' is a local file, but tasks of '{name}' run in scratch directories");
         problems.add(entry.places.of("command"), message, format!("add it to inputs: \"{shown}\", or set sync = true"));
     }
@@ -127,7 +128,9 @@ fn imply(Entry { job, places, .. }: &mut Entry) {
 
 fn check_counts(entries: &[Entry], number: usize, yes: bool, problems: &mut Problems) {
     let entry = &entries[number];
-    let (count, name, places) = (entry.array().count(), &entry.job.name, &entry.places);
+    let count = entry.array().count();
+    let name = &entry.job.name;
+    let places = &entry.places;
     if count > MAX_TASKS {
         let count = if count == u64::MAX { "too many".to_owned() } else { count.to_string() };
         problems.add(places.of("name"), format!("'{name}' has {count} tasks"), format!("the maximum is {MAX_TASKS}"));
@@ -159,7 +162,9 @@ fn order(entries: &[Entry], problems: &mut Problems) -> Option<Vec<usize>> {
     let mut awaited: Vec<usize> = entries.iter().map(|entry| entry.job.after.len()).collect();
     let dependents = dependents(entries);
     let mut ready: SortedSet<usize> = (0..entries.len()).filter(|number| awaited[*number] == 0).collect();
-    let (mut order, mut done, mut first_open) = (Vec::with_capacity(entries.len()), vec![false; entries.len()], 0);
+    let mut order = Vec::with_capacity(entries.len());
+    let mut done = vec![false; entries.len()];
+    let mut first_open = 0;
     let mut has_cycle = false;
     loop {
         let next = match ready.pop_first() {
@@ -196,7 +201,8 @@ fn dependents(entries: &[Entry]) -> Vec<Vec<usize>> {
 
 /// Reports a cycle that can be reached from a job through jobs that aren't done, and returns it.
 fn note_cycle(entries: &[Entry], first: usize, done: &[bool], problems: &mut Problems) -> Vec<usize> {
-    let (mut path, mut places) = (vec![first], HashMap::from([(first, 0)]));
+    let mut path = vec![first];
+    let mut places = HashMap::from([(first, 0)]);
     // Each job that isn't done waits for another one that isn't, so the path must come to some job twice.
     let begin = loop {
         let last = path[path.len() - 1];
@@ -280,7 +286,8 @@ impl Made {
 
     /// Notes an output of a job, for all of its tasks that are looked at. Returns a problem with it, if there is one.
     fn note(&mut self, entries: &[Entry], number: usize, output: &Pattern, span: &Range<usize>) -> Option<Problem> {
-        let (entry, is_glob) = (&entries[number], output.has_glob());
+        let entry = &entries[number];
+        let is_glob = output.has_glob();
         let simple = |message, label: &str| Problem { span: span.clone(), message, label: label.into(), related: None };
         if is_glob && !entry.job.is_command() {
             return Some(simple(

@@ -331,7 +331,9 @@ impl Reader<'_, '_, '_> {
             DeValue::String(text) => self.parse_path(text, item.span()).map(InputSpec::Path),
             DeValue::Table(_) => {
                 let mut entry = Section::open_value(&INPUT, item, self.section.problems())?;
-                let (from, to, job) = (entry.string("from"), entry.string("to"), entry.string("job"));
+                let from = entry.string("from");
+                let to = entry.string("to");
+                let job = entry.string("job");
                 match (from, to, job) {
                     (None, None, Some(job)) if self.others.services.contains_key(&job) => {
                         let hint =

@@ -71,7 +71,8 @@ impl BatchFile {
 
     /// Returns the file itself if there are no problems, and all problems otherwise.
     pub fn unless_any(self, problems: Problems) -> Result<Self, ConfigError> {
-        let (file, text) = (self.file.clone(), self.text.clone());
+        let file = self.file.clone();
+        let text = self.text.clone();
         problems.unless_any(&file, &text, self)
     }
 }
@@ -201,11 +202,13 @@ pub fn parse(path: &Path, file: &str, text: &str, surroundings: &Surroundings) -
         );
     }
     let defaults = top.value("defaults");
-    let (jobs, services) = (tables(&mut top, "job"), tables(&mut top, "service"));
+    let jobs = tables(&mut top, "job");
+    let services = tables(&mut top, "service");
     if jobs.is_none() && services.is_none() {
         problems.add(0..0, "the batch file defines no jobs", "add a [[job]] table");
     }
-    let (jobs, services) = (jobs.unwrap_or_default(), services.unwrap_or_default());
+    let jobs = jobs.unwrap_or_default();
+    let services = services.unwrap_or_default();
     let others = names::Others::of(&services, &jobs, &mut problems);
     let defaults =
         defaults.and_then(|defaults| settings::Settings::of_defaults(defaults, &mut problems)).unwrap_or_default();

@@ -48,7 +48,8 @@ pub fn select(mut file: BatchFile, name: &str) -> Result<BatchFile, SelectError>
         };
         (0..other.array().count() as u32).flat_map(of_task).collect()
     };
-    let (job, order) = (&file.entries[place].job, task_order(file.entries.iter().map(|entry| (&entry.job, 1))));
+    let job = &file.entries[place].job;
+    let order = task_order(file.entries.iter().map(|entry| (&entry.job, 1)));
     let given = order.ancestors(JobId(place as u32)).iter().filter(|(other, extent)| {
         (job.sync.is_some() && **extent == Extent::All) || job.inputs.contains(&InputSpec::OfJob(**other))
     });
@@ -81,7 +82,8 @@ pub fn select(mut file: BatchFile, name: &str) -> Result<BatchFile, SelectError>
 
 /// Returns the positions of the services that a job needs, directly or through others, in order.
 fn needed_services(entries: &[Entry], job: usize) -> Vec<usize> {
-    let (mut found, mut next) = (SortedSet::new(), vec![job]);
+    let mut found = SortedSet::new();
+    let mut next = vec![job];
     while let Some(at) = next.pop() {
         let after = entries[at].job.after.iter().map(|after| after.job.0 as usize);
         next.extend(after.filter(|other| entries[*other].job.service.is_some() && found.insert(*other)));

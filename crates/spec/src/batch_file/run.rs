@@ -109,7 +109,8 @@ impl Reader<'_, '_, '_> {
         value: &Spanned<DeValue<'_>>,
     ) -> Option<(String, Pattern)> {
         let known = || kernel.options().iter().map(|option| option.name);
-        let (option, place) = (name.get_ref().as_ref(), name.span());
+        let option = name.get_ref().as_ref();
+        let place = name.span();
         if !known().any(|known| known == option) {
             let remedy = nearest(option, known()).map(|near| format!("did you mean '{near}'?")).unwrap_or_default();
             self.note(place, format!("{} has no option '{}'", kernel.name(), shorten(option)), remedy);
@@ -153,7 +154,9 @@ pub(super) fn read_named_files(job: &mut Job, anchor: Anchor<'_>) -> Result<(), 
             *pattern = Pattern::from(text(&[], 1)?.as_bytes());
             continue;
         }
-        let (mut columns, mut texts, mut bytes) = (vec![Vec::new(); array.axes.len()], Vec::new(), 0);
+        let mut columns = vec![Vec::new(); array.axes.len()];
+        let mut texts = Vec::new();
+        let mut bytes = 0;
         for index in 0..array.count() as u32 {
             let values = array.values(index);
             texts.push(text(&values, u64::from(index) + 1)?.into_bytes());

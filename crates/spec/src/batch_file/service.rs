@@ -145,7 +145,8 @@ pub(super) fn read<'t>(
     let mut reader = Reader { section, others, anchor, axes, own };
     let mut places = reader.places(&SERVICE);
     let run = reader.run().unwrap_or_default();
-    let (inputs, outputs) = (reader.inputs(), reader.outputs());
+    let inputs = reader.inputs();
+    let outputs = reader.outputs();
     let env = reader.variables(&shared);
     let workdir = reader.workdir(&shared);
     reader.check_setup(&shared);
@@ -294,7 +295,8 @@ impl Reader<'_, '_, '_> {
         let Some(value) = self.section.value("ready") else { return (usual(), READY_WITHIN) };
         let table = Section::open_value(&READY, value, self.section.problems());
         let Some(mut table) = table else { return (usual(), READY_WITHIN) };
-        let (said, within) = (Said::of(&mut table), table.timeout("timeout").unwrap_or(READY_WITHIN));
+        let said = Said::of(&mut table);
+        let within = table.timeout("timeout").unwrap_or(READY_WITHIN);
         (self.check(said, value, ports).unwrap_or_else(usual), within)
     }
 

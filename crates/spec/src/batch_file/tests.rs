@@ -47,7 +47,8 @@ fn the_example_of_the_contract_is_read() {
     let sound = &file.entries[2];
     let value =
         |index| sound.array().values(index).iter().map(|value| String::from_utf8_lossy(value).into_owned()).collect();
-    let (first, last): (Vec<String>, Vec<String>) = (value(0), value(11));
+    let first: Vec<String> = value(0);
+    let last: Vec<String> = value(11);
     assert_eq!(first, ["sound/a.wav", "44100", "en"]);
     assert_eq!(last, ["sound/b.wav", "48000", "fr"]);
     let join = &file.entries[3].job;

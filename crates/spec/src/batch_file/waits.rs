@@ -31,7 +31,8 @@ impl Waits {
         for (place, job) in order.unwrap_or_default().iter().enumerate() {
             places[*job] = place;
         }
-        let (known, steps) = (RefCell::default(), Cell::new(MAX_STEPS));
+        let known = RefCell::default();
+        let steps = Cell::new(MAX_STEPS);
         Self { after: entries.iter().map(sorted).collect(), places, known, steps }
     }
 
@@ -39,7 +40,8 @@ impl Waits {
     pub(super) fn has(&self, job: usize, other: usize) -> bool {
         let mut known = self.known.borrow_mut();
         let names = |job: usize| self.after[job].binary_search(&other).is_ok();
-        let (mut seen, mut next) = (HashSet::new(), vec![job]);
+        let mut seen = HashSet::new();
+        let mut next = vec![job];
         while let Some(at) = next.pop() {
             if names(at) || known.contains(&(at, other)) {
                 // For jobs that wait for this one, the answer is then found soon.

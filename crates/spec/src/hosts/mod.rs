@@ -154,7 +154,9 @@ impl HostRequest {
         };
         let mut cluster = Cluster::default();
         if let Some(file) = file {
-            (choice.file, choice.origin, cluster) = (Some(file.path), Some(file.origin), file.cluster);
+            choice.file = Some(file.path);
+            choice.origin = Some(file.origin);
+            cluster = file.cluster;
         }
         Ok(HostSelection { source, cluster: Cluster { hosts, ..cluster }, choice })
     }

@@ -92,7 +92,8 @@ impl Batch {
 
     /// Rejects a request if all hosts are Slurm nodes or pods that would be allocated with too few GPUs or too little memory.
     pub fn check_allocations(&self, request: &Request) -> Result<(), RequirementError> {
-        let (hosts, gpus) = (&self.cluster.hosts, request.gpu_thousandths.div_ceil(WHOLE_GPU));
+        let hosts = &self.cluster.hosts;
+        let gpus = request.gpu_thousandths.div_ceil(WHOLE_GPU);
         let Some(first) = hosts.first() else { return Ok(()) };
         if hosts.iter().all(|host| host.allocated_gpus().is_some_and(|allocated| allocated < gpus)) {
             return Err(match first.pod() {

@@ -308,7 +308,8 @@ impl Intake {
         let Shared { name, framing, is_sealed, retention, .. } = &*self.0;
         *lock(is_sealed) = true;
         let Framing::Lines { end: line_end } = framing else {
-            let (saved_bytes, unprocessed) = (file.metadata().ok()?.len(), lock(retention).unprocessed());
+            let saved_bytes = file.metadata().ok()?.len();
+            let unprocessed = lock(retention).unprocessed();
             return Some(Missing {
                 problem: format!(
                     "{name} was not read to the end: Titan read {}; not processed: {unprocessed}",
@@ -420,7 +421,8 @@ struct LastLine {
 fn last_line(mut file: &File, line_end: u8) -> io::Result<LastLine> {
     file.seek(SeekFrom::Start(0))?;
     let mut lines = BufReader::with_capacity(READ_BYTES, file);
-    let (mut last, mut line) = (LastLine::default(), Vec::new());
+    let mut last = LastLine::default();
+    let mut line = Vec::new();
     while lines.read_until(line_end, &mut line)? > 0 && line.last() == Some(&line_end) {
         last.number += 1;
         last.end += line.len() as u64;

@@ -35,7 +35,8 @@ impl Retention {
 
     pub(super) fn add(&mut self, Chunk { header_bytes, body }: &Chunk) {
         self.needed.insert(body.start, body.end);
-        (self.header_bytes, self.split_bytes) = (*header_bytes, body.end);
+        self.header_bytes = *header_bytes;
+        self.split_bytes = body.end;
     }
 
     /// Notes that a chunk's task has completed or failed. Returns the range that can now be freed.
@@ -81,7 +82,9 @@ mod tests {
     use super::*;
 
     fn chunks(lengths: &[u64]) -> (Retention, Vec<Range<u64>>) {
-        let (mut retention, mut bodies, mut start) = (Retention::default(), Vec::new(), 10);
+        let mut retention = Retention::default();
+        let mut bodies = Vec::new();
+        let mut start = 10;
         for length in lengths {
             bodies.push(start..start + length);
             retention.add(&Chunk { header_bytes: 10, body: start..start + length });

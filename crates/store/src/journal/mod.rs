@@ -109,7 +109,8 @@ impl Journal {
 
     /// Waits until everything that was appended is committed.
     pub async fn commit(&self) -> io::Result<()> {
-        let (position, mut committed) = (self.0.flush().unwrap_or(u64::MAX), self.committed());
+        let position = self.0.flush().unwrap_or(u64::MAX);
+        let mut committed = self.committed();
         let is_decided = |committed: &Committed| !committed.as_ref().is_ok_and(|committed| *committed < position);
         match committed.wait_for(is_decided).await.map_err(io::Error::other)?.as_ref() {
             Ok(_) => Ok(()),

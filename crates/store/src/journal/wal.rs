@@ -58,7 +58,8 @@ impl Wal {
         let (wake, woken) = mpsc::channel(1);
         let (publisher, committed) = watch::channel(Ok(journal.written()));
         let writer = Writer { journal, buffered: Vec::new(), is_unflushed: false, files: Vec::new(), failure: None };
-        let (writer, syncing) = (Mutex::new(writer), Mutex::new(()));
+        let writer = Mutex::new(writer);
+        let syncing = Mutex::new(());
         let wal = Arc::new(Self { path, storage, writer, syncing, wake, publisher, committed });
         system.spawn_thread("journal", Box::pin(keep_synced(Arc::clone(system), Arc::downgrade(&wal), woken)))?;
         Ok(wal)

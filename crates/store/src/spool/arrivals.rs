@@ -115,7 +115,8 @@ impl Writer {
         let is_missing = || named(&path, &io::Error::from(io::ErrorKind::NotFound));
         let mut part = Part { bytes: have, ..Part::default() };
         let mut there = self.spool.open_part(attempt)?.ok_or_else(is_missing)?;
-        let (mut left, mut buffer) = (have, vec![0; READ_BYTES]);
+        let mut left = have;
+        let mut buffer = vec![0; READ_BYTES];
         while left > 0 {
             let wanted = usize::try_from(left).unwrap_or(usize::MAX).min(buffer.len());
             there.read_exact(&mut buffer[..wanted]).map_err(|error| named(&path, &error))?;

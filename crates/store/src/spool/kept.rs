@@ -47,7 +47,8 @@ impl KeptOutput {
             self.bytes += bytes;
             return;
         }
-        let (from, to) = (self.spool.path(task), self.folder.join(task.to_string()));
+        let from = self.spool.path(task);
+        let to = self.folder.join(task.to_string());
         let Ok(bytes) = fs::metadata(&from).map(|data| data.len()) else { return };
         let kept = match has_files || bytes > MAX_TASK_BYTES {
             false => fs::rename(&from, &to).map(|()| bytes),

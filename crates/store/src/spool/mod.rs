@@ -169,7 +169,9 @@ impl Spool {
         let Some(mut result) = self.open(task)? else {
             return Err(if self.packs().torn().is_some() { Damaged::Changed } else { Damaged::Missing });
         };
-        let (mut crc, mut bytes, mut buffer) = (crc32fast::Hasher::new(), 0, vec![0; READ_BYTES]);
+        let mut crc = crc32fast::Hasher::new();
+        let mut bytes = 0;
+        let mut buffer = vec![0; READ_BYTES];
         loop {
             match result.read(&mut buffer)? {
                 0 => break,
@@ -232,7 +234,8 @@ impl Spool {
 
     /// Returns the file that has a task's result. If the result isn't here, this is the file that it may have been in.
     pub fn path(&self, task: TaskId) -> PathBuf {
-        let (packs, own) = (self.packs(), self.result(task));
+        let packs = self.packs();
+        let own = self.result(task);
         packs.path_of(task).or_else(|| packs.torn().filter(|_| !own.exists())).unwrap_or(own)
     }
 
@@ -297,7 +300,9 @@ pub fn each_record(
     piece_bytes: usize,
     mut take: impl FnMut(Channel, &[u8]) -> io::Result<bool>,
 ) -> io::Result<()> {
-    let (mut splitter, mut piece, mut wants_more) = (Splitter::default(), vec![0; piece_bytes], true);
+    let mut splitter = Splitter::default();
+    let mut piece = vec![0; piece_bytes];
+    let mut wants_more = true;
     while wants_more {
         let length = result.read(&mut piece)?;
         if length == 0 {

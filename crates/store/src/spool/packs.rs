@@ -194,9 +194,12 @@ impl Packs {
     /// Releases all results, since the batch is over for good.
     pub(super) fn conclude(&mut self) {
         let retains_output = self.retains_output;
-        (self.open, self.attempts, self.tasks) = (None, HashMap::new(), HashMap::new());
+        self.open = None;
+        self.attempts = HashMap::new();
+        self.tasks = HashMap::new();
         for pack in self.packs.values_mut() {
-            (pack.needed, pack.keeps) = (0, pack.keeps && retains_output);
+            pack.needed = 0;
+            pack.keeps = pack.keeps && retains_output;
         }
         for number in self.packs.keys().copied().collect::<Vec<_>>() {
             self.remove_unneeded(number);

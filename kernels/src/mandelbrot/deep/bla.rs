@@ -43,7 +43,8 @@ pub(super) struct BlaTable {
 impl BlaTable {
     /// Builds the table for pixels that are at most `reach` from the center and make at most `limit` iterations.
     pub(super) fn of(orbit: &Orbit, limit: usize, reach: Wide) -> Self {
-        let (reach, last_index) = (reach.factors(), orbit.last().min(limit));
+        let reach = reach.factors();
+        let last_index = orbit.last().min(limit);
         let (chunks, _) = orbit.points[1..last_index].as_chunks::<{ 1 << MIN_LEVEL }>();
         let shortest = |points: &[[f64; 2]; 1 << MIN_LEVEL]| {
             points[1..].iter().fold(Bla::single(points[0]), |bla, point| bla.then(&Bla::single(*point), reach))
@@ -101,7 +102,8 @@ impl Bla {
         // In this order no product leaves the range of numbers.
         let moved = size(self.b) * reach[0] * reach[1];
         // Bounds what is left out: 2·Q₂·A₂·B₁·c for each z, and the fourth power of z.
-        let (bend, own) = (size(next.q) * size(next.a), size(self.q));
+        let bend = size(next.q) * size(next.a);
+        let own = size(self.q);
         let fourth = bend * (own * own + 2.0 * size(self.s)) + 3.0 * size(next.s) * size(next.a) * size(next.a) * own;
         let near = next.radius - moved;
         let near = if fourth * near * near * near <= ERROR { near } else { libm::cbrt(ERROR / fourth).min(near) };

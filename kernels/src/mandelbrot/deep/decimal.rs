@@ -79,7 +79,8 @@ impl Decimal {
         let wide = |number: &Self| {
             Some(number.to_fixed(super::limbs_of_widths())?.to_wide()).filter(|wide| wide.is_positive())
         };
-        let (this, other) = (wide(self)?, wide(other)?);
+        let this = wide(self)?;
+        let other = wide(other)?;
         Some(f64::from(this.exponent() - other.exponent()) + libm::log2(this.mantissa() / other.mantissa()))
     }
 
@@ -102,7 +103,8 @@ impl fmt::Display for Decimal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let all: String = self.digits.iter().map(|digit| char::from(b'0' + digit)).collect();
         let point = self.point - (all.len() - all.trim_start_matches('0').len()) as i32;
-        let (sign, digits) = (if self.is_negative { "-" } else { "" }, all.trim_matches('0'));
+        let sign = if self.is_negative { "-" } else { "" };
+        let digits = all.trim_matches('0');
         match point {
             _ if digits.is_empty() => f.write_str("0"),
             -5..=0 => write!(f, "{sign}0.{}{digits}", "0".repeat(-point as usize)),

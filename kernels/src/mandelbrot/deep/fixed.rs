@@ -159,7 +159,8 @@ impl Fixed {
 
     /// Converts a real number whose absolute value is below 2^63, truncated.
     pub(super) fn of_wide(number: Wide, limbs: usize) -> Self {
-        let (mut fixed, value) = (Self::zero(limbs), number.mantissa());
+        let mut fixed = Self::zero(limbs);
+        let value = number.mantissa();
         let bits = (value.abs() * (1u64 << 52) as f64) as u64;
         let place = number.exponent() - 52 + 64 * (limbs as i32 - 1);
         for bit in (0..64).filter(|bit| bits >> bit & 1 == 1 && place + bit >= 0) {
@@ -193,7 +194,8 @@ impl Fixed {
 #[inline(always)]
 fn sum_of_products(limbs: &[u64]) -> (u128, u64) {
     let half = limbs.len() / 2;
-    let (mut sum, mut overflow) = (0_u128, 0_u64);
+    let mut sum = 0_u128;
+    let mut overflow = 0_u64;
     for (low, high) in limbs[..half].iter().zip(limbs[limbs.len() - half..].iter().rev()) {
         let overflowed;
         (sum, overflowed) = sum.overflowing_add(u128::from(*low) * u128::from(*high));

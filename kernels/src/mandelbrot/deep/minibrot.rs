@@ -37,7 +37,8 @@ impl Minibrot {
     pub fn near(center: &str, width: &str, limit: u32, cancel: &Cancel) -> Result<Option<Self>, Cancelled> {
         let Some((center, width)) = parse(center, width) else { return Ok(None) };
         for radius in RADII.map(|fraction| width.times(fraction, 0.0)) {
-            let (mut orbit, mut candidates) = (Iteration::new(&center), 0);
+            let mut orbit = Iteration::new(&center);
+            let mut candidates = 0;
             for period in 1..=limit {
                 advance(&mut orbit, period, cancel)?;
                 // Period 1 is the whole set.
@@ -79,10 +80,14 @@ struct Derivatives {
 
 /// Returns `None` if the orbit diverges.
 fn derivatives(c: &[Fixed; 2], period: u32, cancel: &Cancel) -> Result<Option<Derivatives>, Cancelled> {
-    let (mut orbit, mut by_z, mut by_cc, mut by_cz) = (Iteration::new(c), Wide::ONE, Wide::ZERO, Wide::ZERO);
+    let mut orbit = Iteration::new(c);
+    let mut by_z = Wide::ONE;
+    let mut by_cc = Wide::ZERO;
+    let mut by_cz = Wide::ZERO;
     advance(&mut orbit, 1, cancel)?;
     for iteration in 2..=period {
-        let (z, by_c) = (orbit.point, orbit.derivative);
+        let z = orbit.point;
+        let by_c = orbit.derivative;
         by_cc = z.product(by_cc).plus(by_c.product(by_c)).scaled(1);
         by_cz = z.product(by_cz).plus(by_c.product(by_z)).scaled(1);
         by_z = z.product(by_z).scaled(1);
@@ -92,7 +97,8 @@ fn derivatives(c: &[Fixed; 2], period: u32, cancel: &Cancel) -> Result<Option<De
         }
     }
     // Dolotin and Morozov's shape estimate is near 0 for a cardioid and near 1 for a disk.
-    let (per_c, per_z) = (orbit.derivative.inverse(), by_z.inverse());
+    let per_c = orbit.derivative.inverse();
+    let per_z = by_z.inverse();
     let shape = by_cc.product(per_c).scaled(-1).plus(by_cz.product(per_z)).product(per_c).product(per_z);
     Ok(Some(Derivatives { z: orbit.point, by_c: orbit.derivative, by_z, is_cardioid: shape.size() < 0.5 }))
 }
@@ -100,7 +106,8 @@ fn derivatives(c: &[Fixed; 2], period: u32, cancel: &Cancel) -> Result<Option<De
 /// Refines `c` to a nucleus of this period. Returns `None` if that diverges, moves much farther than `width` in one step, or
 /// finds a disk instead of a cardioid.
 fn newton(mut c: [Fixed; 2], period: u32, width: Wide, cancel: &Cancel) -> Result<Option<Minibrot>, Cancelled> {
-    let (mut previous, mut slow_steps) = (width, 0);
+    let mut previous = width;
+    let mut slow_steps = 0;
     while slow_steps < MAX_SLOW_STEPS {
         let Some(Derivatives { z, by_c, by_z, is_cardioid }) = derivatives(&c, period, cancel)? else {
             return Ok(None);
@@ -110,7 +117,8 @@ fn newton(mut c: [Fixed; 2], period: u32, width: Wide, cancel: &Cancel) -> Resul
         if !size.is_positive() || !EXPONENTS.contains(&-size.exponent()) {
             return Ok(None);
         }
-        let (size, step) = (size.inverse(), z.product(by_c.inverse()));
+        let size = size.inverse();
+        let step = z.product(by_c.inverse());
         if !step.is_nearer(width.scaled(1)) {
             return Ok(None);
         }

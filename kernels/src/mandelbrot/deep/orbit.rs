@@ -123,7 +123,8 @@ impl Orbit {
     }
 
     fn detect_cycle(&mut self) {
-        let ((saved, index), z) = (&self.saved, &self.iteration.z);
+        let (saved, index) = &self.saved;
+        let z = &self.iteration.z;
         if self.points.last() == self.points.get(*index) && z.iter().zip(saved).all(|(z, saved)| z.is_at(saved)) {
             self.cycle = Some(*index);
         } else if self.last().is_power_of_two() {

@@ -137,13 +137,16 @@ impl Deep {
                 }
                 continue;
             }
-            let (z, c) = (pixel.z, pixel.c);
+            let z = pixel.z;
+            let c = pixel.c;
             let bla = self.blas_from(pixel.index).take_while(|(bla, _)| size < bla.radius).last();
             let (z, length) = match bla {
                 Some((bla, length)) => (bla.apply(z, c), length),
                 None => (self.orbit.wide(pixel.index).scaled(1).plus(z).product(z).plus(c), 1),
             };
-            (pixel.z, pixel.index, pixel.count) = (z, pixel.index + length, pixel.count + length as u64);
+            pixel.z = z;
+            pixel.index += length;
+            pixel.count += length as u64;
         }
     }
 
@@ -184,8 +187,13 @@ impl Deep {
     /// Iterates an escaped pixel a little further, for smooth colors.
     fn smoothed(&self, pixel: &Pixel) -> Escape {
         let [[x, y], center] = [pixel.index, 1].map(|index| self.orbit.points[index]);
-        let (z, c, count) = (pixel.z.parts(), pixel.c.parts(), pixel.count as u32);
-        let (mut x, mut y, re, im) = (x + z.0, y + z.1, center[0] + c.0, center[1] + c.1);
+        let z = pixel.z.parts();
+        let c = pixel.c.parts();
+        let count = pixel.count as u32;
+        let mut x = x + z.0;
+        let mut y = y + z.1;
+        let re = center[0] + c.0;
+        let im = center[1] + c.1;
         let mut steps = count;
         while steps < count.saturating_add(SMOOTH_STEPS) && x * x + y * y <= SMOOTH_ESCAPE {
             (x, y) = (x * x - y * y + re, 2.0 * x * y + im);

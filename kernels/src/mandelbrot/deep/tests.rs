@@ -121,7 +121,8 @@ proptest! {
 
 #[test]
 fn there_is_no_seam_where_64_bit_numbers_suffice() {
-    let (place, limit) = (place("-0.7435669,0.1314023", "0.0022878"), 3000);
+    let place = place("-0.7435669,0.1314023", "0.0022878");
+    let limit = 3000;
     for rotation in [0.0, 33.0].map(Rotation::degrees) {
         let grid = Grid::new(Point::new(-0.743_566_9, 0.131_402_3), 0.002_287_8, SIZE).rotated(rotation);
         let offsets: Vec<Wide> =
@@ -160,7 +161,8 @@ fn a_pixel_depends_neither_on_its_group_nor_on_the_instruction_set() {
     let minibrots = [100, 180, 330].map(|digits| minibrot_near_i(digits, 10, 1));
     let named = named.iter().map(|view| (place(view.center, view.width), view.iterations));
     for (place, limit) in named.chain(minibrots.iter().map(|it| (place(&it.center, &it.width), 40 * it.period))) {
-        let (offsets, cancel) = (offsets(&place, 100), Cancel::default());
+        let offsets = offsets(&place, 100);
+        let cancel = Cancel::default();
         let deep = Deep::of(&place, SIZE, limit, &cancel).unwrap();
         let alone = |offset: &Wide| deep.escapes(Simd::Portable, [*offset], limit, &cancel).unwrap()[0];
         let expected: Vec<Escape> = offsets.iter().map(alone).collect();

@@ -32,7 +32,8 @@ const fn masks() -> [[f64; LANES]; 1 << LANES] {
     let mut masks = [[0.0; LANES]; 1 << LANES];
     let mut i = 0;
     while i < LANES << LANES {
-        let (bits, lane) = (i / LANES, i % LANES);
+        let bits = i / LANES;
+        let lane = i % LANES;
         if bits >> lane & 1 == 1 {
             masks[bits][lane] = f64::from_bits(u64::MAX);
         }
@@ -154,7 +155,8 @@ const fn order(spreads: bool) -> Order {
     let mut order = [[0; 2 * LANES]; 1 << LANES];
     let mut bits = 0;
     while bits < 1 << LANES {
-        let (mut lane, mut chosen) = (0, 0);
+        let mut lane = 0;
+        let mut chosen = 0;
         while lane < LANES {
             if bits >> lane & 1 == 1 {
                 let (to, from) = if spreads { (lane, chosen) } else { (chosen, lane) };
@@ -242,7 +244,8 @@ macro_rules! step {
 #[inline]
 #[target_feature(enable = "avx2,fma,bmi1,bmi2,popcnt")]
 fn iterate(x: &mut Vectors, y: &mut Vectors, (re, im): (&[f64; GROUP_LANES], &[f64; GROUP_LANES]), steps: u32) {
-    let ([x0, x1, x2, x3, x4, x5], [y0, y1, y2, y3, y4, y5]) = (x, y);
+    let [x0, x1, x2, x3, x4, x5] = x;
+    let [y0, y1, y2, y3, y4, y5] = y;
     #[expect(unsafe_code, reason = "the compiler doesn't keep x and y in registers")]
     // SAFETY: reads re and im, which have six vectors; writes registers only.
     unsafe {

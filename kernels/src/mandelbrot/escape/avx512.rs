@@ -185,7 +185,9 @@ macro_rules! step {
 fn iterate(x: &mut Vectors, y: &mut Vectors, (re, im): (&[f64; GROUP_LANES], &[f64; GROUP_LANES]), steps: u32) {
     if !steps.is_multiple_of(2) {
         for vector in 0..GROUP {
-            let (a, b, at) = (x[vector], y[vector], vector * LANES);
+            let a = x[vector];
+            let b = y[vector];
+            let at = vector * LANES;
             x[vector] = multiply_add(a, a, subtract_product(load(re, at), b, b));
             y[vector] = multiply_add(add(a, a), b, load(im, at));
         }
@@ -193,7 +195,8 @@ fn iterate(x: &mut Vectors, y: &mut Vectors, (re, im): (&[f64; GROUP_LANES], &[f
     if steps < 2 {
         return;
     }
-    let ([x0, x1, x2, x3, x4, x5, x6], [y0, y1, y2, y3, y4, y5, y6]) = (x, y);
+    let [x0, x1, x2, x3, x4, x5, x6] = x;
+    let [y0, y1, y2, y3, y4, y5, y6] = y;
     // rustc types a discarded output (`_`) as a scalar. With those, LLVM runs out of registers here at opt-level 0.
     let [t0, t1, t2, t3, t4, t5, t6] = &mut [splat(0.0); GROUP];
     #[expect(unsafe_code, reason = "the compiler moves values between registers")]

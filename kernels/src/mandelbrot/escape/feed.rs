@@ -55,10 +55,14 @@ pub(super) struct Feed<'a> {
 
 impl<'a> Feed<'a> {
     pub(super) fn new(grid: &'a Grid, rect: Rect, limit: u32) -> Self {
-        let (row, column, start, end) = (0, 0, 0, 0);
+        let row = 0;
+        let column = 0;
+        let start = 0;
+        let end = 0;
         let empty = [0.0; CHUNK + LARGEST_GROUP];
         let inside = vec![0; if limit < LEAST_LIMIT { 0 } else { rect.width as usize }];
-        let (suspects, given_back) = (Vec::new(), Vec::new());
+        let suspects = Vec::new();
+        let given_back = Vec::new();
         Self {
             grid,
             rect,
@@ -108,8 +112,11 @@ impl<'a> Feed<'a> {
     #[inline(always)]
     pub(super) fn refill<P: Paint>(&mut self, paint: &mut P, cancel: &Cancel) -> Result<bool, Cancelled> {
         if let Some(pixel) = self.given_back.pop() {
-            (self.re[0], self.index[0], self.im[0]) = (pixel.re, pixel.index, pixel.im);
-            (self.start, self.end) = (0, 1);
+            self.re[0] = pixel.re;
+            self.index[0] = pixel.index;
+            self.im[0] = pixel.im;
+            self.start = 0;
+            self.end = 1;
             return Ok(true);
         }
         if cancel.is_set() {
@@ -128,9 +135,11 @@ impl<'a> Feed<'a> {
         let length = (self.rect.width - self.column).min(CHUNK as u32) as usize;
         let left = self.rect.left + self.column;
         let first = u64::from(self.row) * u64::from(self.rect.width) + u64::from(self.column);
-        let (grid, row) = (*self.grid, self.rect.top + self.row);
+        let grid = *self.grid;
+        let row = self.rect.top + self.row;
         let periods = self.periods(length);
-        let (mut kinds, mut any) = ([NORMAL; CHUNK], NORMAL);
+        let mut kinds = [NORMAL; CHUNK];
+        let mut any = NORMAL;
         for (i, ((re, im), kind)) in self.re.iter_mut().zip(&mut self.im).zip(&mut kinds).enumerate().take(length) {
             (*re, *im) = grid.point(left + i as u32, row);
             *kind = (u64::from(never_escapes(*re, *im)) * INSIDE) | (u64::from(is_on_rim(*re, *im)) * RIM);
@@ -139,12 +148,15 @@ impl<'a> Feed<'a> {
         for (index, i) in self.index.iter_mut().zip(first..) {
             *index = f64::from_bits(i);
         }
-        (self.start, self.end) = (0, length);
+        self.start = 0;
+        self.end = length;
         if any != NORMAL || periods.is_some() {
             let periods = periods.unwrap_or([0; CHUNK]);
             self.end = 0;
             for (i, (&kind, &period)) in kinds.iter().zip(&periods).enumerate().take(length) {
-                let (re, im, index) = (self.re[i], self.im[i], self.index[i]);
+                let re = self.re[i];
+                let im = self.im[i];
+                let index = self.index[i];
                 if kind & INSIDE != 0 {
                     paint.inside(index.to_bits());
                 } else if kind != NORMAL {
@@ -153,14 +165,17 @@ impl<'a> Feed<'a> {
                     self.inside[self.column as usize + i] = period;
                     self.suspects.push((Pixel { re, im, index }, period));
                 } else {
-                    (self.re[self.end], self.im[self.end], self.index[self.end]) = (re, im, index);
+                    self.re[self.end] = re;
+                    self.im[self.end] = im;
+                    self.index[self.end] = index;
                     self.end += 1;
                 }
             }
         }
         self.column += length as u32;
         if self.column == self.rect.width {
-            (self.row, self.column) = (self.row + 1, 0);
+            self.row += 1;
+            self.column = 0;
         }
         Ok(())
     }

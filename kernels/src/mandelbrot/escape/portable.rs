@@ -102,7 +102,8 @@ fn select(mask: Mask, yes: Vector, no: Vector) -> Vector {
 /// Puts the lanes that `lanes` names first. The lanes after them have no meaning.
 #[inline(always)]
 fn packed(lanes: u64, vector: Vector) -> Vector {
-    let (mut packed, mut chosen) = (vector, 0);
+    let mut packed = vector;
+    let mut chosen = 0;
     for (lane, value) in vector.into_iter().enumerate() {
         packed[chosen] = value;
         chosen += (lanes >> lane & 1) as usize;

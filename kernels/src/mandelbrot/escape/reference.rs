@@ -24,7 +24,8 @@ pub(crate) struct Escape {
 /// `cancel` was set.
 #[inline(always)]
 pub(crate) fn escape(re: f64, im: f64, limit: u32, cancel: &Cancel) -> Result<Escape, Cancelled> {
-    let (mut x, mut y) = (0.0, 0.0);
+    let mut x = 0.0;
+    let mut y = 0.0;
     let mut count = 0;
     while count < limit && magnitude(x, y) <= ESCAPE {
         (x, y) = step(x, y, re, im);

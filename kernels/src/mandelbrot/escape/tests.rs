@@ -145,11 +145,13 @@ fn cpu_seconds(thread: &std::path::Path) -> u64 {
 fn what_has_another_period_than_its_neighbour_ends_long_before_a_great_limit() {
     // Satellites of the bulb of period 3. To follow a group of pixels to the limit takes seconds at best, and there are
     // hundreds of groups.
-    let (limit, side) = (1 << 31, 64);
+    let limit = 1 << 31;
+    let side = 64;
     let grid = Grid::new(Point::new(-0.1226, 0.8391), 0.03, Size::square(side));
     for simd in Simd::available() {
         let mut paint = Painted { points: vec![None; (side * side / 2) as usize], limit };
-        let (cancel, (done, waits)) = (Cancel::default(), mpsc::channel::<()>());
+        let cancel = Cancel::default();
+        let (done, waits) = mpsc::channel::<()>();
         // CPU time, unlike wall time, does not depend on the machine's load. Only Linux reports it in /proc.
         let this_thread = cfg!(target_os = "linux").then(|| std::fs::canonicalize("/proc/thread-self").unwrap());
         let started = Instant::now();
@@ -196,7 +198,8 @@ fn points_far_away_escape_at_once() {
 
 #[test]
 fn a_set_cancel_ends_every_instruction_set() {
-    let (cancel, grid) = (Cancel::default(), Grid::new(Point::new(-1.31, 0.0), 1e-3, Size::square(64)));
+    let cancel = Cancel::default();
+    let grid = Grid::new(Point::new(-1.31, 0.0), 1e-3, Size::square(64));
     cancel.set();
     for simd in Simd::available() {
         let mut paint = Painted { points: vec![None; 64 * 64], limit: 9 };

@@ -91,7 +91,9 @@ fn of_center(fields: &[&str]) -> Option<(Region, f64)> {
     };
     let [re, im, zoom] = fields.first_chunk()?.map(str::to_owned);
     number(0).and(number(1))?;
-    let (factor, degrees, skew) = (number(3)?, number(4)?, number(5)?);
+    let factor = number(3)?;
+    let degrees = number(4)?;
+    let skew = number(5)?;
     let is_mirrored = factor < 0.0;
     let degrees = if is_mirrored { 180.0 - degrees } else { degrees };
     let stretch = if factor == 0.0 { 0.0 } else { (factor.abs() - 1.0).abs() };
@@ -106,7 +108,8 @@ fn of_corners(fields: &[&str]) -> Option<(Region, f64)> {
     let side = |to_x: &Decimal, to_y: &Decimal| -> Option<Wide> {
         Some(to_x.minus(x)?.plus(to_y.minus(y)?.times(0.0, 1.0))).filter(|side| side.abs().is_positive())
     };
-    let (across, up) = (side(right, bottom)?, side(left, top)?);
+    let across = side(right, bottom)?;
+    let up = side(left, top)?;
     let (skew, aspect) = up.product(across.inverse()).times(ASPECT, 0.0).parts();
     let is_mirrored = aspect < 0.0;
     let region = Region {

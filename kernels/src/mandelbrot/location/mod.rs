@@ -59,7 +59,8 @@ impl Location {
     fn of_region(region: Region, size: Size) -> Option<Self> {
         let Region { re, im, height, zoom, degrees, is_mirrored } = region;
         let (digits, exponent) = zoom.split_once(['e', 'E']).unwrap_or((&zoom, "0"));
-        let (digits, exponent): (f64, i32) = (digits.parse().ok()?, exponent.parse().ok()?);
+        let digits: f64 = digits.parse().ok()?;
+        let exponent: i32 = exponent.parse().ok()?;
         let width = height * f64::from(size.width) / f64::from(size.height) / digits;
         // The set is symmetric, so its mirror image is the region on the other side of the real axis.
         let im = if is_mirrored { negated(&im) } else { im };

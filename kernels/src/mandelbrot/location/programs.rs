@@ -35,7 +35,8 @@ const FRAKTALER_3: Program = Program {
     location: ["location.real", "location.imag", "location.zoom", "bailout.iterations"],
     defaults: &[("location.real", "0"), ("location.imag", "0"), ("location.zoom", "1"), ("bailout.iterations", "1024")],
     orientation: |settings| {
-        let (degrees, is_flipped) = (angle(settings, "transform.rotate")?, is_set(settings, "transform.vertical_flip"));
+        let degrees = angle(settings, "transform.rotate")?;
+        let is_flipped = is_set(settings, "transform.vertical_flip");
         Ok((if is_flipped { degrees } else { -degrees }, is_set(settings, "transform.reflect") != is_flipped))
     },
     formula: &[

@@ -78,7 +78,8 @@ fn distortion_is_ignored_with_a_notice() {
 
 #[test]
 fn errors_name_the_setting() {
-    let (kalles, fraktaler) = ("Re: 1\nIm: 2\nZoom: 3\n", "location.real = '1'\n");
+    let kalles = "Re: 1\nIm: 2\nZoom: 3\n";
+    let fraktaler = "location.real = '1'\n";
     for (file, message) in [
         (format!("{kalles}FractalType: 1\n"), "unsupported setting: FractalType 1"),
         (format!("{kalles}Power: 5\n"), "unsupported setting: Power 5"),

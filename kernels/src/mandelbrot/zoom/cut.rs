@@ -33,7 +33,8 @@ impl Key {
     /// Returns the pixels of a frame that spans this part of the key's width.
     pub(super) fn frame(&self, part: f64, size: Size) -> Vec<[u8; 3]> {
         let scale = part * f64::from(self.size.width) / f64::from(size.width);
-        let (across, down) = (covers(self.size.width, size.width, scale), covers(self.size.height, size.height, scale));
+        let across = covers(self.size.width, size.width, scale);
+        let down = covers(self.size.height, size.height, scale);
         let columns = self.size.width as usize;
         let mut frame = Vec::with_capacity(across.len() * down.len());
         let mut row = vec![[0.0; 3]; columns + 2];
@@ -68,7 +69,8 @@ fn covers(all: u32, pixels: u32, scale: f64) -> Vec<Cover> {
     let cover = |pixel: u32| {
         // Rounding may lead out of the picture by very little.
         let from = (begin + f64::from(pixel) * scale).max(0.0);
-        let (first, to) = (from.floor(), from + scale);
+        let first = from.floor();
+        let to = from + scale;
         let part = |number: f64| ((to.min(first + number + 1.0) - from.max(first + number)).max(0.0) / scale) as f32;
         (first as usize, [part(0.0), part(1.0), part(2.0)])
     };
@@ -114,7 +116,8 @@ mod tests {
 
     #[test]
     fn a_frame_shows_the_middle_of_its_key_and_keeps_even_colours() {
-        let (white, red) = ([255, 255, 255], [200, 0, 0]);
+        let white = [255, 255, 255];
+        let red = [200, 0, 0];
         let pixel = |i: u32| if (i % 12).abs_diff(5) < 3 && (i / 12).abs_diff(5) < 3 { red } else { white };
         let rgb: Vec<u8> = (0..144).flat_map(pixel).collect();
         let key = Key::new(Size::square(12), &rgb);

@@ -116,7 +116,8 @@ impl Film {
 
     /// The most bytes of a frame in a task's result.
     pub(super) fn frame_bytes(&self) -> u64 {
-        let (columns, rows) = (u64::from(self.size().width), u64::from(self.size().height));
+        let columns = u64::from(self.size().width);
+        let rows = u64::from(self.size().height);
         let file = if self.wanted.frames { (rows, columns * RGB_BYTES) } else { (rows * 3 / 2, columns) };
         LENGTH_BYTES as u64 + small::most_bytes(file.0, file.1)
     }
@@ -146,7 +147,8 @@ impl Film {
     pub(super) fn picture_at(&self, task: u32, at: &mut u64, results: &dyn Results) -> io::Result<Vec<u8>> {
         if self.format == Format::V2 {
             let bytes = if self.wanted.frames { self.pixels() * RGB_BYTES } else { self.yuv_bytes() };
-            let (mut pixels, mut image) = (vec![0; bytes as usize], Vec::new());
+            let mut pixels = vec![0; bytes as usize];
+            let mut image = Vec::new();
             results.read_at(task, *at, &mut pixels)?;
             *at += bytes;
             small::write(&mut image, self.stored_size(), &pixels)?;

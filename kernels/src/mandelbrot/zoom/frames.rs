@@ -50,7 +50,8 @@ impl Compute for Frames {
     }
 
     fn compute(&self, task: u32, cancel: &Cancel) -> Result<Vec<u8>, ComputeError> {
-        let (film, tasks) = (&self.film, self.film.tasks());
+        let film = &self.film;
+        let tasks = self.film.tasks();
         if task >= tasks {
             return Err(ComputeError::NoSuchTask { task, tasks });
         }
@@ -96,7 +97,8 @@ mod tests {
     fn pictures(film: &Film) -> Vec<Vec<u8>> {
         let frames = Frames::new(film.clone());
         let of_task = |task| {
-            let (held, mut at) = (Held(frames.compute(task, &Cancel::default()).unwrap()), 0);
+            let held = Held(frames.compute(task, &Cancel::default()).unwrap());
+            let mut at = 0;
             assert!(held.0.len() as u64 <= film.frames(task).len() as u64 * film.frame_bytes());
             let pictures =
                 film.frames(task).map(|_| film.picture_at(task, &mut at, &held).unwrap()).collect::<Vec<_>>();
@@ -120,7 +122,8 @@ mod tests {
         assert_eq!(alone.len(), 18);
         assert!(alone == both);
         let film = asked(&[], &[FILM]);
-        let (frames, tasks) = (Frames::new(film.clone()), film.tasks());
+        let frames = Frames::new(film.clone());
+        let tasks = film.tasks();
         assert_eq!(frames.compute(tasks, &Cancel::default()), Err(ComputeError::NoSuchTask { task: tasks, tasks }));
     }
 
@@ -130,7 +133,8 @@ mod tests {
         for (number, frame) in colours(&film).iter().enumerate() {
             let mut greens: Vec<u8> = frame.iter().skip(1).step_by(3).copied().collect();
             greens.sort_unstable();
-            let (dark, bright) = (greens[greens.len() / 10], greens[greens.len() * 9 / 10]);
+            let dark = greens[greens.len() / 10];
+            let bright = greens[greens.len() * 9 / 10];
             assert!(bright - dark > 60, "frame {number}: {dark} to {bright}");
         }
     }
@@ -147,7 +151,8 @@ mod tests {
         };
         let roughness = |frame: &[u8]| far(frame, &frame[3..]) as f64;
         // Each frame of the first film has a key of its own, and is in the second film too, where eight have one key.
-        let (alone, cut) = (frames("7"), frames("49"));
+        let alone = frames("7");
+        let cut = frames("49");
         for (frame, other) in alone.iter().zip(cut.iter().step_by(8)) {
             let ratio = roughness(frame) / roughness(other);
             assert!((0.93..1.07).contains(&ratio), "{ratio}");

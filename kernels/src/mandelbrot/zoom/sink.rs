@@ -37,7 +37,8 @@ impl FilmSink {
 
     fn write_what_is_next(&mut self, results: &dyn Results) -> io::Result<()> {
         while let Some(part) = self.parts.get(self.next).filter(|part| **part != TaskState::Awaited) {
-            let (part, task) = (*part, self.next as u32);
+            let part = *part;
+            let task = self.next as u32;
             let mut at = 0;
             for frame in self.film.frames(task) {
                 // The film stands still where frames are missing, and their pictures aren't written.

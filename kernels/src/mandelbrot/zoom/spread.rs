@@ -130,7 +130,8 @@ fn line(mut wishes: Vec<Wish>, limit: f64) -> Ramp {
     counts.dedup();
     let mut open = BinaryHeap::new();
     let mut wishes = wishes.into_iter().peekable();
-    let (mut place, mut points) = (0.0, vec![(1.0, 0.0)]);
+    let mut place = 0.0;
+    let mut points = vec![(1.0, 0.0)];
     for (count, next) in counts.iter().zip(&counts[1.min(counts.len())..]) {
         while let Some(wish) = wishes.next_if(|wish| wish.from <= *count) {
             // Numbers above 0 are ordered as their bits are.
@@ -150,7 +151,9 @@ fn line(mut wishes: Vec<Wish>, limit: f64) -> Ramp {
         let mut count = last;
         while count < limit {
             points.push((count, place));
-            (count, place, width) = (count + width, place + CYCLES, width * 2.0);
+            count += width;
+            place += CYCLES;
+            width *= 2.0;
         }
         points.push((count, place));
     }
@@ -160,9 +163,11 @@ fn line(mut wishes: Vec<Wish>, limit: f64) -> Ramp {
 /// Leaves out points that are nearly on the line between others.
 fn simplified(points: &[(f64, f64)]) -> Vec<(f64, f64)> {
     let mut kept = vec![points[0]];
-    let (mut from, mut to) = (0, 1);
+    let mut from = 0;
+    let mut to = 1;
     while to < points.len() {
-        let (one, next) = (points[from], points[to]);
+        let one = points[from];
+        let next = points[to];
         let on_line = |count: f64| one.1 + (next.1 - one.1) * (count - one.0) / (next.0 - one.0);
         let is_far = to - from > MOST_LEFT_OUT;
         if is_far || points[from + 1..to].iter().any(|point| (on_line(point.0) - point.1).abs() > TOLERANCE) {

@@ -44,7 +44,8 @@ pub(super) struct Commands(BTreeMap<AttemptId, Running>);
 
 impl Commands {
     pub(super) fn start_task(&mut self, attempt: AttemptId, task: TaskPlan, behavior: &Behavior) {
-        let (now, Behavior { exit, output, .. }) = (Instant::now(), behavior);
+        let now = Instant::now();
+        let Behavior { exit, output, .. } = behavior;
         let writes = output.chunks(output.len().div_ceil(task.writes as usize).max(1)).zip(1..);
         let writes = writes.map(|(bytes, number)| {
             (now + task.duration * number / task.writes, Planned::Write(frame(Channel::Stdout, bytes)))
@@ -58,7 +59,8 @@ impl Commands {
 
     fn start(&mut self, attempt: AttemptId, task: TaskPlan, behavior: &Behavior, mut plan: Vec<(Instant, Planned)>) {
         plan.reverse();
-        let (barrier, file) = (task.barrier, behavior.file.as_ref().map(|(path, content)| frame_file(path, content)));
+        let barrier = task.barrier;
+        let file = behavior.file.as_ref().map(|(path, content)| frame_file(path, content));
         self.0.insert(
             attempt,
             Running { started: Instant::now(), barrier, plan, file, sent_bytes: 0, crc: crc32fast::Hasher::new() },
@@ -77,7 +79,8 @@ impl Commands {
     /// Signals a command, which exits after `delay` unless it exits earlier by itself.
     pub(super) fn signal(&mut self, attempt: AttemptId, exit: Exit, delay: Duration) {
         let Some(running) = self.0.get_mut(&attempt) else { return };
-        let (deadline, was_blocked) = (Instant::now() + delay, running.barrier.take().is_some());
+        let deadline = Instant::now() + delay;
+        let was_blocked = running.barrier.take().is_some();
         running.plan.retain(|(at, _)| *at <= deadline && !was_blocked);
         running.plan.insert(0, (deadline, Planned::Exit(exit)));
     }

@@ -13,7 +13,8 @@ use crate::project::Tree;
 
 /// Returns the files in the task's directory, and its stdin.
 pub(super) fn read(staged: &Staged) -> io::Result<(Tree, Vec<u8>)> {
-    let (mut files, mut stdin) = (Tree::new(), Vec::new());
+    let mut files = Tree::new();
+    let mut stdin = Vec::new();
     for entry in staged.shared.iter().chain([&staged.own]).flat_map(|entries| entries.iter()) {
         files.extend(content(staged, entry)?.map(|bytes| (String::from_utf8_lossy(&entry.place).into_owned(), bytes)));
     }

@@ -123,7 +123,8 @@ impl Agent {
     }
 
     pub(crate) async fn run(mut self, mut listener: mpsc::Receiver<Socket>) {
-        let (mut buffer, mut next_tick) = (vec![0; READ_BYTES], Instant::now());
+        let mut buffer = vec![0; READ_BYTES];
+        let mut next_tick = Instant::now();
         while self.end.is_none() {
             let deadline = [self.transmit(), self.commands.next_deadline()].into_iter().flatten();
             let wakeup = tokio::select! {
@@ -186,7 +187,8 @@ impl Agent {
             adopts: false,
             surroundings: Surroundings::default(),
         };
-        let (stage, unsent) = (Stage::Handshake(Vec::new()), hello.encode().into());
+        let stage = Stage::Handshake(Vec::new());
+        let unsent = hello.encode().into();
         self.connection = Some(Connection { socket, opened: Instant::now(), stage, unsent });
     }
 
@@ -239,7 +241,8 @@ impl Agent {
                 self.session.resume(self.now(), hello.last_seen).expect("the manager resumes a valid session");
             }
             Admission::Begins | Admission::TakesOver => {
-                (self.conversation, self.session_opened) = (Some(asked), opened);
+                self.conversation = Some(asked);
+                self.session_opened = opened;
                 self.oracle.manager_connected(self.id, hello.epoch);
                 if admission == Admission::TakesOver {
                     self.take_over();

@@ -37,7 +37,8 @@ impl Oracle {
     }
 
     pub(crate) fn observation(&self) -> Observation {
-        let (history, mut facts) = (lock(&self.history), BTreeMap::new());
+        let history = lock(&self.history);
+        let mut facts = BTreeMap::new();
         let mut add = |subject: String, value: &dyn Debug| facts.insert(subject, format!("{value:?}"));
         let digest = |bytes: &[u8]| (bytes.len(), crc32fast::hash(bytes));
         for task in self.tasks() {

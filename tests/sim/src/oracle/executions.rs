@@ -145,7 +145,8 @@ impl Oracle {
 
     /// The behavior depends on the earlier executions and not on the attempt's ID, which differs between managers.
     fn next_behavior(&self, history: &History, task: TaskId) -> Behavior {
-        let (plan, earlier) = (self.scenario.task(task), history.executions_of(task).count() as u64);
+        let plan = self.scenario.task(task);
+        let earlier = history.executions_of(task).count() as u64;
         let mut random = Random::new((u64::from(task.job.0) << 48) | (u64::from(task.index) << 32) | earlier);
         Behavior {
             exit: if history.failures(task) < plan.failures { Exit::Failure } else { Exit::Success },
@@ -236,7 +237,8 @@ impl Oracle {
         let execution = history.executions.get_mut(&attempt).expect("only started commands exit");
         let task = execution.start.task;
         info!(%task, %attempt, ?exit, "task exited");
-        (execution.exit, execution.exited) = (Some(exit), Some(Instant::now()));
+        execution.exit = Some(exit);
+        execution.exited = Some(Instant::now());
         self.progressed();
         if is_overdue {
             self.fail(Rule::Cancel, format!("task {task} kept running after a cancel was acknowledged"));

@@ -13,7 +13,9 @@ use crate::scenario::JobKind;
 impl Oracle {
     /// Checks the directory and the stdin with which a task starts.
     pub(crate) fn check_inputs(&self, task: TaskId, mut files: Tree, stdin: &[u8]) {
-        let (job, history, inputs) = (self.scenario.job(task), lock(&self.history), &self.project.inputs);
+        let job = self.scenario.job(task);
+        let history = lock(&self.history);
+        let inputs = &self.project.inputs;
         let fail = |what: &str| self.fail(Rule::Files, format!("task {task} started with a wrong or missing {what}"));
         if stdin != if job.source.is_split() { &inputs[SOURCE_FILE][chunk_of(task.index)] } else { &[] } {
             fail("chunk");

@@ -19,7 +19,8 @@ pub(super) struct Delivered {
 
 impl Oracle {
     pub(crate) fn delivered(&self, end: &TaskEnd, output: &[u8]) {
-        let (task, report) = (end.task, Delivered { state: end.state, attempt: end.attempt });
+        let task = end.task;
+        let report = Delivered { state: end.state, attempt: end.attempt };
         info!(%task, state = ?end.state, attempt = end.attempt.map(tracing::field::display), "delivered");
         let mut history = lock(&self.history);
         if let Err((rule, problem)) = self.check_report(&history, task, report, output) {

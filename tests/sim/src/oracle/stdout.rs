@@ -18,14 +18,16 @@ impl Oracle {
         if output.is_empty() {
             return;
         }
-        let (mut history, task) = (lock(&self.history), end.task);
+        let mut history = lock(&self.history);
+        let task = end.task;
         let printed = std::mem::take(&mut history.unreported_stdout);
         let is_repeated =
             history.delivered.get(&task).is_some_and(|it| (it.state, it.attempt) == (end.state, end.attempt));
         let expected = if self.scenario.tags { &tagged(values, output) } else { output };
         let is_exact = printed == if is_repeated { &[] } else { expected };
         if !(is_exact || (history.may_reprint && is_reprint(&printed, expected, is_repeated))) {
-            let (printed, expected) = (printed.len(), expected.len());
+            let printed = printed.len();
+            let expected = expected.len();
             self.fail(Rule::Stdout, format!("{printed} bytes were printed for the {expected} of task {task}"));
         }
         if !printed.is_empty() {
@@ -37,7 +39,8 @@ impl Oracle {
     /// Records that the local disk may lose or refuse the record of what was printed.
     pub(crate) fn allow_reprint(&self) {
         let mut history = lock(&self.history);
-        (history.may_redeliver, history.may_reprint) = (true, true);
+        history.may_redeliver = true;
+        history.may_reprint = true;
     }
 
     /// Checks that the output of a batch that is over does not end within a result.

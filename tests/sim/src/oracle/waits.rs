@@ -13,7 +13,8 @@ const START_LATENCY: Duration = Duration::from_millis(500);
 
 impl Oracle {
     pub(super) fn check_waits(&self, history: &History, task: TaskId) {
-        let (job, delay) = (self.scenario.job(task), self.scenario.start_delay);
+        let job = self.scenario.job(task);
+        let delay = self.scenario.start_delay;
         let check = |name: &str, waited: Duration, minimum: Duration| {
             self.count(format!("wait: {name}"));
             if waited < minimum {

@@ -37,7 +37,8 @@ impl Scenario {
     /// Replaces the schedule with manager changes.
     pub(super) fn into_differential(mut self, random: &mut Random) -> Self {
         // No change takes so long that a host counts as failed.
-        (self.unhealthy_after, self.lease) = (Duration::from_secs(10), Duration::from_secs(30));
+        self.unhealthy_after = Duration::from_secs(10);
+        self.lease = Duration::from_secs(30);
         self.speculates = false;
         for service in self.jobs.iter_mut().filter(|job| job.kind == JobKind::Service) {
             service.shutdown = Some(random.millis(300, 4_000));
@@ -74,9 +75,11 @@ impl Scenario {
     /// these triggers the halt, the others outlast it, and the rest never start.
     fn fix_halt_point(&mut self, random: &mut Random, Halt { now, why }: Halt) {
         self.slots[0] = 0;
-        let (completed, job) = (random.between(0, 3) as usize, &mut self.jobs[0]);
+        let completed = random.between(0, 3) as usize;
+        let job = &mut self.jobs[0];
         let started = completed + self.slots.iter().sum::<u32>() as usize;
-        (job.retries, job.tasks) = (0, (0..started + 2).map(|_| task(random, 2_000, 0)).collect());
+        job.retries = 0;
+        job.tasks = (0..started + 2).map(|_| task(random, 2_000, 0)).collect();
         let trigger = TaskId { job: JobId(0), index: completed as u32 };
         for task in &mut job.tasks[completed + 1..started] {
             task.barrier = Some(if now { Barrier::Forever } else { Barrier::Recorded(trigger) });
@@ -86,14 +89,17 @@ impl Scenario {
             HaltWhy::Ended(_) => (HaltWhy::Ended(completed as u64 + 1), random.pick(&[0, 1])),
             HaltWhy::Failed(_) | HaltWhy::FailedPercent(_) => (HaltWhy::Failed(1), 1),
         };
-        (job.tasks[completed].barrier, job.tasks[completed].failures) = (Some(Barrier::Started(started)), failures);
+        job.tasks[completed].barrier = Some(Barrier::Started(started));
+        job.tasks[completed].failures = failures;
         self.halt = Some(Halt { now, why });
     }
 
     fn plan_changes(&mut self, random: &mut Random) {
         use ChangeKind::{Attach, AttachBriefly, AttachWithFullDisk, Detach, Failover, Resume};
         let managers = managers(random, self.slots.len() - 1);
-        let (resume, detach, time) = (Resume(random.millis(1, 1_500)), Detach { managers }, random.millis(50, 3_000));
+        let resume = Resume(random.millis(1, 1_500));
+        let detach = Detach { managers };
+        let time = random.millis(50, 3_000);
         let attach = random.pick(&[Attach, AttachBriefly(time), AttachWithFullDisk(time)]);
         let (first, kinds) = match random.between(0, 9) {
             0..3 => (Command::Run, vec![resume]),

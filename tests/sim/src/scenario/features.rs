@@ -15,7 +15,8 @@ impl Scenario {
                 job.source = random.pick(&[ValueSource::FileChunks, ValueSource::PipeChunks]);
             }
             [job] if job.kind != JobKind::Service && random.chance(25) => {
-                (job.source, job.after) = (ValueSource::Array, Some(0));
+                job.source = ValueSource::Array;
+                job.after = Some(0);
                 self.jobs.insert(0, service(random));
             }
             _ => {}
@@ -53,7 +54,8 @@ impl JobPlan {
         self.tasks.truncate(MAX_TASKS_PER_JOB);
         for task in &mut self.tasks {
             let max_bytes = random.pick(&[0, 300, 300, 300, 300, 300, 300, 40_000]);
-            (task.file_bytes, task.warns) = (random.between(0, max_bytes) as usize, random.chance(10));
+            task.file_bytes = random.between(0, max_bytes) as usize;
+            task.warns = random.chance(10);
         }
         if self.kind == JobKind::Service {
             self.files.declares_output = random.chance(80);
@@ -65,7 +67,8 @@ impl JobPlan {
             self.kind = JobKind::Idempotent;
         }
         if random.chance(30) {
-            (self.retries, self.retry_wait) = (self.retries.max(1), Some(random.millis(500, 4_000)));
+            self.retries = self.retries.max(1);
+            self.retry_wait = Some(random.millis(500, 4_000));
             self.tasks.iter_mut().for_each(|task| task.failures = random.pick(&[0, 0, 0, 0, 1, 1, 2]));
         }
     }

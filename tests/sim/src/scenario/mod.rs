@@ -302,8 +302,8 @@ impl Scenario {
             controls.push((random.millis(200, 6_000), Control::AddHost(MachineId(hosts))));
         }
         for _ in 0..random.between(1, 4) {
-            let (host, job) =
-                (MachineId(random.between(1, hosts as u64) as usize), random.between(1, self.jobs.len() as u64) - 1);
+            let host = MachineId(random.between(1, hosts as u64) as usize);
+            let job = random.between(1, self.jobs.len() as u64) - 1;
             let index = random.between(1, self.jobs[job as usize].tasks.len() as u64) as u32 - 1;
             let holds = [Hold::Pause, Hold::Drain(host), Hold::Cancel(TaskId { job: JobId(job as u32), index })];
             let others =
@@ -370,7 +370,8 @@ fn service(random: &mut Random) -> JobPlan {
 
 fn jobs(random: &mut Random, slots: u32) -> Vec<JobPlan> {
     let mut jobs: Vec<JobPlan> = random.chance(10).then(|| service(random)).into_iter().collect();
-    let (count, tasks) = (random.pick(&[1, 1, 1, 2, 3]), random.between(5, 30));
+    let count = random.pick(&[1, 1, 1, 2, 3]);
+    let tasks = random.between(5, 30);
     // The batch should outlast most of the schedule.
     let mean_ms = (random.between(5_000, 10_000) * u64::from(slots) / tasks).min(4_000);
     let failure_percent = random.pick(&[0, 0, 15]);

@@ -17,8 +17,10 @@ pub fn bytes(bytes: &mut Vec<u8>) {
 /// Changes a text in a few random places, or nowhere. Puts in the given pieces, removes parts of the text, or repeats them.
 pub fn text(text: &mut String, pieces: &[&str]) {
     for _ in 0..draw::below(MAX_CHANGES) {
-        let (at, end) = (place(text), place(text));
-        let (range, piece) = (at.min(end)..at.max(end), draw::pick(pieces));
+        let at = place(text);
+        let end = place(text);
+        let range = at.min(end)..at.max(end);
+        let piece = draw::pick(pieces);
         match draw::below(4) {
             0 => text.insert_str(at, piece),
             1 => text.replace_range(range, piece),

@@ -67,7 +67,8 @@ fn carry_late(mut from: impl Read + Send, mut to: impl Write, span: Duration) ->
 
 fn damage(folder: &Path, program: &str, arguments: &[&str]) -> io::Result<()> {
     let mut child = Command::new(program).args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
-    let (there, back) = (child.stdin.take(), child.stdout.take());
+    let there = child.stdin.take();
+    let back = child.stdout.take();
     let flag = folder.join("there");
     thread::spawn(move || there.map(|there| carry_damaged(io::stdin().lock(), there, &flag)));
     let carried = back.map_or(Ok(()), |back| carry_damaged(back, io::stdout().lock(), &folder.join("back")));

@@ -124,7 +124,8 @@ impl Stage {
     /// Waits until some task is COMPLETED and all slots of the struck hosts run blocked tasks.
     #[track_caller]
     pub fn wait_until_midway(&mut self) {
-        let (struck, has_past) = (self.row.struck, !self.past.is_empty());
+        let struck = self.row.struck;
+        let has_past = !self.past.is_empty();
         let what = "some tasks are COMPLETED and some RUNNING on each struck host";
         let events = self.run().events_when(what, |events| {
             let is_midway = has_past || !events.completed().is_empty();
@@ -155,7 +156,9 @@ impl Stage {
 
     /// Starts the clock of the recovery again: the fault has just happened, or was just mended.
     pub fn restart_clock(&mut self) {
-        (self.fault.at, self.fault.took, self.fault.is_over) = (Instant::now(), None, true);
+        self.fault.at = Instant::now();
+        self.fault.took = None;
+        self.fault.is_over = true;
     }
 
     /// Starts the clock of the recovery again, unless that was done before.
@@ -280,7 +283,8 @@ impl Stage {
             true => self.open_gate(),
             false => self.hosts_without_fault().for_each(open_gate_on),
         }
-        let (tasks, starts) = (self.struck_tasks(), if is_resumed { 1 } else { 2 });
+        let tasks = self.struck_tasks();
+        let starts = if is_resumed { 1 } else { 2 };
         self.run().wait_for(&format!("{tasks:?} are retried"), |events| {
             tasks.iter().all(|task| events.starts_of(*task) >= starts)
         });

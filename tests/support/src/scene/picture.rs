@@ -35,11 +35,13 @@ pub fn local() -> &'static [u8] {
 #[track_caller]
 pub fn assert_only_missing(picture: &[u8], tile: u32) {
     let decode = |bytes: &[u8]| image::load_from_memory(bytes).expect("it is a picture").to_rgba8();
-    let (whole, picture) = (decode(local()), decode(picture));
+    let whole = decode(local());
+    let picture = decode(picture);
     assert_eq!(whole.dimensions(), picture.dimensions());
     let differing: Vec<u32> = (0..TILES as u32)
         .filter(|tile| {
-            let (left, top) = ((tile % TILES_ACROSS) * TILE_PIXELS, (tile / TILES_ACROSS) * TILE_PIXELS);
+            let left = (tile % TILES_ACROSS) * TILE_PIXELS;
+            let top = (tile / TILES_ACROSS) * TILE_PIXELS;
             let mut pixels = (0..TILE_PIXELS * TILE_PIXELS).map(|at| (left + at % TILE_PIXELS, top + at / TILE_PIXELS));
             pixels.any(|(x, y)| whole.get_pixel(x, y) != picture.get_pixel(x, y))
         })

@@ -90,7 +90,8 @@ impl Run {
     /// Does the same as [`wait_for`](Self::wait_for), and returns the events for which the condition held.
     #[track_caller]
     pub fn events_when(&mut self, what: &str, condition: impl Fn(&Events) -> bool) -> Events {
-        let (mut ended, mut then) = (false, None);
+        let mut ended = false;
+        let mut then = None;
         holds_within(PATIENCE, || {
             // Events can still be unread when the process has exited.
             let before = self.stderr.as_ref().is_none_or(JoinHandle::is_finished);

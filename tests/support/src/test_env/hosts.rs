@@ -52,8 +52,12 @@ fn cache_program(desk: &Desk) {
 ///
 /// Values up to `free` do not block. The others wait for [`Desk::unblock`], or for [`unblock_only`].
 pub fn task_script(desk: &Desk, free: u32) -> String {
-    let (begun, gate, own_gate) = (desk.path("begun"), desk.gate(), desk.path("go"));
-    let (begun, gate, own_gate) = (begun.display(), gate.display(), own_gate.display());
+    let begun = desk.path("begun");
+    let gate = desk.gate();
+    let own_gate = desk.path("go");
+    let begun = begun.display();
+    let gate = gate.display();
+    let own_gate = own_gate.display();
     format!(
         "echo {{}} >>{begun}; until test {{}} -le {free} || test -e {gate} || test -e {own_gate}-{{}} || \
          test -e {own_gate}-$HOST_NAME; do sleep 0.05; done; echo {{}}"

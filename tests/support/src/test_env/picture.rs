@@ -45,7 +45,8 @@ impl Look {
 
 /// Steps of z <- z² + c from 0 until |z| > 2, at most `limit`. Products and sums are fused, as on every host.
 fn escape(re: f64, im: f64, limit: u32) -> u32 {
-    let (mut x, mut y) = (0.0f64, 0.0f64);
+    let mut x = 0.0f64;
+    let mut y = 0.0f64;
     for count in 0..limit {
         if x.mul_add(x, y * y) > 4.0 {
             return count;

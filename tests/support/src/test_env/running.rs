@@ -71,7 +71,8 @@ impl Running {
     pub fn start_with_stdout(command: &mut Command, stdout: impl Into<Stdio>) -> Self {
         let child = command.stdout(stdout).stderr(Stdio::piped()).spawn();
         let mut child = child.unwrap_or_else(|error| panic!("{command:?}: {error}"));
-        let (stdout, stderr) = (Reader::start(child.stdout.take()), Reader::start(child.stderr.take()));
+        let stdout = Reader::start(child.stdout.take());
+        let stderr = Reader::start(child.stderr.take());
         Self { child, arguments: format!("{:?}", command.get_args().collect::<Vec<_>>()), stdout, stderr }
     }
 

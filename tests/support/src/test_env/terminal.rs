@@ -50,7 +50,8 @@ impl Terminal {
 
     fn read_along(&self) {
         let mut ours = self.ours.try_clone().expect("a file can be shared");
-        let (bytes, closing) = (Arc::clone(&self.bytes), Arc::clone(&self.closing));
+        let bytes = Arc::clone(&self.bytes);
+        let closing = Arc::clone(&self.closing);
         thread::spawn(move || {
             let mut buffer = [0; 4 << 10];
             while let Ok(length @ 1..) = ours.read(&mut buffer) {

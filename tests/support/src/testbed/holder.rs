@@ -21,7 +21,8 @@ pub(crate) struct Holder {
 impl Holder {
     /// Starts `script` in namespaces of its own; `dir` is for the script and what it says on stderr.
     pub(crate) fn start(unshare: &[&str], script: &str, environment: &[(&str, String)], dir: &Path) -> Self {
-        let (file, log) = (dir.join("start.sh"), dir.join("start.log"));
+        let file = dir.join("start.sh");
+        let log = dir.join("start.log");
         write(&file, script);
         let stderr = File::create(&log).expect("the rig's folder can be written");
         let mut child = tools::clean_command("unshare")

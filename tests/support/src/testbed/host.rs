@@ -96,7 +96,8 @@ impl Host {
 
     /// Runs a line of sh on the host as the worker, in the home, without ssh.
     pub fn exec_as_worker(&self, line: &str) -> Output {
-        let (user, group) = (format!("--reuid={}", etc::WORKER), format!("--regid={}", etc::WORKER));
+        let user = format!("--reuid={}", etc::WORKER);
+        let group = format!("--regid={}", etc::WORKER);
         let mut command = self.enter(&["setpriv", &user, &group, "--init-groups", "sh", "-c"]);
         command.env("HOME", self.home()).arg(format!("cd && {line}"));
         command.output().expect("skipped() has found nsenter")

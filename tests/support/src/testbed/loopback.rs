@@ -123,7 +123,8 @@ impl LoopbackSshd {
             let _ = fs::create_dir_all("/run/sshd");
         }
         let folder = RigFolder::create();
-        let (client, host) = (Person::create(folder.join("client")), Person::create(folder.join("host")));
+        let client = Person::create(folder.join("client"));
+        let host = Person::create(folder.join("host"));
         let port = free_port();
         write_files(&folder, &client, &host, port);
 

@@ -17,7 +17,8 @@ pub(super) fn address(place: usize) -> Ipv4Addr {
     if place == LAPTOP {
         return Ipv4Addr::new(10, 213, 0, 1);
     }
-    let (net, host) = ((place - 1) / 250, (place - 1) % 250);
+    let net = (place - 1) / 250;
+    let host = (place - 1) % 250;
     Ipv4Addr::new(10, 213, 1 + net as u8, 1 + host as u8)
 }
 

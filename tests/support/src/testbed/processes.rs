@@ -91,7 +91,8 @@ fn read_sockets(dir: &Path, table: &str, wanted_state: &str) -> Vec<String> {
     let text = fs::read_to_string(dir.join("net").join(table)).unwrap_or_default();
     let row = |line: &str| {
         let mut fields = line.split_whitespace().skip(1);
-        let (local, state) = (fields.next()?, fields.nth(1)?);
+        let local = fields.next()?;
+        let state = fields.nth(1)?;
         (state == wanted_state).then(|| format!("{table} {local}"))
     };
     text.lines().skip(1).filter_map(row).collect()

@@ -13,7 +13,8 @@ fn record(place: &str, kind: EntryKind) -> Vec<u8> {
 
 #[test]
 fn a_tree_survives_packing_with_relative_symlinks_and_without_outside_ones() {
-    let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let from = tempfile::tempdir().unwrap();
+    let to = tempfile::tempdir().unwrap();
     // APFS refuses names that are not UTF-8.
     let name: &[u8] = if cfg!(target_os = "linux") { b"run/a\xff \n*" } else { b"run/a \n*" };
     let name = path(name);

@@ -155,7 +155,8 @@ mod tests {
     fn a_port_at_which_a_replica_was_ready_is_its_again_unless_somebody_has_it() {
         let first = replica(1, &[0]);
         remember(task(1), &first.endpoint);
-        let (endpoint, port) = (first.endpoint.clone(), first.endpoint.ports[0].1);
+        let endpoint = first.endpoint.clone();
+        let port = first.endpoint.ports[0].1;
         drop(first);
         assert_eq!(replica(1, &[0]).endpoint, endpoint);
         remember(task(1), &endpoint);

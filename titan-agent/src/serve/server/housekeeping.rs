@@ -69,7 +69,8 @@ impl Server {
     }
 
     pub(super) fn tell_lease(&mut self) {
-        let (held, now) = (self.agent.lease(), self.now());
+        let held = self.agent.lease();
+        let now = self.now();
         if let Some(teller) = &mut self.teller
             && held != self.told
         {

@@ -54,7 +54,8 @@ mod tests {
 
     #[test]
     fn what_is_too_much_is_left_out_and_counted() {
-        let (mut said, mut now) = (Said::default(), Timestamp::default());
+        let mut said = Said::default();
+        let mut now = Timestamp::default();
         let task = TaskId { job: JobId(0), index: 1 };
         let mut write = |now, is_heard| said.take(now, is_heard, task, vec![0; 64 << 10]);
         for _ in 0..16 {

@@ -99,7 +99,8 @@ mod tests {
     use super::*;
 
     fn start(number: u32, tried: u32, is_command: bool) -> Start {
-        let (attempt, task) = (AttemptId { epoch: Epoch(1), number }, TaskId { job: JobId(0), index: number });
+        let attempt = AttemptId { epoch: Epoch(1), number };
+        let task = TaskId { job: JobId(0), index: number };
         let part = if is_command { Part::Command(Box::default()) } else { Part::OfJob };
         Start { attempt, task, tried, part, staged: Staged::default(), waits: false }
     }

@@ -46,7 +46,8 @@ fn show_run(runs: &KernelRuns, index: u32) -> Result<(), Failure> {
 
 fn show_task(batch: &Batch, job: &Job, index: u32) -> Result<(), Failure> {
     let Values::Array(array) = &job.values else { return Ok(()) };
-    let (values, number) = (array.values(index), u64::from(array.position(index)) + 1);
+    let values = array.values(index);
+    let number = u64::from(array.position(index)) + 1;
     let files = files(job, &values, number, true).unwrap_or_default();
     print_task(&command_line(job, &values, number), &files)?;
     let number = u64::from(index) + 1;

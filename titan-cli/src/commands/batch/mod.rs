@@ -76,7 +76,8 @@ pub(crate) fn run(args: &BatchArgs) -> Result<u8, Failure> {
     if args.check {
         let (services, jobs): (Vec<&Job>, Vec<&Job>) = batch.jobs.iter().partition(|job| job.service.is_some());
         let tasks = jobs.iter().copied().map(tasks_of).sum::<Result<u64, titan_config::Error>>()?;
-        let (there, tasks) = (counted(jobs.len() as u64, "job"), counted(tasks, "task"));
+        let there = counted(jobs.len() as u64, "job");
+        let tasks = counted(tasks, "task");
         let beside = match services.len() {
             0 => String::new(),
             services => format!("{}, ", counted(services as u64, "service")),

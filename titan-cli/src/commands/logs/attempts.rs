@@ -16,7 +16,9 @@ use crate::exit::Failure;
 
 /// Prints the output of the last attempts that were retried, interrupted or lost. Returns false if there is none.
 pub(super) fn print(source: &Source, task: TaskId, max_attempts: usize, json: bool) -> Result<bool, Failure> {
-    let (batch, mut names, mut ended) = (source.seen(), Names::default(), None);
+    let batch = source.seen();
+    let mut names = Names::default();
+    let mut ended = None;
     let mut hosts: SortedMap<AttemptId, HostId> = SortedMap::new();
     view::read(&batch.path, |entry| {
         names.take(&entry);
@@ -43,7 +45,8 @@ pub(super) fn print(source: &Source, task: TaskId, max_attempts: usize, json: bo
         kept::open_discarded(&batch.path, attempt).or_else(|| kept::open_discarded(&source.batch.path, attempt))
     };
     let outputs: Vec<_> = attempts.filter_map(|(attempt, host)| Some((attempt, host.0, open(*attempt)?))).collect();
-    let (has_output, skipped) = (!outputs.is_empty(), outputs.len().saturating_sub(max_attempts));
+    let has_output = !outputs.is_empty();
+    let skipped = outputs.len().saturating_sub(max_attempts);
     for (attempt, host, file) in outputs.into_iter().skip(skipped) {
         let host = printable(&names.host(host).unwrap_or_default());
         crate::tell::to_stderr(&format!("titan: output of attempt {attempt} on {host}, which did not complete:"));

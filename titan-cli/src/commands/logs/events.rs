@@ -25,11 +25,15 @@ use crate::signals::Signals;
 pub(super) async fn print(args: &LogsArgs, mut source: Source) -> Result<u8, Failure> {
     let mut signals = Signals::listen()?;
     // Events are recognised by content, not by position: `titan attach` replaces the hosts' journal with a local one that has other entries.
-    let (hasher, mut printed) = (RandomState::new(), HashSet::<u64>::new());
+    let hasher = RandomState::new();
+    let mut printed = HashSet::<u64>::new();
     let mut was_running = true;
     loop {
-        let (is_running, batch) = (source.is_running(), source.seen());
-        let (mut names, mut lines, mut new) = (Names::default(), String::new(), Vec::new());
+        let is_running = source.is_running();
+        let batch = source.seen();
+        let mut names = Names::default();
+        let mut lines = String::new();
+        let mut new = Vec::new();
         let mut has_end = false;
         view::read(&batch.path, |entry| {
             let event = names.event(&entry);
@@ -90,7 +94,8 @@ struct Event {
 impl Names {
     pub(super) fn take(&mut self, entry: &Entry) {
         if let Entry::Began { hosts, jobs, boot, .. } = entry {
-            (self.hosts, self.jobs) = (hosts.clone(), jobs.clone());
+            self.hosts = hosts.clone();
+            self.jobs = jobs.clone();
             self.boot = Some(boot.clone());
         }
         if let Entry::HostAdded(host) = entry {

@@ -83,7 +83,7 @@ pub(super) fn run(args: &LogsArgs) -> Result<u8, Failure> {
     let store = Store::existing(args.state.batch_dir.as_deref())?;
     let batch = store.named(&args.batch).map_err(|error| match (&args.task, args.batch.parse::<u32>()) {
         (None, Ok(task)) => {
-            error.with_remedy(format!("to show task {task}, also specify its batch: titan logs BATCH {task}"))
+            error.with_hint(format!("to show task {task}, also specify its batch: titan logs BATCH {task}"))
         }
         _ => error,
     })?;
@@ -146,7 +146,8 @@ async fn written(args: &LogsArgs, mut source: Source, word: &str) -> Result<u8, 
     let mut has_printed = args.all_attempts && attempts::print(&source, task, usize::MAX, args.json)?;
     let mut sources: SortedMap<String, Tail> = SortedMap::new();
     loop {
-        let (is_running, batch) = (source.is_running(), source.seen());
+        let is_running = source.is_running();
+        let batch = source.seen();
         let counted = counted_attempt(&batch, task)?;
         let open = open(&source, task, counted);
         let is_over = open.is_over;
@@ -284,7 +285,8 @@ impl Tail {
 /// Prints a piece of stdout (0) or of stderr (1).
 fn tell_piece(stream: usize, bytes: &[u8], json: bool, task: TaskId) -> Result<(), Failure> {
     if json {
-        let (stream, text) = (["stdout", "stderr"][stream], titan_lifecycle::logs::record::text(bytes));
+        let stream = ["stdout", "stderr"][stream];
+        let text = titan_lifecycle::logs::record::text(bytes);
         let object = json!({ "job": task.job.0, "task": task.index, "stream": stream, "text": text });
         return crate::tell::print_json("output", object).map(drop);
     }

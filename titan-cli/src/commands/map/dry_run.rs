@@ -40,7 +40,8 @@ pub(super) fn dry_run(batch: &Batch, values: Rows, done: &Done) -> Result<u8, Fa
 }
 
 fn show(job: &Job, values: &[Vec<u8>], number: u64) -> Result<(), Failure> {
-    let (line, task) = (command_line(job, values, number), format!("  task {number}"));
+    let line = command_line(job, values, number);
+    let task = format!("  task {number}");
     match files(job, values, number, job.has_files()) {
         Ok(files) => {
             print_task(&line, &files)?;

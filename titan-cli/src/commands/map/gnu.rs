@@ -138,7 +138,8 @@ fn uninterpreted<'w>(words: &[&'w [u8]]) -> Option<(&'w [u8], String)> {
         return None;
     }
     let is_shell = |(place, pair): &(usize, &[&[u8]])| {
-        let (is_option_value, word) = (pair[0].starts_with(b"-") && pair[0].len() > 1, pair[1]);
+        let is_option_value = pair[0].starts_with(b"-") && pair[0].len() > 1;
+        let word = pair[1];
         let is_operator = OPERATORS.iter().any(|operator| operator.as_bytes() == word);
         let is_script = [&b"sed"[..], b"awk", b"gawk"].contains(&program) || word.contains(&b' ');
         let is_followed = place + 2 < words.len() || !word.ends_with(b";");

@@ -154,7 +154,8 @@ fn script_line(script: &[u8], language: &Language<'_>, appends_values: bool) -> 
         script = &appended;
     }
     ShellLine::new(line).map_err(|refusal| {
-        let (text, at) = (String::from_utf8_lossy(script), places.get(refusal.place).copied().unwrap_or(0));
+        let text = String::from_utf8_lossy(script);
+        let at = places.get(refusal.place).copied().unwrap_or(0);
         with_caret(&text, at, &format!("cannot use a placeholder at this position: {}", refusal.reason))
     })
 }

@@ -59,7 +59,9 @@ pub(super) fn leave_out(
         return Ok(());
     };
     let values = values::open(lists, &batch.folder, directory.intake(), &warnings(false))?.values;
-    let (mut taken, mut entries, mut others) = (0, Vec::new(), Vec::new());
+    let mut taken = 0;
+    let mut entries = Vec::new();
+    let mut others = Vec::new();
     for (index, of_task) in (0..=last).zip(values) {
         let of_task = of_task.map_err(|reason| Failure::plain(exit::USAGE, reason))?;
         let task = TaskId { job: JOB, index };

@@ -117,7 +117,8 @@ pub(crate) fn run(args: &MapArgs) -> Result<u8, Failure> {
 
 /// Adds what `titan map` alone has options for.
 pub(crate) fn with_options(args: &MapArgs, batch: Batch) -> Batch {
-    let (process, printing) = (&args.process, &args.printing);
+    let process = &args.process;
+    let printing = &args.printing;
     Batch {
         rules: Rules {
             halt: process.halt,

@@ -13,7 +13,8 @@ pub(crate) fn split(
     separator: &OsStr,
     file_separator: Option<&OsStr>,
 ) -> (Vec<OsString>, Vec<Source>) {
-    let (mut command, mut sources) = (Vec::new(), Vec::<Source>::new());
+    let mut command = Vec::new();
+    let mut sources = Vec::<Source>::new();
     let mut current = None;
     for word in words {
         if let Some(next @ Separator { is_files, is_linked }) =
@@ -53,7 +54,8 @@ struct Separator {
 
 impl Separator {
     fn of(word: &OsStr, separator: &OsStr, files: &OsStr) -> Option<Self> {
-        let (bytes, values) = (word.as_bytes(), separator.as_bytes());
+        let bytes = word.as_bytes();
+        let values = separator.as_bytes();
         let linked = |marks: &[u8]| bytes.strip_prefix(marks) == Some(b"+");
         match bytes {
             _ if bytes == values => Some(Self { is_files: false, is_linked: false }),

@@ -58,7 +58,9 @@ impl FromArgMatches for KernelChoice {
             };
             Some((spec.name.to_owned(), target))
         });
-        let (kernel, options, outputs) = (name.to_owned(), options.collect(), outputs.collect());
+        let kernel = name.to_owned();
+        let options = options.collect();
+        let outputs = outputs.collect();
         Ok(Self::Known(KernelRun { kernel, options, outputs, slots: 0 }))
     }
 
@@ -111,7 +113,8 @@ impl KernelChoice {
             Self::Unknown(name) => name,
         };
         let names: Vec<&str> = KERNELS.iter().map(|kernel| kernel.name()).collect();
-        let (kernels, shown) = (names.join(", "), shorten(name));
+        let kernels = names.join(", ");
+        let shown = shorten(name);
         if titan_launch::child::is_program(name) {
             let problem = format!(
                 "titan run only runs built-in kernels ({kernels}); to run a command, use: titan map -- {shown}"

@@ -37,7 +37,8 @@ pub(in crate::client) async fn request_locally(batch: &Path, request: &Request) 
 async fn is_run_by_legacy_process(batch: &Path) -> bool {
     let reported_at = || fs::metadata(batch.join(PROGRESS_FILE)).and_then(|metadata| metadata.modified()).ok();
     let holder = || if let Owner::Process(holder) = Owner::of(batch) { Some(holder) } else { None };
-    let (first_report, first_holder) = (reported_at(), holder());
+    let first_report = reported_at();
+    let first_holder = holder();
     loop {
         let report = reported_at();
         if mailbox::exists(batch) || first_holder.is_none() || holder() != first_holder {

@@ -82,7 +82,8 @@ impl LegacyGroup {
     async fn call_all(&self, name_prefix: &str, call: fn() -> Call) -> Vec<String> {
         let mut calls = JoinSet::new();
         for host in self.detached.hosts().cloned() {
-            let (connector, name) = (self.connector.clone(), format!("{name_prefix}{}", self.name(&host)));
+            let connector = self.connector.clone();
+            let name = format!("{name_prefix}{}", self.name(&host));
             calls.spawn(async move {
                 let Ok(mut connection) = connector.connect(&host, &name).await else { return Some(host.name) };
                 let reply = connection.call::<()>(&call()).await;
@@ -97,12 +98,14 @@ impl LegacyGroup {
         let accepts_follower = self.detached.adopted.is_some();
         let mut calls = JoinSet::new();
         for host in self.detached.replicas.iter().cloned() {
-            let (connector, name) = (self.connector.clone(), self.name(&host));
+            let connector = self.connector.clone();
+            let name = self.name(&host);
             calls.spawn(async move {
                 (host.name.clone(), wait_for_leader(&connector, host, &name, accepts_follower).await)
             });
         }
-        let (mut follower, mut problems) = (None, SortedMap::new());
+        let mut follower = None;
+        let mut problems = SortedMap::new();
         let mut deadline = Instant::now() + self.detached.ssh.start_timeout * 2 + ELECTION_PATIENCE;
         while let Ok(Some(Ok((host, answer)))) = timeout_at(deadline, calls.join_next()).await {
             match answer {
@@ -167,7 +170,8 @@ impl Replicas for LegacyGroup {
                     connection.call(&Call::Cancel).await
                 }
                 Request::UpdateServices(changes) => {
-                    let (link, json) = (&mut connection.link, serde_json::to_vec(changes).map_err(io::Error::other)?);
+                    let link = &mut connection.link;
+                    let json = serde_json::to_vec(changes).map_err(io::Error::other)?;
                     wait.record_send();
                     wire::send(&mut *link.writer, &Call::UpdateServices(json)).await?;
                     transfer::send(&mut wait.monitor(&mut *link.writer), files).await?;
@@ -253,7 +257,8 @@ async fn describe(connection: &mut Connection, host: &Host) -> Result<(Option<Li
 async fn forward_status(contact: Contact, items: &mpsc::Sender<Item>) -> Result<(), Unavailable> {
     let Contact { host, mut connection, mut live } = contact;
     if live.is_none() {
-        let (mut summary, mut due) = (LogSummary::start(connection).await?, Instant::now());
+        let mut summary = LogSummary::start(connection).await?;
+        let mut due = Instant::now();
         while !items.is_closed() {
             summary.catch_up().await?;
             if Instant::now() >= due {

@@ -71,9 +71,11 @@ impl Callers {
 }
 
 async fn with_daemon(test: impl AsyncFnOnce(&Callers)) {
-    let (root, (clients, from_clients), (peers, from_peers)) =
-        (tempfile::tempdir().unwrap(), mpsc::channel(1), mpsc::channel(1));
-    let (directory, platform) = (root.path().join("daemon"), Arc::new(Isolated(from_peers.into())));
+    let root = tempfile::tempdir().unwrap();
+    let (clients, from_clients) = mpsc::channel(1);
+    let (peers, from_peers) = mpsc::channel(1);
+    let directory = root.path().join("daemon");
+    let platform = Arc::new(Isolated(from_peers.into()));
     let callers = Callers { clients, peers };
     // An open connection keeps the daemon from exiting.
     let _client = callers.send(Caller::Client, &Call::Ping).await;
@@ -99,7 +101,8 @@ fn calls_of_replicas() -> [Call; 6] {
 
 fn calls_of_clients() -> [Call; 10] {
     use Call::{Diagnostics, Follow, Listen, Origin, Probe, RemoveAll, Stage, Start, Summarize};
-    let (listen, follow) = (Listen { ports: None }, Follow { from: 0 });
+    let listen = Listen { ports: None };
+    let follow = Follow { from: 0 };
     [listen, configure(), Probe, Stage, Start, Summarize, follow, Origin, Diagnostics, RemoveAll]
 }
 

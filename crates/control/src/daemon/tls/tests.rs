@@ -48,12 +48,14 @@ fn tls(membership: Membership) -> Tls {
 async fn exchange(client: &Tls, server: &Tls) -> (Option<[u8; 5]>, Option<NodeId>) {
     let (near, far) = duplex(BUFFER_BYTES);
     let call = async {
-        let (mut stream, mut echo) = (client.connect(near, 1).await.ok()?, [0; 5]);
+        let mut stream = client.connect(near, 1).await.ok()?;
+        let mut echo = [0; 5];
         stream.write_all(&MESSAGE).await.ok()?;
         stream.read_exact(&mut echo).await.ok().map(|_| echo)
     };
     let answer = async {
-        let ((id, mut stream), mut message) = (server.accept(far).await.ok()?, [0; 5]);
+        let (id, mut stream) = server.accept(far).await.ok()?;
+        let mut message = [0; 5];
         if stream.read_exact(&mut message).await.is_ok() {
             stream.write_all(&message).await.unwrap();
         }
@@ -64,7 +66,8 @@ async fn exchange(client: &Tls, server: &Tls) -> (Option<[u8; 5]>, Option<NodeId
 
 /// Sends bytes to a server that must refuse them, and returns its answer.
 async fn answer_to(server: &Tls, bytes: &[u8]) -> Vec<u8> {
-    let ((mut near, far), mut answer) = (duplex(BUFFER_BYTES), Vec::new());
+    let (mut near, far) = duplex(BUFFER_BYTES);
+    let mut answer = Vec::new();
     near.write_all(bytes).await.unwrap();
     near.shutdown().await.unwrap();
     assert!(server.accept(far).await.is_err());
@@ -81,7 +84,8 @@ async fn daemons_of_one_batch_connect_and_know_who_is_calling() {
 
 #[tokio::test]
 async fn a_certificate_of_another_authority_is_refused() {
-    let ([first, _], [other_first, other_second]) = (memberships("k3f9"), memberships("k3f9"));
+    let [first, _] = memberships("k3f9");
+    let [other_first, other_second] = memberships("k3f9");
     // It trusts the server, so that only the server can refuse.
     let outsider = tls(Membership { authority: first.authority.clone(), ..other_second });
     assert_eq!(exchange(&outsider, &tls(first)).await, (None, None));
@@ -90,7 +94,8 @@ async fn a_certificate_of_another_authority_is_refused() {
 
 #[tokio::test]
 async fn an_added_daemon_is_accepted_only_by_those_that_know_its_authority() {
-    let ([first], [_, other]) = (memberships("k3f9"), memberships("k3f9"));
+    let [first] = memberships("k3f9");
+    let [_, other] = memberships("k3f9");
     let node = Node { own_authority: Some(other.authority.clone()), ..other.nodes[1].clone() };
     let informed = Membership { nodes: vec![first.nodes[0].clone(), node], ..first.clone() };
     let added = tls(Membership { id: 2, key: other.key, ..informed.clone() });
@@ -111,7 +116,8 @@ async fn a_caller_without_a_certificate_is_refused() {
 #[tokio::test]
 async fn a_certificate_that_is_not_in_the_membership_is_refused() {
     let authority = Authority::new().unwrap();
-    let ([first, _], [_, unlisted]) = (issued_by(&authority, "k3f9"), issued_by(&authority, "k3f9"));
+    let [first, _] = issued_by(&authority, "k3f9");
+    let [_, unlisted] = issued_by(&authority, "k3f9");
     assert_eq!(exchange(&tls(unlisted), &tls(first)).await, (None, None));
 }
 
@@ -134,8 +140,10 @@ async fn tls_1_2_gets_only_an_alert() {
 #[tokio::test]
 async fn a_recorded_connection_cannot_be_replayed() {
     let [first, second] = memberships("k3f9").map(tls);
-    let ((near, tap), (mut to_server, from_tap)) = (duplex(BUFFER_BYTES), duplex(BUFFER_BYTES));
-    let ((mut from_client, to_client), mut recorded) = (split(tap), Vec::new());
+    let (near, tap) = duplex(BUFFER_BYTES);
+    let (mut to_server, from_tap) = duplex(BUFFER_BYTES);
+    let (mut from_client, to_client) = split(tap);
+    let mut recorded = Vec::new();
     let call = async {
         let mut stream = second.connect(near, 1).await.unwrap();
         stream.write_all(&MESSAGE).await.unwrap();

@@ -20,7 +20,8 @@ fn connection(
     commands: mpsc::UnboundedReceiver<Vec<WorkerCommand>>,
     stop: watch::Receiver<bool>,
 ) -> Connection {
-    let (spool, clock) = (Spool::new(directory.to_owned(), directory.join("packs")), Clock::start(0));
+    let spool = Spool::new(directory.to_owned(), directory.join("packs"));
+    let clock = Clock::start(0);
     Connection {
         worker: WorkerId(0),
         state: SessionState::new(Session::new(clock.now(), HEARTBEAT)),
@@ -86,11 +87,13 @@ async fn a_connection_that_cannot_be_written_ends_even_if_its_output_stays_open(
 #[tokio::test]
 async fn an_agent_that_joins_after_the_batch_has_finished_gets_a_goodbye() {
     let directory = tempfile::tempdir().unwrap();
-    let ((events, _), (_, commands), (_stop, stop)) =
-        (mpsc::channel(8), mpsc::unbounded_channel(), watch::channel(true));
+    let (events, _) = mpsc::channel(8);
+    let (_, commands) = mpsc::unbounded_channel();
+    let (_stop, stop) = watch::channel(true);
     let mut connection = connection(directory.path(), events, commands, stop);
     // One byte per write, so that the closed channel is seen before the goodbye has left.
-    let ((mut writer, mut agent_input), (mut reader, _agent_output)) = (duplex(1), duplex(1));
+    let (mut writer, mut agent_input) = duplex(1);
+    let (mut reader, _agent_output) = duplex(1);
     let manager = async move { connection.run(&mut reader, &mut writer).await };
     let mut received = Vec::new();
     let (end, _) = tokio::join!(manager, agent_input.read_to_end(&mut received));

@@ -89,7 +89,8 @@ impl Printer {
         if was_killed {
             console.warn_of_repetition();
         }
-        let (torn_line, mut active) = (batch.join(cursors::DIRECTORY).join(TORN_LINE), VecDeque::new());
+        let torn_line = batch.join(cursors::DIRECTORY).join(TORN_LINE);
+        let mut active = VecDeque::new();
         if let [stream @ (0 | 1), rest @ ..] = &fs::read(&torn_line).unwrap_or_default()[..] {
             let mut source = Source::new(None, Layout::Lines { incomplete: Default::default() }, None, [0; 2]);
             source.push(usize::from(*stream), rest.to_vec());
@@ -270,7 +271,8 @@ impl Printer {
 }
 
 fn write(console: &mut dyn Console, Piece { stream, bytes, range }: &Piece, file: Option<&File>) -> io::Result<usize> {
-    let (channel, length) = (STREAMS[*stream], (range.end - range.start) as usize);
+    let channel = STREAMS[*stream];
+    let length = (range.end - range.start) as usize;
     if let Some(bytes) = bytes {
         return console.write(channel, &bytes[range.start as usize..]);
     }

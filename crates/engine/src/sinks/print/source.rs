@@ -57,7 +57,8 @@ pub(super) struct Source {
 
 impl Source {
     pub(super) fn new(id: Option<ResultId>, layout: Layout, tag: Option<Tagged>, skip_bytes: [u64; 2]) -> Self {
-        let (tags, pieces) = (tag.map(|tag| [tag.clone(), tag]), VecDeque::new());
+        let tags = tag.map(|tag| [tag.clone(), tag]);
+        let pieces = VecDeque::new();
         Self {
             id,
             is_complete: false,
@@ -110,7 +111,9 @@ impl Source {
         }
         match &mut self.layout {
             Layout::Grouped { stream: stream @ STDOUT, has_stderr: true } => {
-                (*stream, self.unread.start, self.is_at_files) = (STDERR, 0, false);
+                *stream = STDERR;
+                self.unread.start = 0;
+                self.is_at_files = false;
                 return Ok(true);
             }
             Layout::Lines { incomplete } if self.is_complete => {
@@ -142,7 +145,8 @@ impl Source {
         let block = self.read(HEADER_BYTES + MAX_RECORD_BYTES)?;
         // The output of a lost attempt may end within a record.
         let is_last = self.is_complete && self.unread.start + block.len() as u64 == self.unread.end;
-        let (mut rest, mut output) = (&block[..], [Vec::new(), Vec::new()]);
+        let mut rest = &block[..];
+        let mut output = [Vec::new(), Vec::new()];
         while let Some((channel, length)) = header_of(rest)? {
             let Some(stream) = STREAMS.iter().position(|printed| *printed == channel) else {
                 self.is_at_files = true;

@@ -76,7 +76,8 @@ fn start_running(printer: &mut Printer) -> io::Result<()> {
 }
 
 fn start_ended(printer: &mut Printer) -> io::Result<()> {
-    let (state, attempt) = (Lifecycle::Failed, Some(ATTEMPT));
+    let state = Lifecycle::Failed;
+    let attempt = Some(ATTEMPT);
     let end =
         TaskEnd { task: TASK, state, attempt, attempts: 1, host: None, has_result: true, process: None, reason: None };
     let asked = Asked { values: vec![b"tag".to_vec()], ..Asked::default() };

@@ -116,7 +116,9 @@ fn describe(status: &Value) -> Option<String> {
 }
 
 pub(super) fn state(pod: &Value) -> JobState {
-    let (name, status, container) = (text(&pod["metadata"]["name"]), &pod["status"], &pod["spec"]["containers"][0]);
+    let name = text(&pod["metadata"]["name"]);
+    let status = &pod["status"];
+    let container = &pod["spec"]["containers"][0];
     let condition = |kind: &str| items(&status["conditions"]).find(|condition| condition["type"] == kind);
     let worker = items(&status["containerStatuses"]).find(|it| it["name"] == container["name"]);
     let worker = worker.map_or(&Value::Null, |worker| &worker["state"]);

@@ -102,7 +102,8 @@ impl Kubernetes {
     }
 
     async fn list(&self, launching: &Launching, label: &str, value: &str) -> Result<Vec<Value>, LaunchError> {
-        let (namespace, selector) = (self.namespace(launching).await?, format!("--selector={label}={value}"));
+        let namespace = self.namespace(launching).await?;
+        let selector = format!("--selector={label}={value}");
         let mut list = self.request(launching, namespace, &["get", "pods", &selector], "").await?;
         Ok(list.get_mut("items").and_then(Value::as_array_mut).map(std::mem::take).unwrap_or_default())
     }
@@ -121,7 +122,8 @@ impl Kubernetes {
     }
 
     fn job(&self, pod: &Value) -> Job {
-        let (name, namespace) = (text(&pod["metadata"]["name"]), pod["metadata"]["namespace"].as_str());
+        let name = text(&pod["metadata"]["name"]);
+        let namespace = pod["metadata"]["namespace"].as_str();
         let delete = ["delete", "pods", "--wait=false", "--ignore-not-found", REQUEST_TIMEOUT];
         Job {
             id: name.chars().filter(|c| c.is_ascii_alphanumeric() || "-.".contains(*c)).collect(),
@@ -133,7 +135,8 @@ impl Kubernetes {
 
     /// Returns a script that runs a script of `sh` in the pod.
     fn exec(&self, pod: &Value, script: &str) -> String {
-        let (name, namespace) = (text(&pod["metadata"]["name"]), pod["metadata"]["namespace"].as_str());
+        let name = text(&pod["metadata"]["name"]);
+        let namespace = pod["metadata"]["namespace"].as_str();
         let container = format!("--container={}", text(&pod["spec"]["containers"][0]["name"]));
         self.kubectl(namespace, &["exec", "-i", &container, name, "--", "sh", "-c", script])
     }
@@ -163,12 +166,14 @@ impl Scheduler for Kubernetes {
             ],
             annotations: Vec::from_iter(directory.map(|it| (DIRECTORY_ANNOTATION, it.to_string_lossy().into_owned()))),
         };
-        let (template, script) = (self.template(launching).await?.clone(), placeholder(KEY, launching.lease));
+        let template = self.template(launching).await?.clone();
+        let script = placeholder(KEY, launching.lease);
         let mut manifest = manifest::build(template, &self.pod, metadata, &script)
             .map_err(|problem| invalid_template(self.pod.template.as_deref().unwrap_or(Path::new("")), problem))?;
         // The template's conversion keeps unknown fields, and only validation finds those typos.
         let validate = if self.pod.template.is_some() { "--validate=true" } else { "--validate=false" };
-        let (namespace, arguments) = (self.namespace(launching).await?, ["create", validate, "--filename=-"]);
+        let namespace = self.namespace(launching).await?;
+        let arguments = ["create", validate, "--filename=-"];
         let mut created = self.request(launching, namespace, &arguments, &manifest.to_string()).await;
         // Only a refusal shows the level, since users may not read their namespace. A template's author chooses the user.
         if self.pod.template.is_none() && created.as_ref().is_err_and(|it| it.reason.contains(RESTRICTED_VIOLATION)) {
@@ -198,7 +203,8 @@ impl Scheduler for Kubernetes {
 pub async fn clean(host: &Host, launching: &Launching, deletes: bool) -> Result<Vec<String>, LaunchError> {
     let Some(kubernetes) = host.pod().map(|pod| Kubernetes::new(host, pod)) else { return Ok(Vec::new()) };
     let is_left = |pod: &&Value| {
-        let (metadata, has_stopped) = (&pod["metadata"], matches!(manifest::state(pod), JobState::Ended(_)));
+        let metadata = &pod["metadata"];
+        let has_stopped = matches!(manifest::state(pod), JobState::Ended(_));
         let directory = metadata["annotations"][DIRECTORY_ANNOTATION].as_str();
         let is_in_use = directory.is_some_and(|directory| lock::holder(Path::new(directory)).is_some());
         !is_in_use && (has_stopped || metadata["labels"][OWNER_LABEL] == owner())

@@ -46,7 +46,8 @@ pub(super) fn arguments() -> Vec<String> {
 }
 
 pub(super) fn parse(listing: &str) -> Vec<Entry> {
-    let (mut entries, mut cluster) = (Vec::new(), None);
+    let mut entries = Vec::new();
+    let mut cluster = None;
     for line in listing.lines() {
         match line.strip_prefix("CLUSTER: ") {
             Some(name) => cluster = Some(name.trim().to_owned()),

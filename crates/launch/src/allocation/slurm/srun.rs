@@ -51,8 +51,10 @@ impl Srun {
     }
 
     async fn allocate(&self, launching: &Launching, on_pending: OnPending<'_>) -> Result<(), LaunchError> {
-        let (slurm, mut retries) = (self.slurm(), Polling::new(on_pending));
-        let (mut arguments, share) = (slurm.node.command(&slurm.job_name(launching)), self.node_share(launching).await);
+        let slurm = self.slurm();
+        let mut retries = Polling::new(on_pending);
+        let mut arguments = slurm.node.command(&slurm.job_name(launching));
+        let share = self.node_share(launching).await;
         if !share.gres.is_empty() {
             // Otherwise the step would ask this node for the GPUs of the whole job, or only for those of one task.
             arguments.insert(1, format!("--gres={}", share.gres.join(",")));
@@ -112,7 +114,8 @@ impl Srun {
     /// The greeting has the job's ID, and its CPUs and GPUs on this node. The nodes of one job may differ in them.
     async fn read_terms(&self, greeting: &str, launching: &Launching) -> AllocationTerms {
         let mut words = greeting.split_whitespace();
-        let (id, slurm) = (words.next().unwrap_or_default(), self.slurm());
+        let id = words.next().unwrap_or_default();
+        let slurm = self.slurm();
         let [cores, gpus] = [(); 2].map(|()| words.next().and_then(|count| count.parse::<u32>().ok()));
         let entries = slurm.list(launching, format!("--jobs={id}")).await.unwrap_or_default();
         // The ID of an array's last element also selects the others.
@@ -144,14 +147,15 @@ impl Srun {
 
     async fn list_steps(&self, launching: &Launching) -> Result<Vec<String>, LaunchError> {
         let arguments = ["squeue", "--all", "--me", "--steps", "--noheader", "--format=%i %j"].map(str::to_owned);
-        let (listing, name) =
-            (self.slurm().squeue(launching, arguments.to_vec()).await?, self.slurm().job_name(launching));
+        let listing = self.slurm().squeue(launching, arguments.to_vec()).await?;
+        let name = self.slurm().job_name(launching);
         let steps = listing.lines().filter_map(|line| line.trim().split_once(' '));
         Ok(steps.filter(|(_, other)| *other == name).map(|(id, _)| id.to_owned()).collect())
     }
 
     async fn kill_steps(&self, launching: &Launching) -> Result<(), LaunchError> {
-        let (steps, polling) = (self.list_steps(launching).await?, Polling::new(&|_| {}));
+        let steps = self.list_steps(launching).await?;
+        let polling = Polling::new(&|_| {});
         if !steps.is_empty() {
             let scancel = ["scancel", "--quiet"].into_iter().chain(steps.iter().map(String::as_str));
             self.slurm().site.run(launching, commands::client(scancel), "").await?;

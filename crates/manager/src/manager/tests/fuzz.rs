@@ -64,7 +64,8 @@ fn event(workers: &mut u32) -> Event {
                 Held { attempt: any_attempt(), task, state: arbitrary::value(), from: draw::number() }
             });
             let held = held.collect();
-            let (host, worker) = (HostId(*workers), WorkerId(*workers));
+            let host = HostId(*workers);
+            let worker = WorkerId(*workers);
             // No agent holds more from an earlier manager than it may hold at all.
             let capacity = capacity(2 + draw::below(4) as u32);
             Event::WorkerJoined { host, worker, capacity, is_alone: draw::one_in(2), held }

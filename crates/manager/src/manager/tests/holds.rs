@@ -117,7 +117,9 @@ fn an_idempotent_task_never_waits_for_a_lease() {
         cluster.submit(1).join(1, 1).begins(1, 1).join(2, 1);
         cluster
     };
-    let (mut silent, mut lost, mut resumed) = (running(), running(), running().dies(false));
+    let mut silent = running();
+    let mut lost = running();
+    let mut resumed = running().dies(false);
     silent.later_hearing(&[2], 30);
     lost.loses(1, false);
     resumed.submit(1).join(2, 1);

@@ -108,7 +108,8 @@ fn a_worker_too_small_for_the_tasks_is_named_and_not_used() {
     let mut cluster = Cluster::new();
     cluster.on(Event::Submit(vec![JobSpec { slot_memory_bytes: 2 << 30, ..spec(1) }]));
     cluster.starting(2).join(1, 1);
-    let (slot_bytes, task_bytes) = (1 << 30, 2 << 30);
+    let slot_bytes = 1 << 30;
+    let task_bytes = 2 << 30;
     assert!(cluster.reported(&Report::TooSmall { host: HostId(1), slot_bytes, task_bytes }));
     assert_eq!(cluster.starts(), []);
     cluster.down(2);

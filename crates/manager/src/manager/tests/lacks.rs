@@ -83,7 +83,8 @@ fn a_host_on_which_a_jobs_setup_fails_gets_no_more_of_that_job() {
     assert!(of_first_job <= 1, "{of_first_job}: only what was on its way");
     for _ in 0..200 {
         let Some((&id, held)) = cluster.manager.workers.attempts().iter().next() else { break };
-        let (worker, job) = (held.worker.0, held.task.job);
+        let worker = held.worker.0;
+        let job = held.task.job;
         let outcome = if worker == 1 && job == JobId(0) { setup_fails(1) } else { completed() };
         cluster.ends(worker, id.number, outcome);
     }

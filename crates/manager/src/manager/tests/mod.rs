@@ -70,7 +70,8 @@ impl Cluster {
     }
 
     fn handle(&mut self, event: Event) {
-        let (earlier, at_ms) = (self.effects.len(), self.now.as_micros() / 1_000);
+        let earlier = self.effects.len();
+        let at_ms = self.now.as_micros() / 1_000;
         self.manager.handle(self.now, event, &mut self.effects);
         self.manager.check();
         let records = self.effects[earlier..].iter().filter_map(|effect| match effect {

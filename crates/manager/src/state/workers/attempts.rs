@@ -130,7 +130,8 @@ impl Workers {
     pub(crate) fn set_phase(&mut self, attempt: AttemptId, phase: Phase) {
         let held = self.attempts.get_mut(&attempt).expect("only held attempts have a phase");
         let before = std::mem::replace(&mut held.phase, phase);
-        let (was, is) = (u32::from(before == Phase::Recalling), u32::from(phase == Phase::Recalling));
+        let was = u32::from(before == Phase::Recalling);
+        let is = u32::from(phase == Phase::Recalling);
         if was != is {
             self.recalling = self.recalling + is - was;
             let id = held.worker;

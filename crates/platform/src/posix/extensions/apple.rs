@@ -36,7 +36,8 @@ pub(super) fn available_memory_bytes() -> io::Result<u64> {
 }
 
 pub(super) fn peer_uid(stream: &UnixStream) -> io::Result<u32> {
-    let (mut uid, mut gid) = (0, 0);
+    let mut uid = 0;
+    let mut gid = 0;
     #[expect(unsafe_code, reason = "neither std nor rustix wraps getpeereid")]
     // SAFETY: the descriptor is open, and both pointers are valid for writes.
     let result = unsafe { libc::getpeereid(stream.as_raw_fd(), &raw mut uid, &raw mut gid) };
@@ -45,7 +46,8 @@ pub(super) fn peer_uid(stream: &UnixStream) -> io::Result<u32> {
 
 /// Reads a value of at most `BYTES` bytes. The rest is zero.
 fn sysctl<const BYTES: usize>(name: &CStr) -> io::Result<[u8; BYTES]> {
-    let (mut value, mut length) = ([0; BYTES], BYTES);
+    let mut value = [0; BYTES];
+    let mut length = BYTES;
     #[expect(unsafe_code, reason = "neither std nor rustix wraps sysctlbyname")]
     // SAFETY: the name ends with NUL, `value` has room for `length` bytes, and no new value is passed.
     let result =

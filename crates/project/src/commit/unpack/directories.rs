@@ -22,7 +22,8 @@ impl Unpacker<'_> {
     /// Below it, a symlink may be a host's, and could lead anywhere.
     pub(super) fn prepare(&mut self, path: &Path, named: &Path, content: PlacedContent) -> io::Result<Destination> {
         let root = &self.committer.project.root;
-        let (local, named) = (at(root, path), at(root, named));
+        let local = at(root, path);
+        let named = at(root, named);
         let obstacle = |at: &Path, problem: &str| {
             let reason = match at.strip_prefix(root).unwrap_or(at) {
                 _ if at == local => format!("{problem} with that name already exists"),
@@ -63,7 +64,8 @@ impl Unpacker<'_> {
     pub(super) fn add_parents(&mut self, output: &Output) -> io::Result<()> {
         for parent in std::mem::take(&mut self.restricted_parents) {
             let path = output.target(&parent.place);
-            let (directory, anchor) = (at(&self.committer.project.root, &path), anchor_of(&path, &parent));
+            let directory = at(&self.committer.project.root, &path);
+            let anchor = anchor_of(&path, &parent);
             // As in `prepare`, symlinks are followed only in the part of the path that the user has written.
             let is_in_project = anchor == 0 && (output.named().starts_with(&path) || self.is_local_directory(&path));
             if is_in_project || self.created_directories.contains(&directory) {

@@ -204,7 +204,8 @@ impl<'a> Unpacker<'a> {
             PlacedContent::Deleted => None,
             _ => self.create(entry, &destination, attributes.mode).map_err(|error| named(&path, &error))?,
         };
-        let (anchor, sent_mode) = (anchor_of(&path, entry), entry.mode & MODES);
+        let anchor = anchor_of(&path, entry);
+        let sent_mode = entry.mode & MODES;
         let incoming = Incoming { temporary, path, destination, anchor, content, declared, attributes, sent_mode };
         if self.has_uncertain_mode(&incoming, entry) {
             self.report_uncertain_mode(&incoming.path);
@@ -285,7 +286,8 @@ impl<'a> Unpacker<'a> {
             Destination::Local(path) => path.clone(),
             _ => self.committer.backups.directory.join("output"),
         };
-        let (temporary, temporaries) = (self.committer.temporary_for(&destination), &self.committer.temporaries);
+        let temporary = self.committer.temporary_for(&destination);
+        let temporaries = &self.committer.temporaries;
         match &entry.kind {
             EntryKind::Folder => return Ok(None),
             EntryKind::Link { target } => temporaries.make(&temporary, || symlink(path_of(target), &temporary))?,

@@ -44,7 +44,8 @@ fn simulate(seed: u64, trace: Trace) -> ! {
     let shared_memory = Path::new("/dev/shm").join(&name);
     let directory = if fs::create_dir(&shared_memory).is_ok() { shared_memory } else { env::temp_dir().join(name) };
 
-    let (on_panic, on_hang) = (directory.clone(), directory.clone());
+    let on_panic = directory.clone();
+    let on_hang = directory.clone();
     let print_panic = panic::take_hook();
     panic::set_hook(Box::new(move |panic| {
         if trace == Trace::Print {

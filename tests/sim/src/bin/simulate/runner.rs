@@ -25,7 +25,9 @@ struct Summary {
 }
 
 pub(crate) fn run(seeds: Range<u64>, max_violations: usize) -> ExitCode {
-    let (started, seeds, mut summary) = (Instant::now(), Mutex::new(seeds), Summary::default());
+    let started = Instant::now();
+    let seeds = Mutex::new(seeds);
+    let mut summary = Summary::default();
     let next_seed = || seeds.lock().ok()?.next();
     thread::scope(|scope| {
         let (sender, outcomes) = mpsc::sync_channel(0);
